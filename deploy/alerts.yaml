@@ -5,6 +5,14 @@
 groups:
   - name: raftpay
     rules:
+      - alert: RaftpayLogForked
+        expr: >-
+          max by (job) (raftpay_condition{condition="log_forked"} == 1)
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: the nodes have different payments"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#log_forked"
       - alert: RaftpayEntryFailed
         expr: >-
           max_over_time(raftpay_condition{condition="entry_failed"}[2m]) == 1

@@ -17,7 +17,7 @@ from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError, LocalClusterError, StorageError
 from raftpay.history.missing import is_partial
-from raftpay.raft.rules.membership import saved_watermarks
+from raftpay.raft.log import saved_watermarks
 from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
 from raftpay.storage.hard_state import HardStateFile

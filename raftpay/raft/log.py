@@ -11,6 +11,8 @@ that lacks the snapshot's last entry. `align_journal` then does the reset at sta
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+import msgspec
+
 from raftpay.errors import CorruptionError, DamagedFileError
 from raftpay.raft.configurations import (
     BOOTSTRAP_INDEX,
@@ -20,7 +22,7 @@ from raftpay.raft.configurations import (
     decode_members,
     encode_members,
 )
-from raftpay.raft.messages import LogOutline
+from raftpay.raft.messages import LogOutline, Watermark
 from raftpay.raft.outline import TermStarts
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.entry_types import MEMBERS as MEMBERS
@@ -161,6 +163,10 @@ class RaftLog:
 
     def onOneSecondTimer(self) -> None:
         """Do nothing. PySyncObj would write its metadata here, but our hard state is saved whenever it changes."""
+
+
+def saved_watermarks(hard_state: HardStateFile) -> dict[str, Watermark]:
+    return msgspec.msgpack.decode(hard_state.watermarks, type=dict[str, Watermark]) if hard_state.watermarks else {}
 
 
 class Restorable(Protocol):

@@ -9,9 +9,9 @@ Raft compares logs by the index and term of one entry. That fails after a whole 
 from bisect import bisect_right
 from operator import attrgetter
 from typing import Final
+from zlib import crc32
 
 import msgspec
-from crc32c import crc32c
 from msgspec.structs import replace
 
 from raftpay.raft.messages import LogOutline, TermStart
@@ -52,7 +52,7 @@ class TermStarts:
             last = TermStart(term, index)
             self._starts.append(last)
         if not last.command_index and payload[:1] == REGULAR:
-            self._starts[-1] = replace(last, command_index=index, command_crc=crc32c(payload))
+            self._starts[-1] = replace(last, command_index=index, command_crc=crc32(payload))
 
     def truncate_from(self, index: int) -> None:
         self._starts = self._up_to(index - 1)

@@ -69,7 +69,8 @@ def encode_list(files: list[StateFile]) -> bytes:
 
 def decode_list(name: str, data: bytes) -> list[StateFile]:
     """Decode a file that lists history files. Raises CorruptionError if its crc is wrong."""
-    if crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
+    # The crc of no bytes is 0, so an empty file would pass.
+    if len(data) <= 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
         raise CorruptionError(f"{name}: the crc is wrong", files=[name])
     return _decoder.decode(data[4:])
 

@@ -17,7 +17,9 @@ from tests.branches.measurement import Measurement
 from tests.branches.probes import Probe
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = [f"raftpay/{name}" for name in ("native", "raft", "storage", "ledger", "failover", "server/writes")]
+PACKAGES = [
+    f"raftpay/{name}" for name in ("native", "raft", "storage", "replica", "ledger", "failover", "server/writes")
+]
 
 
 def share(probes: list[Probe], reached: dict[Probe, bool], what: str) -> str:

@@ -50,9 +50,9 @@ SETTINGS = settings.SimSettings(
     ),
     CommitConfig(command_events_max=64),
 )
-# These give every kind of file, two snapshots, and payments that only the journal has.
+# These give every kind of file, and a newest segment of two pages with payments that no snapshot has.
 PAID_BY_ALL = 75
-PAID_BY_MAJORITY = 25
+PAID_BY_MAJORITY = 60
 ELECTION_S = 1.5
 GREETING_S = 0.05
 PATIENCE_S = 20.0

@@ -142,7 +142,7 @@ def test_5_3_a_conflicting_suffix_is_replaced_by_the_leaders(lab: Lab) -> None:
     lab.check_outcome()
 
 
-def test_5_3_a_conflict_below_the_commit_index_stops_the_node(lab: Lab) -> None:
+def test_5_3_a_conflict_below_the_commit_index_is_a_fork_and_erases_nothing(lab: Lab) -> None:
     lab.elect("n1")
     lab.propose(b"committed")
     lab.run_s(0.1)
@@ -151,8 +151,11 @@ def test_5_3_a_conflict_below_the_commit_index_stops_the_node(lab: Lab) -> None:
     other = LogEntry(committed, 9, b"\x00other")
     previous = follower.journal.entry(committed - 1)
 
-    with pytest.raises(EngineStoppedError, match=f"entry {committed} of term 1 is committed here"):
-        follower.engine.receive("n3", AppendEntries(9, 1, previous.index, previous.term, [other]))
+    follower.engine.receive("n3", AppendEntries(9, 1, previous.index, previous.term, [other]))
+
+    assert follower.engine.forks.peers == {"n3": committed}
+    assert follower.engine.leader is None
+    assert follower.journal.entry(committed).payload == b"\x00committed"
 
 
 def test_5_3_persistence_comes_before_the_acknowledgement(lab: Lab) -> None:

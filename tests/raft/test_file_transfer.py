@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.errors import ProtocolError, StorageError
-from raftpay.raft.io.file_transfer import TIMEOUT_S, FileTransfers, entry_name, write_chunk
+from raftpay.raft.io.file_transfer import TIMEOUT_S, Download, FileTransfers, entry_name, write_chunk
 from raftpay.raft.messages import FileChunk, FileFetch, Message
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.storage.atomic_files import read_whole
@@ -187,3 +187,40 @@ def test_a_file_that_cannot_be_opened_is_withheld_but_not_reported_as_damaged(mo
     peers.deliver()
 
     assert (givers, damaged) == ([None], [])
+
+
+@pytest.mark.parametrize(
+    ("count", "size_bytes", "damaged", "following"),
+    [
+        (0, 10_000, None, []),
+        (2, 10_000, None, [2, 3]),
+        (99, 10_000, None, [2, 3, 4, 5, 6]),
+        (99, 3 * 192, None, [2, 3, 4]),
+        (99, 10_000, 5, [2, 3, 4]),
+    ],
+    ids=["none wanted", "by count", "to the end of the term", "by size", "up to a damaged one"],
+)
+def test_an_entry_comes_with_those_that_follow_it(count, size_bytes, damaged, following) -> None:
+    peers = Peers("n1", "n2")
+    journal = peers.files["n2"].journal
+    for index in range(1, 9):
+        journal.append(index, 1 if index <= 6 else 2, bytes([index]) * 150)
+    journal = peers.files["n2"].journal = Journal.open(peers.disks["n2"], JournalOptions(reserve_bytes=0))
+    if damaged:
+        peers.disks["n2"].flip_bit(journal.segments[0].file.name, journal.segments[0].offset_of(damaged) + 50)
+    givers = []
+    download = Download(
+        entry_name(1, 1),
+        1000,
+        lambda *_: None,
+        givers.append,
+        ["n2"],
+        following_count=count,
+        following_bytes=size_bytes,
+    )
+
+    peers.files["n1"].begin(download)
+    peers.deliver()
+
+    assert givers == ["n2"]
+    assert download.following == tuple(bytes([index]) * 150 for index in following)

@@ -1,4 +1,4 @@
-"""What a release must pass, and the rows of its table. The sizes make all of it fit into two hours on two cores."""
+"""What a release must pass, and the rows of its table. The sizes make all of it take about 140 minutes on two cores."""
 
 from raftpay_lab.drills.faults import KINDS
 from tests.release_check import counts
@@ -51,6 +51,7 @@ STEPS = [
     Step("fuzz-http", "make fuzz-http", 10, counts.of_pytest, cores=2),
     FAILPOINTS,
     *SIMULATOR,
+    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 35, totals(cases=r"^([\d,]+) cases, 0 failed$")),
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
@@ -92,6 +93,7 @@ ROWS = [
     Row("tests", (*names(TIERS), "upstream-bugs"), "{tests:,} passed, {skipped:,} skipped"),
     Row("branch coverage", ("probes", "coverage"), "{percent} %: {reached:,} of {branches:,} branches"),
     Row("simulator", names(SIMULATOR), "{seeds:,} fresh seeds, {hours:.1f} simulated hours"),
+    Row("faults of one disk", ("disk-faults",), "{cases:,} cases"),
     Row("mutants", ("mutants",), "{caught} of {mutants} caught"),
     Row(
         "real processes",

@@ -401,3 +401,44 @@ def test_a_power_loss_at_any_step_leaves_the_old_journal_or_the_new_one() -> Non
                 outcomes.add("old")
             assert entries(disk) == log
     assert outcomes == {"old", "new"}
+
+
+def test_a_lost_journal_takes_a_few_requests_for_each_term_and_logs_its_progress(caplog) -> None:
+    log = log_of([1] * 80 + [2] * 80 + [4] * 80)
+    disk = disk_with(log)
+    for name in disk.list("journal"):
+        disk.lose(f"journal/{name}")
+    damage = damaged_log(disk)
+    peer = Peer(served(log).get)
+
+    with caplog.at_level("INFO"):
+        asyncio.run(damage.fetcher(peer).fill_gaps())
+    damage.journal.write(NO_SNAPSHOT)
+
+    assert entries(disk) == log
+    assert peer.requests < 20
+    assert caplog.messages.count("fetching lost entries") == 3
+
+
+def test_a_journal_is_not_written_without_a_synced_entry() -> None:
+    disk = disk_with(log_of(TERMS))
+    disk.flip_bit(SEGMENT, place(8) + 50)
+
+    with pytest.raises(AssertionError, match="entry 8 may have been acknowledged"):
+        salvaged(disk).write(NO_SNAPSHOT)
+
+
+@pytest.mark.parametrize("stale_count", [2, 5, 7])
+@pytest.mark.parametrize("new_count", [4, 7, 30])
+def test_entries_that_a_truncation_removed_never_return_with_an_older_segment(stale_count, new_count) -> None:
+    disk = disk_with(log_of([1] * 3 + [2] * stale_count))
+    older = disk.files()[SEGMENT]
+    log = log_of([1] * 3 + [4] * new_count)
+    with closing(Journal.open(disk, TINY)) as journal:
+        journal.truncate_from(4)
+        for entry in log[3:]:
+            journal.append(entry.index, entry.term, entry.payload)
+        journal.sync()
+    disk.put_files({SEGMENT: older})
+
+    assert not salvaged(disk).is_usable or repair(disk, log) is not None

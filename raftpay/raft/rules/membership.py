@@ -18,18 +18,11 @@ from msgspec.structs import replace
 from raftpay.errors import DiskFullError
 from raftpay.raft import configurations
 from raftpay.raft.configurations import SPARES_VERSION, Members, regular_members, voters
-from raftpay.raft.log import RaftLog
+from raftpay.raft.log import RaftLog, saved_watermarks
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.history_copies import HistoryCopies
 from raftpay.raft.rules.timing import AdaptiveTimeouts, Clock
-from raftpay.storage.hard_state import HardStateFile
-
-_decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
-
-
-def saved_watermarks(hard_state: HardStateFile) -> dict[str, Watermark]:
-    return _decoder.decode(hard_state.watermarks) if hard_state.watermarks else {}
 
 
 class PeerWatermarks:

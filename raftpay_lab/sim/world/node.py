@@ -275,7 +275,8 @@ class SimNode:
         asides = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
 
         def received(peer: str, message: Message) -> None:
-            timing_checker.received(process.raft, message)
+            if peer not in process.raft._engine.forks.peers:
+                timing_checker.received(process.raft, message)
             if isinstance(message, HeartbeatReply) and message.term == process.raft.term:
                 process.heard_s[peer] = world.schedule.now_s
             process.events.received(peer, message)

@@ -1,0 +1,181 @@
+"""A sample of the table with real files and power cuts, and the runbook's way out of a fork."""
+
+import json
+import re
+import shlex
+from contextlib import closing
+
+import pytest
+
+from raftpay.errors import StorageError
+from raftpay.storage.directory import DataDirectory
+from tests.disk_faults.damage import NO_FAULT, Damage, Fault, kind_of
+from tests.disk_faults.real import (
+    BEHIND,
+    DAMAGED,
+    INTACT,
+    PAID,
+    SETTINGS,
+    after_power_cut,
+    check_paid,
+    command,
+    pay,
+    pay_with_one_behind,
+    read_files,
+    write_files,
+)
+from tests.disk_faults.simulated import Stop, stopped_cluster
+from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Nodes, unpack
+
+pytestmark = pytest.mark.long
+
+SEGMENT = "journal/00000001.seg"
+# A simulated node is given its disk and takes no measurements, so these files are damaged only here.
+UNSIMULATED = ("identity", "lock", "indicators")
+
+
+@pytest.fixture(scope="module")
+def cut(processes, tmp_path_factory):
+    return after_power_cut(tmp_path_factory.mktemp("cut"))
+
+
+@pytest.fixture
+def nodes(processes, tmp_path):
+    made = Nodes(tmp_path / "cluster", SETTINGS)
+    yield made
+    made.kill_all()
+
+
+def put(nodes, files):
+    for name in nodes.names:
+        write_files(nodes.config.node(name).data, files[name])
+
+
+def wait_logged(nodes, name, words):
+    nodes.wait(lambda: words in nodes.log_path(name).read_text() or None, DEADLINE_S, f"no {words!r}", watched=[])
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        NO_FAULT,
+        Fault("journal/marks", Damage.MISSING),
+        Fault("journal-marks", Damage.EMPTY),
+        *(Fault("indicators", damage) for damage in Damage if damage is not Damage.NONE),
+    ],
+    ids=str,
+)
+def test_after_a_power_cut_a_majority_with_its_entries_is_enough(cut, nodes, fault):
+    put(nodes, cut | {DAMAGED: fault.strike(cut[DAMAGED], cut["older"])})
+
+    nodes.run(PRESENT, DAMAGED, BEHIND)
+
+    check_paid(nodes, PAID)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(Fault(SEGMENT, Damage.LAST_PAGE), marks=pytest.mark.medium),
+        Fault(SEGMENT, Damage.CUT),
+        Fault(SEGMENT, Damage.MISSING),
+        Fault("journal/", Damage.MISSING),
+        Fault("journal/", Damage.OLDER),
+    ],
+    ids=str,
+)
+def test_a_node_that_has_lost_entries_waits_for_the_intact_one(cut, nodes, fault):
+    put(nodes, cut | {DAMAGED: fault.strike(cut[DAMAGED], cut["older"])})
+
+    nodes.run(PRESENT, DAMAGED, BEHIND)
+    wait_logged(nodes, DAMAGED, "asking the peers")
+    nodes.run(PRESENT, INTACT)
+
+    wait_logged(nodes, DAMAGED, "repaired at the start")
+    nodes.kill(INTACT)
+    check_paid(nodes, PAID)
+
+
+def test_a_node_with_an_older_hard_state_does_not_start(cut, nodes):
+    put(nodes, cut | {DAMAGED: Fault("hard_state", Damage.OLDER).strike(cut[DAMAGED], cut["older"])})
+
+    nodes.run(PRESENT)
+
+    wait_logged(nodes, DAMAGED, "hard_state: it is an older version")
+    check_paid(nodes, PAID)
+
+
+def test_the_simulator_has_every_other_kind_of_file(cut, simulator):
+    simulated = {kind_of(name) for files in stopped_cluster(3, Stop.KILL).files.values() for name in files}
+
+    assert {kind_of(name) for name in cut[DAMAGED]} - simulated == set(UNSIMULATED)
+
+
+@pytest.mark.parametrize("damage", [Damage.MISSING, Damage.EMPTY, Damage.CUT, Damage.FIRST_PAGE])
+def test_a_damaged_identity_is_refused_and_a_damaged_lock_is_harmless(cut, tmp_path, damage):
+    def open_after(name):
+        write_files(tmp_path, Fault(name, damage).strike(cut[DAMAGED], {}))
+        return DataDirectory.open(tmp_path, cluster_id="test", node_name=DAMAGED)
+
+    with pytest.raises(StorageError, match="identity"):
+        open_after("identity")
+    with closing(open_after("lock")):
+        assert read_files(tmp_path)[SEGMENT] == cut[DAMAGED][SEGMENT]
+
+
+@pytest.mark.parametrize("is_old_first", [True, False], ids=["cut under 0.6.0", "cut under this release"])
+def test_after_a_power_cut_the_two_releases_open_each_others_data(earlier_releases, nodes, tmp_path, is_old_first):
+    old = unpack(next(release for release in RELEASES if release.hold == "0.6.0"), tmp_path / "old")
+    first, second = (old, PRESENT) if is_old_first else (PRESENT, old)
+    put(nodes, after_power_cut(tmp_path, first))
+    paid = list(PAID)
+
+    for code in (second, first, second):
+        nodes.run(code, DAMAGED, BEHIND)
+        paid.append(f"more-{len(paid)}")
+        pay(nodes, paid[-1:])
+        check_paid(nodes, paid)
+        nodes.kill(DAMAGED)
+        nodes.kill(BEHIND)
+
+
+@pytest.mark.medium
+def test_a_fork_is_reported_and_the_runbook_brings_all_payments_back(nodes, capsys, monkeypatch):
+    later = ["paid-later-1", "paid-later-2"]
+    older = pay_with_one_behind(nodes)
+    nodes.kill(INTACT)
+    nodes.kill(DAMAGED)
+    write_files(nodes.config.node(DAMAGED).data, older)
+    nodes.run(PRESENT, DAMAGED, BEHIND)
+    nodes.wait_leader(timeout_s=DEADLINE_S)
+    pay(nodes, later)
+    nodes.run(PRESENT, INTACT)
+    wait_logged(nodes, INTACT, "the log has forked")
+    nodes.wait_answer(INTACT)
+
+    for name in ("status", "doctor"):
+        capsys.readouterr()
+        assert command(nodes, name, "--json") == 1
+        report = json.loads(capsys.readouterr().out)
+        assert [finding["condition"] for finding in report["findings"]] == ["log_forked"]
+        assert "rebuild" not in str(report["findings"])
+    for name in nodes.names:
+        nodes.stop_node(name)
+    assert command(nodes, "node", "rebuild", "--name", INTACT) != 0
+    assert "may have the only copy" in " ".join(capsys.readouterr().err.split())
+    monkeypatch.chdir(nodes.directory)
+    for name in nodes.names:
+        nodes.config.node(name).data.rename(f"{name}-old")
+    assert command(nodes, "recover", "plan", "n1-old", "n2-old") != 0
+    assert "one side only" in " ".join(capsys.readouterr().err.split())
+
+    section = (PRESENT.root / "docs/runbook.md").read_text().partition("## The log has forked")[2].partition("\n## ")[0]
+    steps = [shlex.split(line) for line in re.findall(r"^ +raftpay (.*)", section, re.MULTILINE)]
+    assert [words[0] for words in steps] == ["recover", "recover", "open", "reconcile", "admit"]
+    for words in steps:
+        if words[0] == "open":
+            nodes.run(PRESENT)
+        assert command(nodes, *words, *["--yes"] * (words[0] in ("open", "reconcile"))) == 0, words
+
+    check_paid(nodes, PAID + later)
+    assert command(nodes, "status") == 0

@@ -1,0 +1,165 @@
+"""n1 and n2 acknowledge a payment while n3 is down, and then the whole disk of n2 is rolled back."""
+
+import copy
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.raft.io.transport import HELLO_BYTES_MAX
+from raftpay.raft.messages import LogOutline, TermStart, encode
+from raftpay.raft.outline import TERMS_MAX, try_find_fork
+from tests.raft.engine_group import FREQUENT, Lab
+
+
+@pytest.fixture
+def lab(clock):
+    return Lab(clock, snapshots=FREQUENT)
+
+
+def start(lab, *names):
+    for name in names:
+        lab.start(name)
+    lab.connect_all()
+
+
+def pay(lab, prefix, count):
+    for number in range(count):
+        assert lab.propose(b"%s %d" % (prefix, number))
+        lab.run_s(0.02)
+    lab.run_s(0.1)
+
+
+def roll_back(lab, *, elections=0, payments=1):
+    """Leave all nodes down, and return the right disk of n2. Nobody has seen n2 hang up."""
+    lab.elect("n1")
+    pay(lab, b"shared", 1)
+    older = copy.deepcopy(lab.disks["n2"])
+    lab.kill("n3")
+    for _ in range(elections):
+        lab.members["n1"].engine.state.step_down()
+        lab.elect("n1")
+    pay(lab, b"lost", payments)
+    lab.kill("n1")
+    lab.kill("n2")
+    right = lab.disks["n2"]
+    lab.disks["n2"] = older
+    return right
+
+
+def fork(lab, payments=1):
+    start(lab, "n2", "n3")
+    lab.elect("n3")
+    pay(lab, b"later", payments)
+    start(lab, "n1")
+
+
+def forks(lab):
+    return {name: sorted(member.engine.forks.peers) for name, member in lab.members.items()}
+
+
+@pytest.mark.parametrize("elections", [0, 1, 2], ids=["older term", "same term", "newer term"])
+@pytest.mark.parametrize("lost_count", [1, 120], ids=["one lost", "lost ones compacted"])
+@pytest.mark.parametrize("later_count", [1, 150], ids=["one later", "later ones compacted"])
+def test_each_side_keeps_its_log_and_the_majority_goes_on(lab, elections, lost_count, later_count):
+    roll_back(lab, elections=elections, payments=lost_count)
+    lab.history.clear()
+    lab.leaders.clear()
+    fork(lab, later_count)
+    kept = lab.members["n1"].engine.log.outline()
+    assert (lab.members["n1"].journal.first_index > 5) == (lost_count > 1)
+    assert (lab.members["n3"].journal.first_index > 5) == (later_count > 1)
+
+    lab.run_s(2.0)
+    pay(lab, b"more", 1)
+
+    assert forks(lab) == {"n1": ["n2", "n3"], "n2": ["n1"], "n3": ["n1"]}
+    assert lab.members["n1"].engine.log.outline() == kept
+    assert lab.acknowledged[-1] == b"more 0"
+
+
+def test_a_fork_is_remembered_after_a_restart_and_beyond_the_outline(lab, monkeypatch):
+    roll_back(lab)
+    fork(lab)
+    lab.kill("n1", power_loss=True)
+    monkeypatch.setattr("raftpay.raft.outline.TERMS_MAX", 1)
+    lab.members["n3"].engine.state.step_down()
+    lab.elect("n3")
+    pay(lab, b"more", 150)
+
+    start(lab, "n1")
+    lab.run_s(2.0)
+
+    assert lab.members["n1"].engine.forks.evidence == "From entry 4 on, n1 has another log than n2, n3"
+    assert lab.members["n1"].journal.entry(4).payload == b"\0lost 0"
+
+
+def test_a_fork_ends_for_a_node_that_gives_up_its_data(lab):
+    roll_back(lab)
+    fork(lab)
+
+    lab.wipe("n1")
+    lab.run_s(2.0)
+
+    assert forks(lab) == {"n1": [], "n2": [], "n3": []}
+    assert lab.members["n1"].applied == lab.members["n3"].applied
+
+
+def test_a_fork_ends_between_nodes_whose_logs_agree_again(lab):
+    right = roll_back(lab)
+    fork(lab)
+    lab.leaders.clear()
+    lab.kill("n2")
+    lab.disks["n2"] = right
+
+    start(lab, "n2")
+    lab.run_s(3.0)
+
+    assert forks(lab) == {"n1": ["n3"], "n2": ["n3"], "n3": ["n1", "n2"]}
+    assert lab.members["n2"].journal.entry(4).payload == b"\0lost 0"
+
+
+def test_nobody_is_elected_without_what_a_peer_has_shown_to_be_committed(lab):
+    roll_back(lab)
+    start(lab, "n1", "n3")
+    lab.kill("n1")
+
+    start(lab, "n2")
+    lab.run_s(3.0)
+    assert lab.leader() is None
+
+    start(lab, "n1")
+    lab.run_s(3.0)
+    lab.check_outcome()
+
+
+def test_a_fork_that_no_hello_has_shown_is_seen_before_the_leaders_snapshot(lab):
+    roll_back(lab)
+    start(lab, "n2", "n3")
+    early_hello = lab.members["n3"].engine.hello("n1")
+    lab.elect("n3")
+    pay(lab, b"later", 150)
+    lab.members["n3"].engine.hello = lambda _: early_hello
+
+    lab.start("n1")
+    lab.connect("n3", "n1")
+    lab.run_s(0.2)
+
+    assert forks(lab)["n1"] == ["n3"]
+
+
+def test_the_uncommitted_end_of_a_deposed_leader_is_no_fork():
+    shared = TermStart(1, 2, 3, 77)
+    deposed = LogOutline(term=3, committed_index=5, last_index=9, starts=(shared, TermStart(3, 6, 7, 88)))
+    leader = LogOutline(term=4, committed_index=12, last_index=12, starts=(shared, TermStart(2, 6), TermStart(4, 7)))
+
+    assert try_find_fork(deposed, leader) is None
+    assert try_find_fork(replace(deposed, committed_index=6), leader) == 6
+    assert try_find_fork(replace(deposed, starts=(shared, TermStart(5, 6))), leader) == 6
+
+
+def test_the_longest_outline_fits_into_a_hello(lab):
+    start = TermStart(2**32 - 1, 2**63, 2**63, 2**32 - 1)
+    outline = LogOutline(2**32 - 1, 2**63, 2**63, (start,) * TERMS_MAX)
+    names = dict.fromkeys(("cluster_id", "sender", "receiver", "address"), "x" * 255)
+
+    assert len(encode(replace(lab.members["n1"].engine.hello("n2"), outline=outline, **names))) < HELLO_BYTES_MAX - 16

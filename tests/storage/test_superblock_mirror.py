@@ -1,0 +1,143 @@
+"""What the file `journal-marks` proves after the worst power failure, and what happens without that file."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import CorruptionError, DiskFullError
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
+from raftpay.storage.disk_space import reserved_bytes, try_refill_reserve
+from raftpay.storage.journal import Journal
+from raftpay.storage.journal_format import SuperblockSlot, decode_superblock_slot
+from raftpay.storage.superblock_mirror import MIRROR_NAME
+from raftpay_lab.sim.world.disk import SimDisk, SimFile
+from tests.storage.journal_model import TINY
+
+
+def disk_of(files):
+    disk = SimDisk()
+    disk.put_files(files)
+    return disk
+
+
+def append(journal, count):
+    for _ in range(count):
+        journal.append(journal.last_index + 1, 1, b"x" * 100)
+
+
+@pytest.fixture
+def disk():
+    return SimDisk()
+
+
+@pytest.fixture
+def journal(disk):
+    opened = Journal.open(disk, TINY)
+    append(opened, 30)
+    opened.sync()
+    return opened
+
+
+def check_mirror_proves(disk, index):
+    with pytest.raises(CorruptionError, match=f"entries up to {index} were synced"):
+        Journal.open(disk_of({MIRROR_NAME: disk.synced_files()[MIRROR_NAME]}), TINY)
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [lambda _: None, lambda journal: journal.compact_to(20), lambda journal: journal.truncate_from(34)],
+    ids=["nothing", "a compaction", "a truncation"],
+)
+def test_what_a_sync_reports_is_in_the_mirror_whatever_happened_meanwhile(disk, journal, meanwhile):
+    append(journal, 5)
+    job = journal.begin_sync()
+    meanwhile(journal)
+    job.run()
+
+    assert journal.complete_sync(job) == journal.last_index
+    check_mirror_proves(disk, journal.last_index)
+
+
+def test_a_torn_slot_loses_only_the_sync_that_was_not_reported(disk, journal):
+    for _ in range(3):
+        append(journal, 1)
+        job = journal.begin_sync()
+        disk.flip_bit(MIRROR_NAME, job.mark.offset + 30)
+        check_mirror_proves(disk, journal.synced_index)
+        job.run()
+        journal.complete_sync(job)
+
+
+def test_a_vote_during_a_sync_is_kept(disk, journal):
+    append(journal, 1)
+    job = journal.begin_sync()
+    journal.record_ballot(7)
+    job.run()
+    journal.complete_sync(job)
+
+    assert Journal.open(disk_of(disk.synced_files()), TINY).ballot == 7
+
+
+def test_the_commit_index_survives_a_kill_at_once_and_a_power_failure_after_one_sync(disk, journal):
+    journal.record_commit(30)
+    assert Journal.open(disk_of(disk.files()), TINY).committed_index == 30
+    assert journal.begin_sync() is None
+
+    job = journal.begin_sync(saves_commit=True)
+    job.run()
+    journal.complete_sync(job)
+
+    assert Journal.open(disk_of(disk.synced_files()), TINY).committed_index == 30
+    assert journal.begin_sync(saves_commit=True) is None
+
+
+def test_a_full_disk_that_copies_on_write_takes_the_mirror_from_the_reserve(disk, journal, monkeypatch):
+    write = SimFile.pwrite
+    assert try_refill_reserve(disk, 100_000)
+
+    def write_if_room(file, data, offset):
+        if file.name == MIRROR_NAME and reserved_bytes(disk) == 100_000:
+            raise DiskFullError("no room")
+        write(file, data, offset)
+
+    monkeypatch.setattr(SimFile, "pwrite", write_if_room)
+    append(journal, 1)
+
+    assert journal.sync() == 31
+    check_mirror_proves(disk, 31)
+
+
+@pytest.mark.parametrize("name", [MIRROR_NAME, "journal/marks"])
+def test_either_file_is_written_anew_if_it_cannot_be_read(disk, journal, name):
+    disk.fail_sectors(name, 0, 1 << 20)
+
+    assert Journal.open(disk, TINY).last_index == 30
+    assert not disk.damaged()
+    check_mirror_proves(disk, 30)
+
+
+def test_the_journal_of_another_directory_is_refused(disk, journal):
+    other = SimDisk(seed=1)
+    Journal.open(other, TINY)
+    other.put_files({MIRROR_NAME: disk.files()[MIRROR_NAME]})
+
+    with pytest.raises(CorruptionError, match="not the one that journal-marks describes"):
+        Journal.open(other, TINY)
+
+
+def test_a_slot_that_an_earlier_release_has_overwritten_has_no_term():
+    slot = SuperblockSlot(4, 1, 2, 1, 30, 0, 0, 29, synced_term=3, ballot=7)
+    later = replace(slot, sequence=6, synced_index=40)
+    earlier_bytes = 80
+
+    _, found = decode_superblock_slot(later.encode()[:earlier_bytes] + slot.encode()[earlier_bytes:])
+
+    assert found == replace(later, synced_term=0, ballot=0)
+
+
+def test_a_node_that_has_voted_does_not_start_without_both_journal_and_mirror(disk):
+    StoredReplica.open(disk, ReplicaOptions(TINY)).hard_state.save(1, "n2")
+    left = disk_of({"hard_state": disk.files()["hard_state"]})
+
+    for _ in range(2):
+        with pytest.raises(CorruptionError, match="this node had a journal"):
+            StoredReplica.open(left, ReplicaOptions(TINY))
