@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import dataclass, fields, replace
 from enum import Enum
 from functools import cache, partial
-from itertools import permutations
+from itertools import permutations, product
 
 from msgspec import structs
 
@@ -37,7 +37,7 @@ from raftpay_lab.sim.world.network import Network
 from raftpay_lab.sim.world.node import SimWorld, leader_of
 from raftpay_lab.sim.world.runtime import SimScheduler
 from raftpay_lab.sim.world.sockets import Sockets
-from tests.disk_faults.damage import NO_FAULT, ROLLBACK, WIPE, Fault, Files, faults_of
+from tests.disk_faults.damage import NO_FAULT, ROLLBACK, WIPE, Damage, Fault, Files, faults_of
 
 SETTINGS = settings.SimSettings(
     0.095,
@@ -53,6 +53,8 @@ SETTINGS = settings.SimSettings(
 # These give every kind of file, and a newest segment of two pages with payments that no snapshot has.
 PAID_BY_ALL = 75
 PAID_BY_MAJORITY = 60
+# An older version is also tried without a new term, and after so few payments that no snapshot has any of them.
+FEW_PAID = 2
 ELECTION_S = 1.5
 GREETING_S = 0.05
 PATIENCE_S = 20.0
@@ -80,9 +82,11 @@ class Case:
     fault: Fault
     # The nodes in the order in which they start, as D (damaged), I (intact) and B (behind). "" starts all at once.
     order: str
+    paid_count: int = PAID_BY_MAJORITY
 
     def __str__(self):
-        return f"{self.nodes} nodes, {self.stop.value}, {self.victim}, {self.fault}, order {self.order or 'at once'}"
+        situation = f"{self.nodes} nodes, {self.paid_count} paid, {self.stop.value}, {self.victim}"
+        return f"{situation}, {self.fault}, order {self.order or 'at once'}"
 
 
 class ForkedInvariants(RaftInvariants):
@@ -199,7 +203,7 @@ class Stopped:
 
 
 @cache
-def stopped_cluster(nodes, stop) -> Stopped:
+def stopped_cluster(nodes, stop, paid_count=PAID_BY_MAJORITY) -> Stopped:
     with without_logs_and_gc(), closing(Run(nodes, 0, scrub=ScrubConfig(interval_s=0.5))) as run:
         run.cluster.start()
         run.cluster.bootstrap()
@@ -212,10 +216,11 @@ def stopped_cluster(nodes, stop) -> Stopped:
         for member in behind:
             run.stop(member, is_clean=True)
         run.pay(3)
-        first = leader_of(run.cluster.members)
-        first.hand_over()
-        run.demand("a handover", lambda: run.is_served() and first.role == "follower")
-        run.pay(PAID_BY_MAJORITY)
+        if paid_count > FEW_PAID:
+            first = leader_of(run.cluster.members)
+            first.hand_over()
+            run.demand("a handover", lambda: run.is_served() and first.role == "follower")
+        run.pay(paid_count)
         leader = leader_of(run.cluster.members)
         majority = [leader, *(member for member in run.cluster.members if member.role == "follower")]
         for member in majority:
@@ -233,18 +238,17 @@ def orders(nodes):
 
 
 def cases(nodes) -> Iterator[Case]:
-    for stop in Stop:
-        stopped = stopped_cluster(nodes, stop)
-        for victim in ("leader", "follower"):
-            name = stopped.victim(victim)
-            for fault in faults_of(stopped.files[name], stopped.older[name]):
-                for order in orders(nodes):
-                    yield Case(nodes, stop, victim, fault, order)
+    for paid_count, stop, victim in product((PAID_BY_MAJORITY, FEW_PAID), Stop, ("leader", "follower")):
+        stopped = stopped_cluster(nodes, stop, paid_count)
+        name = stopped.victim(victim)
+        for fault in faults_of(stopped.files[name], stopped.older[name]):
+            if paid_count == PAID_BY_MAJORITY or fault.damage is Damage.OLDER:
+                yield from (Case(nodes, stop, victim, fault, order, paid_count) for order in orders(nodes))
 
 
 def try_case(case) -> Outcome:
     """Raises ViolationError."""
-    stopped = stopped_cluster(case.nodes, case.stop)
+    stopped = stopped_cluster(case.nodes, case.stop, case.paid_count)
     with without_logs_and_gc(), closing(_damaged_cluster(case, stopped)) as run:
         _start(run, case, stopped)
         return _judge(run, case, run.members[stopped.victim(case.victim)])
@@ -269,7 +273,8 @@ def _damaged_cluster(case, stopped):
     victim = stopped.victim(case.victim)
     files = stopped.files | {victim: case.fault.strike(stopped.files[victim], stopped.older[victim])}
     for name, member in run.members.items():
-        member.disk.put_files(files[name])
+        damaged = [file for file, data in stopped.files[name].items() if files[name].get(file) != data]
+        member.disk.put_files(files[name], damaged=damaged)
     run.members[victim].is_damaged = case.fault != NO_FAULT
     if case.fault in (ROLLBACK, WIPE):
         run.invariants.forget(victim)

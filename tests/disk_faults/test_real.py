@@ -175,7 +175,7 @@ def test_a_fork_is_reported_and_the_runbook_brings_all_payments_back(nodes, caps
     for words in steps:
         if words[0] == "open":
             nodes.run(PRESENT)
-        assert command(nodes, *words, *["--yes"] * (words[0] in ("open", "reconcile"))) == 0, words
+        assert command(nodes, *words, *["--yes"] * (words[0] != "recover")) == 0, words
 
     check_paid(nodes, PAID + later)
     assert command(nodes, "status") == 0

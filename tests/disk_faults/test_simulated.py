@@ -49,6 +49,7 @@ def nothing(*_):
     return None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "words"),
     [
@@ -57,7 +58,7 @@ def nothing(*_):
         (HardStateFile, "check_ballot", nothing, ("kill", "hard_state: older version")),
         (Forks, "compare", nothing, ("kill", str(ROLLBACK))),
         (Forks, "lacks_committed_entry", nothing, ("power cut", str(ROLLBACK))),
-        (Journal, "record_commit", nothing, ("power cut", str(ROLLBACK))),
+        (Journal, "record_commit", nothing, ("2 paid, power cut", str(ROLLBACK))),
     ],
     ids=["second sync", "mirror", "ballot", "outline", "vote rule", "stored commit index"],
 )

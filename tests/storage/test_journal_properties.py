@@ -181,7 +181,7 @@ def is_usable(journal: Journal) -> bool:
 def test_a_full_disk_refuses_appends_and_changes_nothing_else(
     steps: list[tuple[str, int, int]], spare: int, seed: int
 ) -> None:
-    disk = SimDisk(seed, capacity_bytes=16_000 + spare)
+    disk = SimDisk(seed, capacity_bytes=32_384 + spare)
     bench = Bench(disk)
 
     for step in steps:

@@ -13,7 +13,7 @@ The same seed and the same calls always give the same losses.
 """
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -366,10 +366,12 @@ class SimDisk:
         """Return the files as the worst power failure would leave them, which loses every unsynced change."""
         return {name: inode.synced_content() for name, inode in sorted(self._synced_names.items())}
 
-    def put_files(self, files: Mapping[str, bytes]) -> None:
-        """Durably create or replace these files."""
+    def put_files(self, files: Mapping[str, bytes], *, damaged: Collection[str] = ()) -> None:
+        """Durably create or replace these files. `damaged` names those that count as corrupt, or else as lost."""
+        self._lost.update(name for name in damaged if name not in files)
         for name, content in files.items():
             inode = _Inode()
+            inode.is_spoiled = name in damaged
             inode.data += content.rstrip(b"\0")
             inode.size = inode.synced_size = len(content)
             self._names[name] = self._synced_names[name] = inode

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftpay.raft.state_machine import RETRY_S
-from raftpay.storage import atomic_files
+from raftpay.storage import disk_space
 from raftpay_lab.sim.checks import scrub_checks
 from raftpay_lab.sim.scenarios import full_disks
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario
@@ -46,7 +46,7 @@ def test_nodes_run_and_scrub_with_derived_files_in_memory_and_write_them_later()
 
 
 def test_a_reserve_that_is_given_up_all_at_once_is_found(monkeypatch) -> None:
-    monkeypatch.setattr(atomic_files, "release_reserve", lambda disk, _size: disk.remove("reserve"))
+    monkeypatch.setattr(disk_space, "release_reserve", lambda disk, _size: disk.remove("reserve"))
 
     outcomes = (simulate(SimPlan(seed, requests=20, kinds=("full",), only=())) for seed in range(1, 9))
 
