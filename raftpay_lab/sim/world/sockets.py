@@ -223,6 +223,9 @@ class _Server:
 class ConnectedLoop(NodeLoop):
     """A simulated event loop that can also open and accept TCP connections."""
 
+    # This keeps `dial` from asking the real resolver.
+    knows_names: Final = True
+
     def __init__(self, sockets: Sockets, address: str, *, rate: float, offset_s: float) -> None:
         super().__init__(sockets.schedule, rate=rate, offset_s=offset_s)
         self._sockets = sockets
