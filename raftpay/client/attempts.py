@@ -15,6 +15,7 @@ from raftpay.client.connection import Connection, ConnectionPool, OnReply, Reply
 from raftpay.client.live_ledger import COPY_SKIP_REASON
 from raftpay.client.retries import Decision, Destination, GiveUp, Retry, RetryState
 from raftpay.client.routing import Router
+from raftpay.wire.names import DnsPendingError
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
 # Builds a request's parameters anew for each attempt, since a retry leaves out the events of callers that gave up.
@@ -160,6 +161,8 @@ async def _attempt(
         sent = connection.ask(retry_state.method_for(connection.epoch), make_params(), retry_state.wait_s)
     except TokenRefusedError as error:
         return retry_state.refused(RpcError("forbidden", str(error), reason="token"))
+    except DnsPendingError as error:
+        return retry_state.unresolved(str(error))
     except OSError as error:
         return retry_state.unreachable(str(error) or type(error).__name__)
     retry_state.sent()

@@ -247,6 +247,13 @@ class RetryState:
             return self._give_up()
         return self._elsewhere()
 
+    def unresolved(self, why: str) -> Decision:
+        """Record that the node's name is still being looked up. A request that has no other node waits for that."""
+        if self.has_choice:
+            return self.unreachable(why)
+        self._problem = f"{self.address}: {why}"
+        return Retry(0.0)
+
     def skip_node(self, why: str) -> Decision:
         """Move on to another node without sending anything, because this node serves the wrong ledger."""
         self._skip_reason = f"{self.address} was skipped: {why}"

@@ -4,14 +4,12 @@ A patched `threading.Thread` is a greenlet. An event loop inside a greenlet woul
 appear to them as their own running loop, and would survive a fork. This module never imports either library itself.
 """
 
-import _socket
 import asyncio
 import contextlib
 import sys
 import threading
 from collections.abc import Callable
 from importlib import import_module
-from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 if TYPE_CHECKING:
@@ -76,23 +74,6 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 class _Loop(_BaseLoop):
-    """An event loop that resolves host names in threads of its own, because neither built-in pool is safe here.
-
-    asyncio's thread pool may consist of greenlets, and delays the interpreter's exit. libuv's thread pool crashes a
-    forked child when the child exits.
-    """
-
-    async def create_connection(  # type: ignore[override]  # only as `dial` and aiohttp call it
-        self, make_protocol: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
-    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        if "sock" in options:
-            return await super().create_connection(make_protocol, **options)
-        *firsts, last = await _resolve(host)
-        for address in firsts:
-            with contextlib.suppress(OSError):
-                return await super().create_connection(make_protocol, address, port, **options)
-        return await super().create_connection(make_protocol, last, port, **options)
-
     def close(self) -> None:
         super().close()
         # gevent and eventlet create a hub (their own event loop) per thread. Destroy it, or its descriptors would leak.
@@ -103,34 +84,3 @@ class _Loop(_BaseLoop):
             hub.abort(wait=hub.running)
             with contextlib.suppress(AttributeError):  # Not every kind of hub has a poll object.
                 hub.poll.close()
-
-
-async def _resolve(host: str) -> list[str]:
-    """Return the IP addresses of a host. Raises OSError or UnicodeError."""
-    with contextlib.suppress(ValueError):
-        ip_address(host)
-        return [host]
-    loop = asyncio.get_running_loop()
-    found: asyncio.Future[list[str] | Exception] = loop.create_future()
-
-    def settle(answer: list[str] | Exception) -> None:
-        if not found.done():
-            found.set_result(answer)
-
-    def look_up(_: Join) -> None:
-        answer: list[str] | Exception
-        try:
-            answer = [str(row[4][0]) for row in _socket.getaddrinfo(host, None, 0, _socket.SOCK_STREAM)]
-        except (OSError, UnicodeError) as error:
-            answer = error
-        with contextlib.suppress(RuntimeError):  # The loop may have been closed meanwhile.
-            loop.call_soon_threadsafe(settle, answer)
-
-    try:
-        start_thread("raftpay-resolver", look_up)
-    except RuntimeError as error:
-        raise OSError(f"cannot resolve {host}: {error}") from error
-    answer = await found
-    if isinstance(answer, Exception):
-        raise answer
-    return answer

@@ -1,19 +1,21 @@
 """Opens raftpay's TCP connections and sets their socket options: listening, dialling, and blocking connections.
 
-`listen` and `dial` use the running event loop, so the simulator's loop can replace the network. Host names are resolved
-at each call, because a host may move.
+`listen` and `dial` use the running event loop, so the simulator's loop can replace the network. names.py resolves the
+host names that are dialled.
 """
 
 import asyncio
 import socket
 import struct
 import sys
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
 from raftpay.addresses import split_address
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, TlsError
+from raftpay.wire.names import is_name, resolve, resolve_blocking
 from raftpay.wire.tls import OutgoingTls, TlsContext
 from raftpay.wire.tls_transport import Handshakes, IsExpected, TlsTransport
 
@@ -38,6 +40,12 @@ _TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
 # Some Python builds, such as conda's, lack this constant, so fall back to its value in linux/tcp.h.
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+
+# If a name has further addresses, one that accepts no connection within this time is passed over.
+NEXT_ADDRESS_S: Final = 0.3
+# How often each "name:port" was dialled. Each dial begins with another of its addresses, because one may accept
+# connections and then stay silent, or be too far away for NEXT_ADDRESS_S.
+_dial_counts: Final[Counter[str]] = Counter()
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -88,7 +96,11 @@ class Listener:
 
 
 async def dial(
-    make_protocol: Callable[[], P], address: str, *, from_host: str | None = None, tls: OutgoingTls | None = None
+    make_protocol: Callable[[], P],
+    address: str,
+    *,
+    from_host: str | None = None,
+    tls: OutgoingTls | None = None,
 ) -> P:
     """Connect to "host:port", complete the TLS handshake if `tls` is given, and return the connection's protocol.
 
@@ -97,7 +109,36 @@ async def dial(
     """
     host, port = split_address(address)
     own_end = (from_host, 0) if from_host is not None and _is_ipv4(from_host) and _is_ipv4(host) else None
-    loop, protocol = asyncio.get_running_loop(), make_protocol()
+    # The simulator's network knows its hosts by name.
+    if not is_name(host) or getattr(asyncio.get_running_loop(), "knows_names", False):
+        return await _dial_one(make_protocol(), host, port, tls, own_end=own_end)
+    hosts = await resolve(host)
+    first = _dial_counts[address] % len(hosts)
+    _dial_counts[address] += 1
+    last = hosts[first - 1]
+    refusal: str | None = None
+    for one in hosts[first:] + hosts[:first]:
+        try:
+            return await _dial_one(make_protocol(), one, port, tls, accept_s=None if one == last else NEXT_ADDRESS_S)
+        except TlsError as error:
+            # This says more than that nothing listens at another of the addresses.
+            refusal = str(error)
+        except OSError:
+            if one == last and refusal is None:
+                raise
+    raise TlsError(refusal)
+
+
+async def _dial_one(
+    protocol: P,
+    host: str,
+    port: int,
+    tls: OutgoingTls | None,
+    *,
+    own_end: tuple[str, int] | None = None,
+    accept_s: float | None = None,
+) -> P:
+    loop = asyncio.get_running_loop()
     handshake: asyncio.Future[OSError | None] = loop.create_future()
 
     def on_handshake_done(_: TlsTransport, error: OSError | None) -> None:
@@ -109,10 +150,8 @@ async def dial(
             return protocol
         return TlsTransport(lambda: protocol, tls.context, on_handshake_done, server_name=tls.name)
 
-    try:
+    async with asyncio.timeout(accept_s):
         transport, _ = await loop.create_connection(make, host, port, local_addr=own_end)
-    except UnicodeError as error:
-        raise ConnectionError(f"{host!r} is not a valid host name: {error}") from error
     if tls is not None:
         try:
             refusal = await handshake
@@ -130,7 +169,7 @@ def connect(address: str, *, timeout_s: float, tls: OutgoingTls | None = None) -
 
     If the other side refuses our certificate, only the first read shows it, by raising ssl.SSLError.
     """
-    connection = socket.create_connection(split_address(address), timeout=timeout_s)
+    connection = _connect_any(*split_address(address), timeout_s)
     if tls is None:
         return connection
     try:
@@ -138,6 +177,14 @@ def connect(address: str, *, timeout_s: float, tls: OutgoingTls | None = None) -
     except BaseException:
         connection.close()
         raise
+
+
+def _connect_any(host: str, port: int, timeout_s: float) -> socket.socket:
+    *others, last = resolve_blocking(host) if is_name(host) else [host]
+    for one in others:
+        with suppress(OSError):
+            return socket.create_connection((one, port), timeout=timeout_s)
+    return socket.create_connection((last, port), timeout=timeout_s)
 
 
 def family_of(host: str) -> socket.AddressFamily:

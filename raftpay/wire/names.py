@@ -1,0 +1,133 @@
+"""Resolves the host names that a process dials, so that trouble with DNS stops as little as possible.
+
+1. Each dial asks the system again, because a host may move. Dials share a lookup that is in progress.
+2. A lookup runs to its end, and its answer counts even if nobody waits for it any more.
+3. While lookups are slow or fail, the last answer is used. Only "no such name" discards it, because the address may
+   then belong to another cluster.
+
+A lookup has a thread of its own. asyncio's pool may consist of greenlets, and delays the interpreter's exit. libuv's
+pool crashes a forked child when the child exits.
+"""
+
+import _socket
+import asyncio
+import contextlib
+import os
+import socket
+import time
+from collections.abc import Callable
+from ipaddress import ip_address
+from typing import Final
+
+from raftpay.wire.loop_thread import Join, patched_by, real_lock, start_thread
+
+# Once a lookup has taken this long, dials use the last answer.
+FRESH_ANSWER_S: Final = 0.25
+# If there is none, `resolve` raises DnsPendingError after this long, so that its caller can say what it waits for.
+FIRST_ANSWER_S: Final = 0.5
+
+
+class DnsPendingError(socket.gaierror):
+    """The first lookup of a name has no answer yet. It goes on, so try again."""
+
+
+class _NameLookup:
+    """One call of the system's resolver. It knows the addresses of the lookup before it until it has its own."""
+
+    def __init__(self, host: str, addresses: list[str]) -> None:
+        self._host = host
+        self.addresses = addresses
+        self._process = os.getpid()
+        self._began_s = time.monotonic()
+        self._error: Exception | None = None
+        self._has_ended = False
+        # These are called in the lookup's thread. Add one first, and then check `is_running`.
+        self.on_end: Final[set[Callable[[], object]]] = set()
+
+    @property
+    def is_running(self) -> bool:
+        return not self._has_ended and self._process == os.getpid()
+
+    @property
+    def patience_s(self) -> float:
+        return max(0.0, self._began_s + FRESH_ANSWER_S - time.monotonic()) if self.addresses else FIRST_ANSWER_S
+
+    def start(self) -> None:
+        try:
+            start_thread("raftpay-resolver", self._run)
+        except RuntimeError as error:
+            self._error = error
+            self._has_ended = True
+
+    def _run(self, _: Join) -> None:
+        try:
+            rows = (_socket if patched_by() else socket).getaddrinfo(self._host, None, 0, socket.SOCK_STREAM)
+            self.addresses = list(dict.fromkeys(str(row[4][0]) for row in rows))
+        except (OSError, ValueError) as error:
+            self._error = error
+            if isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME:
+                self.addresses = []
+        finally:
+            self._has_ended = True
+        for notify in self.on_end.copy():
+            notify()
+
+    def answer(self) -> list[str]:
+        if addresses := self.addresses:
+            return addresses
+        if self._error is None:
+            raise DnsPendingError(f"DNS has not answered for {self._host} yet: check the name servers")
+        if isinstance(self._error, ValueError):
+            raise ConnectionError(f"{self._host!r} is not a valid host name: {self._error}")
+        raise socket.gaierror(f"DNS cannot resolve {self._host}: {self._error}")
+
+
+# The latest lookup of each name. A process dials only the few names of its clusters.
+_lookups: Final[dict[str, _NameLookup]] = {}
+
+
+def is_name(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return True
+    return False
+
+
+async def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a name, within FIRST_ANSWER_S. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[None] = loop.create_future()
+
+    def notify() -> None:
+        with contextlib.suppress(RuntimeError):  # The loop may have been closed meanwhile.
+            loop.call_soon_threadsafe(ended.set_result, None)
+
+    lookup = _begin(host)
+    lookup.on_end.add(notify)
+    try:
+        if lookup.is_running:
+            await asyncio.wait([ended], timeout=lookup.patience_s)
+    finally:
+        lookup.on_end.discard(notify)
+    return lookup.answer()
+
+
+def resolve_blocking(host: str) -> list[str]:
+    """Like `resolve`, but wait for a first answer as long as the system's resolver does."""
+    ended = real_lock()
+    ended.acquire()
+    lookup = _begin(host)
+    lookup.on_end.add(ended.release)
+    if lookup.is_running:
+        ended.acquire(timeout=lookup.patience_s if lookup.addresses else -1)
+    return lookup.answer()
+
+
+def _begin(host: str) -> _NameLookup:
+    lookup = _lookups.get(host)
+    if lookup is None or not lookup.is_running:
+        lookup = _NameLookup(host, [] if lookup is None else lookup.addresses)
+        lookup.start()
+        _lookups[host] = lookup
+    return lookup

@@ -1,0 +1,108 @@
+"""Slow or failing DNS, and names with several addresses, stop nothing that the addresses themselves would allow."""
+
+import asyncio
+import contextlib
+import socket
+import threading
+
+import pytest
+
+from raftpay import AsyncClient, NotCommitted, Transfer
+from raftpay.wire import names
+from tests.client.peer import answer_with, peers
+
+NAME = "n1.pay.test"
+PAYMENT = Transfer("t", "a", "b", 1)
+
+
+class NameServer:
+    """Stands in for the system's resolver. `answer` is addresses, or the number of an error."""
+
+    def __init__(self):
+        self.answer = ["127.0.0.1"]
+        self.questions = 0
+        self.is_answering = threading.Event()
+        self.is_answering.set()
+
+    def getaddrinfo(self, host, port, *_):
+        if host == NAME:
+            self.questions += 1
+            self.is_answering.wait(30)
+            if isinstance(self.answer, int):
+                raise socket.gaierror(self.answer, "as scripted")
+        return [
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, port))
+            for one in (self.answer if host == NAME else [host])
+        ]
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    server = NameServer()
+    monkeypatch.setattr(socket, "getaddrinfo", server.getaddrinfo)
+    monkeypatch.setattr(names, "_lookups", {})
+    yield server
+    server.is_answering.set()
+
+
+def by_name(node):
+    return node.address.replace("127.0.0.1", NAME)
+
+
+@pytest.mark.medium
+def test_a_slow_lookup_is_named_as_the_cause_and_its_late_answer_counts(dns):
+    async def scenario():
+        async with peers() as (node,), AsyncClient([by_name(node)]) as client:
+            dns.is_answering.clear()
+            node.script.append(answer_with([None]))
+            pinned = asyncio.create_task(client.lookup_accounts(["a"], address=by_name(node)))
+            with pytest.raises(NotCommitted, match=f"DNS has not answered for {NAME}"):
+                await client.create_transfer(PAYMENT, deadline_s=1.3)
+            assert dns.questions == 1
+
+            dns.is_answering.set()
+
+            assert await pinned == [None]
+            assert await client.create_transfer(PAYMENT)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("resolve", [names.resolve_blocking, lambda host: asyncio.run(names.resolve(host))])
+def test_the_last_answer_is_used_until_there_is_a_new_one_or_the_name_is_gone(dns, resolve, monkeypatch):
+    monkeypatch.setattr(names, "FRESH_ANSWER_S", 30)
+    assert resolve(NAME) == ["127.0.0.1"]
+    dns.answer = ["127.0.0.2"]
+    assert resolve(NAME) == ["127.0.0.2"]
+    dns.answer = socket.EAI_AGAIN
+    assert resolve(NAME) == ["127.0.0.2"]
+
+    dns.answer = socket.EAI_NONAME
+    dns.is_answering.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(names, "FRESH_ANSWER_S", 0.01)
+        assert resolve(NAME) == ["127.0.0.2"]
+
+    dns.is_answering.set()
+    with pytest.raises(OSError, match=f"DNS cannot resolve {NAME}"):
+        resolve(NAME)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("fault", ["refuses", "drops packets", "is frozen"])
+def test_a_bad_first_address_does_not_hide_the_others(dns, fault):
+    async def scenario(stack):
+        async with peers() as (node,), AsyncClient([by_name(node)]) as client:
+            bad = ("127.0.0.2", int(node.address.rpartition(":")[2]))
+            listener = stack.enter_context(socket.socket())
+            listener.bind(bad)
+            if fault != "refuses":
+                listener.listen(0 if fault == "drops packets" else 100)
+                # With its queue full, a listener ignores further connections.
+                stack.enter_context(socket.create_connection(bad))
+            dns.answer = ["127.0.0.2", "127.0.0.1"]
+
+            assert await client.create_transfer(PAYMENT)
+
+    with contextlib.ExitStack() as stack:
+        asyncio.run(scenario(stack))
