@@ -169,9 +169,10 @@ def call(
     certificate or token. Raises ConfigError if our own certificate cannot be used.
     """
     tls = None if certificate is None else client_tls(certificate)
-    deadline = time.monotonic() + timeout_s
     try:
         with connect(address, timeout_s=timeout_s, tls=tls) as connection:
+            # The time begins only now, because resolving the name may have taken longer than all of it.
+            deadline = time.monotonic() + timeout_s
             if tls is not None and tls.token:
                 answer = _response(connection, Operations.log_in, Token(tls.token), deadline)
                 if answer is None:
