@@ -487,7 +487,8 @@ def test_a_node_calls_from_its_own_peer_address() -> None:
     asyncio.run(run())
 
 
-def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("in_dns", ["127.0.0.3", "127.0.0.2"], ids=["fresh", "stale"])
+def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.MonkeyPatch, in_dns: str) -> None:
     addresses, real = {"pay-host": "127.0.0.2"}, socket.getaddrinfo
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda host, *rest, **more: real(addresses.get(host, host), *rest, **more)
@@ -515,7 +516,7 @@ def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.Monke
                 await peer.wait_event("connected", "n2")
                 assert ports[0]("127.0.0.2")
                 await moving[0].transport.stop()
-                addresses["pay-host"] = "127.0.0.3"
+                addresses["pay-host"] = in_dns
                 await moving[1].transport.start()
                 await peer.wait_event("connected", "n2")
                 assert (ports[0]("127.0.0.2"), ports[0]("127.0.0.3")) == (False, True)

@@ -24,6 +24,7 @@ from raftpay.raft.messages import FileChunk, Hello, HelloReply, Message
 from raftpay.raft.options import RaftOptions
 from raftpay.wire.frames import FrameDecoder, FramePriority, Outbox, encode_frames
 from raftpay.wire.limits import LogThrottle
+from raftpay.wire.names import is_name
 from raftpay.wire.sockets import Listener, SendBuffer, dial, listen
 
 logger = logging.getLogger("raftpay.raft")
@@ -228,6 +229,8 @@ class _Dialler:
         self.host, _ = split_address(address)
         # The connection on which messages are sent, once the peer has accepted our hello.
         self.connection: _Connection | None = None
+        # The IP address from which the peer last called. DNS may not know it yet.
+        self._seen_at: str | None = None
         self._wake = asyncio.Event()
         # While a connection attempt waits for the peer's reply: its timeout, and the time at which it began.
         self._waiting: asyncio.Timeout | None = None
@@ -240,8 +243,9 @@ class _Dialler:
         self.refusal = ""
         self._unauthenticated = LogThrottle()
 
-    def wake(self) -> None:
+    def wake(self, seen_at: str | None) -> None:
         """Dial the peer now, because it has just connected to us. Restart a pending attempt that seems stuck."""
+        self._seen_at = seen_at
         self._wake.set()
         now_s = asyncio.get_running_loop().time()
         is_stale = now_s - self._dialled_s > STALE_DIAL_S
@@ -252,14 +256,25 @@ class _Dialler:
         pause_s = self._options.reconnect_min_s
         while True:
             self._wake.clear()
-            if self._peer not in self._cut_to and await self._serve_one_connection():
+            if self._peer not in self._cut_to and await self._serve_at_any_address():
                 pause_s = self._options.reconnect_min_s
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s * random.uniform(0.5, 1.0)):
                     await self._wake.wait()
             pause_s = min(pause_s * 2, self._options.reconnect_max_s)
 
-    async def _serve_one_connection(self) -> bool:
+    async def _serve_at_any_address(self) -> bool:
+        """Dial the peer's address. If that is a name and fails, try once the IP address from which the peer called."""
+        if await self._serve_one_connection(self.address):
+            return True
+        host, port = split_address(self.address)
+        seen_at = self._seen_at
+        self._seen_at = None
+        if seen_at is None or not is_name(host) or self._peer in self._cut_to:
+            return False
+        return await self._serve_one_connection(f"[{seen_at}]:{port}" if ":" in seen_at else f"{seen_at}:{port}")
+
+    async def _serve_one_connection(self, address: str) -> bool:
         """Dial the peer once, and wait until the connection ends. Return whether the peer accepted our hello."""
         loop = asyncio.get_running_loop()
         self._accepted, self._ended = loop.create_future(), loop.create_future()
@@ -271,7 +286,7 @@ class _Dialler:
         try:
             self._dialled_s = loop.time()
             async with asyncio.timeout(HELLO_TIMEOUT_S) as self._waiting:
-                await dial(lambda: connection, self.address, from_host=own_host, tls=tls)
+                await dial(lambda: connection, address, from_host=own_host, tls=tls)
                 connection.send(*_framed(self._events.hello(self._peer)))
                 reply = await self._accepted
         except OSError as error:
@@ -513,7 +528,9 @@ class PeerTransport:
         if message.sender not in self._diallers:
             self._unlisted[message.sender] = message.address
             self._dial()
-        self._diallers[message.sender][0].wake()
+        assert connection.transport is not None
+        peer_end = connection.transport.get_extra_info("peername")
+        self._diallers[message.sender][0].wake(peer_end[0] if peer_end else None)
         self._events.hello_received(message)
 
     def _misnamed(self, connection: _Connection, hello: Hello) -> str:
