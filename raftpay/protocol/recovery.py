@@ -110,6 +110,10 @@ class Welcome(EpochInfo, frozen=True):
     roles: tuple[str, ...] = ()
     # Those of ANNOUNCED_METHODS that the node knows. Release 0.4.0 omits this field.
     methods: tuple[str, ...] = ()
+    # The leader's client address, or "" if the node knows none. Releases before 0.7.0 omit this field and the next.
+    leader_address: str | None = None
+    # True if this node leads, and is ready for requests.
+    is_ready: bool = False
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):

@@ -68,6 +68,8 @@ class StatusReporter:
                 members_index=self._raft.members_index,
                 members=tuple(filter(None, map(self.client_address, sorted(self._raft.members)))),
                 methods=ANNOUNCED_METHODS,
+                leader_address=(self._raft.leader and self.client_address(self._raft.leader)) or "",
+                is_ready=self._raft.is_ready,
             )
         )
 
