@@ -2,7 +2,7 @@
 
 Responses are matched to requests by message id, so they may arrive in any order. A stopped process keeps its sockets
 open for ever, so a connection counts as lost if nothing arrives for `silence_s_max` while a response is due. After a
-shorter silence, leader_probe.py already asks the other nodes whether there is a new leader. Halfway, the
+shorter silence, leader_probe.py already asks another node whether there is a new leader. Halfway, the
 client repeats its handshake: a node that answers it is only slow, as with a slow synchronous backup.
 
 Each connection begins with a greeting, a handshake in which the node says which ledger it serves (see live_ledger.py).
@@ -115,7 +115,7 @@ class Connection(asyncio.Protocol):
         # The loop time at which the node's current silence began: when it last sent bytes, or a response became due.
         self._heard_at = 0.0
         # The same without the replies to handshakes, and the message id of the latest handshake.
-        self._served_at = 0.0
+        self.served_at = 0.0
         self._greeting_id = 0
         self._watchdog: asyncio.TimerHandle | None = None
         # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
@@ -187,7 +187,7 @@ class Connection(asyncio.Protocol):
             on_reply(ConnectionError(self._close_reason))
             return
         self._unanswered[message_id] = on_reply
-        self._heard_at = self._served_at = self._loop.time() - silent_s
+        self._heard_at = self.served_at = self._loop.time() - silent_s
         if self._watchdog is not None:
             self._watchdog.cancel()
         self._watchdog = self._loop.call_later(max(0.0, self._timeouts.suspicion_s - silent_s), self._watch)
@@ -205,7 +205,7 @@ class Connection(asyncio.Protocol):
     def _expect(self) -> None:
         """Start timing the node's silence, unless a response is already due on this connection."""
         if len(self._unanswered) == len(self._held):
-            self._heard_at = self._served_at = self._loop.time()
+            self._heard_at = self.served_at = self._loop.time()
             if self._watchdog is None:
                 self._watchdog = self._loop.call_later(self._timeouts.suspicion_s, self._watch)
 
@@ -309,7 +309,7 @@ class Connection(asyncio.Protocol):
         if message.message_id in self._held:
             self._held.pop(message.message_id).cancel()
         if message.message_id != self._greeting_id:
-            self._served_at = self._heard_at
+            self.served_at = self._heard_at
         on_reply(message)
 
     def _watch(self) -> None:
@@ -330,7 +330,7 @@ class Connection(asyncio.Protocol):
 
     def _is_ping_due(self, silent_s: float) -> bool:
         limit_s = self._timeouts.silence_s_max
-        is_hopeless = self._loop.time() - self._served_at > _PINGED_SILENCES_MAX * limit_s
+        is_hopeless = self._loop.time() - self.served_at > _PINGED_SILENCES_MAX * limit_s
         return silent_s >= limit_s / 2 and self._greeting_id not in self._unanswered and not is_hopeless
 
 

@@ -1,84 +1,125 @@
-"""Asks the other nodes whether there is a new leader when a node falls silent while a response is due.
+"""Asks another node whether there is a new leader when a node falls silent while a response is due.
 
 The connections of a stopped or unreachable process stay open, and waiting for their timeout would take seconds. So the
 silent connection is closed early if another node confirms that it is the leader now. A leader that is merely slow keeps
 its clients. So does a follower that a caller has chosen with `address`, because no other node can answer that caller.
+
+A leader is often slow because the cluster is overloaded, and then every client probes. So a probe is one handshake with
+one node, and probes become rarer while that node still names the silent one.
 """
 
 import asyncio
-from functools import partial
+from collections import Counter
+from dataclasses import dataclass, field
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from raftpay.client.connection import Connection, ConnectionPool
 from raftpay.client.live_ledger import KnownClusters, greeting_of
 from raftpay.client.routing import Router
 from raftpay.errors import ProtocolError
-from raftpay.protocol import NodeStatus, Operations, Request, Welcome
+from raftpay.protocol import Operation, Operations, Reply, Request, RequestType, Welcome
 from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.wire.rpc import RpcResponse, decode_value
 
 ANSWER_S_MAX: Final = 0.5
+# The first and the longest pause after a node has confirmed that the silent one still leads.
+CONFIRMED_PAUSE_S: Final = 0.1
+CONFIRMED_PAUSE_S_MAX: Final = 0.4
+# The node with the fewest misses is asked. Naming no usable leader is one miss, and these count as more.
+_SILENCE_MISSES: Final = 8
+_OTHER_CLUSTER_MISSES: Final = 4
+
+
+@dataclass
+class _Inquiry:
+    """What the probes have found during one silence of a connection."""
+
+    began_s: float
+    misses: Counter[str] = field(default_factory=Counter)
+    # The nodes whose answer is awaited. They may be silent too, so the next probe does not wait for them.
+    asked: set[str] = field(default_factory=set)
+    pause_s: float = CONFIRMED_PAUSE_S
+    next_s: float = float("-inf")
 
 
 class LeaderProbe:
-    """Runs the probes for a new leader. It asks all nodes at once, because some of them may be silent too."""
+    """Runs the probes for a new leader."""
 
     def __init__(self, connections: ConnectionPool, router: Router) -> None:
         self._connections = connections
         self._router = router
-        # The probes in progress, by the silent connection and the address that is asked about it.
-        self._probes: dict[tuple[Connection, str], asyncio.Task[None]] = {}
+        self._loop = asyncio.get_running_loop()
+        self._inquiries: WeakKeyDictionary[Connection, _Inquiry] = WeakKeyDictionary()
+        self._probes: dict[asyncio.Task[None], None] = {}
 
     def begin(self, silent: Connection) -> None:
-        for address in self._router.others(silent.address):
-            if (silent, address) not in self._probes:
-                task = self._probes[silent, address] = asyncio.create_task(self._probe(silent, address))
-                task.add_done_callback(partial(self._forget, (silent, address)))
+        inquiry = self._inquiries.get(silent)
+        if inquiry is None or inquiry.began_s != silent.served_at:
+            inquiry = self._inquiries[silent] = _Inquiry(silent.served_at)
+        others = [one for one in self._router.others(silent.address) if one not in inquiry.asked]
+        if not others or self._loop.time() < inquiry.next_s:
+            return
 
-    def _forget(self, key: tuple[Connection, str], _: asyncio.Task[None]) -> None:
-        del self._probes[key]
+        def rank(address: str) -> tuple[int, bool, float]:
+            misses = inquiry.misses[address] + (0 if address in silent.epoch.members else _OTHER_CLUSTER_MISSES)
+            return misses, self._connections.ready(address) is None, self._router.rng.random()
+
+        task = self._loop.create_task(self._probe(silent, min(others, key=rank), inquiry))
+        self._probes[task] = None
+        task.add_done_callback(self._probes.pop)
 
     async def close(self) -> None:
-        tasks = list(self._probes.values())
+        tasks = list(self._probes)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _probe(self, silent: Connection, address: str) -> None:
-        status = await self._status(address, silent)
-        named = status.leader_address if status is not None else None
-        if named is None or named == silent.address:
+    async def _probe(self, silent: Connection, address: str, inquiry: _Inquiry) -> None:
+        inquiry.asked.add(address)
+        witness = await self._greet(address, silent)
+        inquiry.asked.remove(address)
+        if witness is None or not witness.leader_address:
+            inquiry.misses[address] += _SILENCE_MISSES if witness is None else 1
             return
-        leader = status if named == address else await self._status(named, silent)
-        if leader is None or not silent.is_open or self._router.is_pinned_follower(silent.address):
+        named = witness.leader_address
+        if named == silent.address:
+            inquiry.next_s = self._loop.time() + inquiry.pause_s * self._router.rng.uniform(0.5, 1.0)
+            inquiry.pause_s = min(2 * inquiry.pause_s, CONFIRMED_PAUSE_S_MAX)
             return
-        if _replaces(leader, silent.epoch, self._connections.known.clusters):
+        leader = witness if named == address else await self._greet(named, silent)
+        if leader is None or not _replaces(leader, silent.epoch, self._connections.known.clusters):
+            inquiry.misses[address] += 1
+        elif silent.is_open and not self._router.is_pinned_follower(silent.address):
             self._router.accept_leader_hint(named, by=silent.address)
-            silent.abort(f"it is silent, and {leader.name} leads now")
+            silent.abort(f"it is silent, and {named} leads now")
 
-    async def _status(self, address: str, silent: Connection) -> NodeStatus | None:
-        """Return the status of the node at this address, or None if it does not answer or is the silent node itself."""
+    async def _greet(self, address: str, silent: Connection) -> Welcome | None:
+        """Return whom the node at this address follows, or None if it does not answer or is the silent node itself."""
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 connection = await self._connections.connect(address)
                 if connection.peer == silent.peer:
                     return None
-                reply = await connection.ask(Operations.status.name, Request(), is_internal=True)
-        except OSError:
-            return None
-        if not isinstance(reply, RpcResponse) or reply.error is not None:
-            return None
-        try:
-            return decode_value(Operations.status.reply_decoder, reply.result)
-        except ProtocolError:
+                if connection.epoch.leader_address is None:
+                    # An older release names the leader only in its status.
+                    return greeting_of(await _ask(connection, Operations.status, Request()))
+                return await _ask(connection, Operations.greet, self._connections.known.greeting)
+        except (OSError, ProtocolError):
             return None
 
 
-def _replaces(leader: NodeStatus, silent: Welcome, clusters: KnownClusters) -> bool:
+async def _ask(connection: Connection, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
+    reply = await connection.ask(operation.name, request, is_internal=True)
+    if not isinstance(reply, RpcResponse) or reply.error is not None:
+        raise ConnectionError(f"{operation.name} has failed")
+    return decode_value(operation.reply_decoder, reply.result)
+
+
+def _replaces(leader: Welcome, silent: Welcome, clusters: KnownClusters) -> bool:
     """Return whether `leader` now leads the silent node's ledger, and not a standby, a predecessor or a test copy."""
-    epoch = leader.epoch
-    if not leader.is_ready or epoch.is_copy != silent.is_copy or clusters.is_replaced(greeting_of(leader)):
+    if not leader.is_ready or leader.is_copy != silent.is_copy or clusters.is_replaced(leader):
         return False
-    is_same_cluster = epoch.number == silent.number and leader.founding_id == silent.founding_id
-    # Do not go by `epoch.is_open`: a replaced leader with a synchronous backup never applies its closing entry.
+    is_same_cluster = leader.number == silent.number and leader.founding_id == silent.founding_id
+    # Do not go by `is_open`: a replaced leader with a synchronous backup never applies its closing entry.
     return is_same_cluster or state_of(leader) is LedgerState.LIVE

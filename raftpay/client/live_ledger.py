@@ -36,6 +36,8 @@ def greeting_of(status: NodeStatus) -> Welcome:
         standing=state.value,
         founding_id=status.founding_id,
         ancestors=status.ancestors or (epoch.origin_id,),
+        leader_address=status.leader_address or "",
+        is_ready=status.is_ready,
     )
 
 

@@ -9,7 +9,8 @@ import pytest
 from raftpay import AsyncClient, CreateTransferResult, NodeStatus, NotCommitted, Transfer
 from raftpay.client.connection import SilenceTimeouts
 from raftpay.client.core import SUSPICION_S
-from raftpay.protocol import EpochInfo
+from raftpay.protocol import EpochInfo, Welcome
+from tests.client.clock import run_unhurried
 from tests.client.peer import Action, Arrival, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
 from tests.client.test_reads import STATUS
 
@@ -186,3 +187,32 @@ def test_the_others_are_asked_often_while_an_election_may_end_and_seldom_later()
     pauses_s = [timeouts.next_look_s(silent_s) for silent_s in (0.1, SUSPICION_S, 1.0, 2.0, 59.9)]
 
     assert pauses_s == pytest.approx([0.3, 0.1, 0.1, 0.4, 0.1])
+
+
+def test_a_slow_leader_costs_one_other_node_a_few_handshakes_which_also_find_its_successor():
+    def elect(leader, nodes):
+        for node in nodes:
+            node.epoch = Welcome(standing="live", leader_address=leader.address, is_ready=node is leader)
+
+    async def scenario():
+        async with peers(5) as nodes, AsyncClient([one.address for one in nodes], silence_s_max=60) as client:
+            leader, *others = nodes
+            elect(leader, nodes)
+            client._router.leader = leader.address
+            leader.usual = stay_silent
+            waiting = asyncio.create_task(client.create_transfer(Transfer("t", "a", "b", 1)))
+            await asyncio.sleep(1.3)
+
+            (witness,) = [one for one in others if one.connections_made]
+            assert 2 <= len(witness.greetings) <= 7
+
+            elect(others[0], others)
+            assert await waiting
+            assert [[arrival.method for arrival in one.arrivals] for one in others] == [
+                ["create_transfers"],
+                [],
+                [],
+                [],
+            ]
+
+    run_unhurried(scenario())
