@@ -149,7 +149,10 @@ async def _attempt(
     if connections.is_closed:
         return GiveUp(retry_state.closed())
     try:
-        connection = await connections.connect(retry_state.address, has_choice=retry_state.has_choice)
+        is_leader = retry_state.address == retry_state.router.leader
+        connection = await connections.connect(
+            retry_state.address, has_choice=retry_state.has_choice, is_leader=is_leader
+        )
         is_copy = not retry_state.is_pinned and connections.known.is_foreign_copy(connection.epoch)
         if is_copy and not await connections.try_adopt_copy(connection):
             return retry_state.skip_node(COPY_SKIP_REASON)

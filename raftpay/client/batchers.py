@@ -11,6 +11,8 @@ event, and one for each kind of lookup and `read` mode.
 5. No call joins a request that was already sent. So a lookup sees all earlier writes, and stays linearizable.
 6. A request that waits for history delays no other call. It is set aside, and no longer counts as in flight. If it is
    shared, it is halved until the calls that need no history have their results.
+7. A request whose callers have all given up counts as in flight until its attempt ends. Otherwise impatient callers
+   would send a slow node ever more requests.
 """
 
 import asyncio
@@ -294,7 +296,9 @@ class Batcher(ABC, Generic[ResultsT]):
     def is_in_flight(self, ids: list[str]) -> bool:
         """Return whether any of these ids is in an unfinished request that may already have taken effect."""
         in_flight = list(self._in_flight)  # Copy the dict, because the blocking client calls this from another thread.
-        return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
+        # The ids of a request that nobody waits for are in `_in_doubt`, where a later refusal can settle them.
+        awaited = (shared for shared in in_flight if shared.waiting_count)
+        return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in awaited)
 
     def mark_all_in_doubt(self) -> None:
         """Record the ids of all unfinished calls in `in_doubt`, after a fork or after the event loop was closed."""
@@ -483,7 +487,10 @@ class Batcher(ABC, Generic[ResultsT]):
         if shared.retry_state.may_have_happened:
             self._in_doubt.add(call.batch.ids())
         shared.waiting_count -= 1
-        if not shared.waiting_count and shared in self._in_flight:
+        if shared.waiting_count or shared not in self._in_flight:
+            return
+        # A pipelined part is not kept, because after a failure it would wait for a turn that never comes.
+        if shared.turn is not None or not shared.retry_state.try_abandon():
             self._abandon(shared)
 
     def _abandon(self, shared: SharedRequest) -> None:

@@ -10,6 +10,7 @@ Each connection begins with a greeting, a handshake in which the node says which
 
 import asyncio
 import contextlib
+import random
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -40,11 +41,18 @@ from raftpay.wire.tls import OutgoingTls
 CONNECT_TIMEOUT_S: Final = 1.0
 # How long a request that could go to another node waits for a connection. The dial goes on without it.
 HEAD_START_S: Final = 0.1
+# The same for the node that is said to lead. The others could only name it again, and each would cost a handshake.
+LEADER_HEAD_START_S: Final = 0.4
+# The first and the longest pause before dialling a node again that was too slow or too full to accept the client.
+REDIAL_PAUSE_S: Final = 0.1
+REDIAL_PAUSE_S_MAX: Final = 1.0
 # The size limit of a response. It fits the longest linked chain, even if every event has the largest metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
 # How often a client with several addresses asks the nodes for new members, and whether a standby has taken over.
 GREET_EVERY_S: Final = 5.0
+# A cluster that has closed the client's connection to make room is dialled in only one of this many such turns.
+_FULL_GREET_TURNS: Final = 13
 # How long a search for the live ledger waits for nodes to answer. Its result is then reused for the same time.
 SEARCH_S: Final = 0.75
 _TICK_S: Final = 0.001
@@ -70,6 +78,10 @@ class TokenRefusedError(ConnectionError):
 
 class _DialTimeoutError(ConnectionError):
     """An address has neither answered nor refused for CONNECT_TIMEOUT_S."""
+
+
+class _NodeFullError(ConnectionError):
+    """A node has closed a new connection, because it has too many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,14 +267,21 @@ class Connection(asyncio.Protocol):
             if reply.error is not None:
                 raise (TokenRefusedError if reply.error.code == "forbidden" else ConnectionError)(reply.error.message)
             return decode_value(operation.reply_decoder, reply.result)
-        except (asyncio.CancelledError, ConnectionError, ProtocolError):
+        except (asyncio.CancelledError, ConnectionError, ProtocolError) as error:
             self.abort()
+            if self.was_turned_away and isinstance(error, ConnectionError):
+                raise _NodeFullError(self._close_reason) from None
             raise
 
     @property
     def peer(self) -> object:
         """The node's IP address and port, which identify it whatever host name was used to reach it."""
         return self._transport.get_extra_info("peername")
+
+    @property
+    def was_turned_away(self) -> bool:
+        """Whether the node has closed this connection for lack of room."""
+        return self._close_reason.startswith("overloaded: ")
 
     def abort(self, why: str = "") -> None:
         """Close the connection immediately. Its unanswered requests fail with ConnectionError."""
@@ -304,6 +323,8 @@ class Connection(asyncio.Protocol):
         if on_reply is None:
             if message.message_id == 0 and message.error is not None:
                 self._close_reason = f"{message.error.code}: {message.error.message}"
+                # The node is about to close the connection. A write that is sent now would be in doubt for no reason.
+                self.abort()
                 return
             raise ProtocolError(f"a node answered request {message.message_id}, which is not open")
         if message.message_id in self._held:
@@ -343,13 +364,17 @@ class ConnectionPool:
         secure: Callable[[], OutgoingTls] | None,
         known: KnownLedger,
         given: Sequence[str],
+        rng: random.Random,
     ) -> None:
         """`secure`, if set, returns a new connection's TLS settings. `given` has the user's node addresses."""
         self._timeouts, self._secure, self._given = timeouts, secure, given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
-        # The addresses that were too slow to connect and have not connected since, each with its last error.
+        # The addresses that were too slow or full to connect and have not connected since, each with its last error.
         self._overdue: dict[str, OSError] = {}
+        # For each address that was too slow or too full: its pause before jitter, and the loop time at which it ends.
+        self._redials: dict[str, tuple[float, float]] = {}
+        self._rng = rng
         # What the client knows about its ledger. Until it has met an open ledger, each request needs a new handshake.
         self.known: Final = known
         # How many of `known.requests` may still get a reply. After a fork, those of the parent never do.
@@ -376,7 +401,7 @@ class ConnectionPool:
             return None
         return None if connection.epoch.is_copy and self.known.is_foreign_copy(connection.epoch) else connection
 
-    async def connect(self, address: str, *, has_choice: bool = False) -> Connection:
+    async def connect(self, address: str, *, has_choice: bool = False, is_leader: bool = False) -> Connection:
         """Return an open connection to this address. Raises OSError if none can be opened.
 
         Pass `has_choice` if the caller will try other nodes and then this one again. A silent address then delays only
@@ -387,7 +412,7 @@ class ConnectionPool:
             return connection
         task = self._begin_dial(address)
         # Several requests may wait for this task. With a plain `await`, cancelling one of them would cancel the task.
-        await asyncio.wait({task}, timeout=self._patience_s(address) if has_choice else None)
+        await asyncio.wait({task}, timeout=self._patience_s(address, is_leader=is_leader) if has_choice else None)
         if task.cancelled():
             raise ConnectionError("the client was closed")
         dialled = task.result() if task.done() else self._overdue.setdefault(address, ConnectionError("no answer yet"))
@@ -396,13 +421,15 @@ class ConnectionPool:
             raise type(dialled)(*dialled.args)
         return dialled
 
-    def _patience_s(self, address: str) -> float | None:
+    def _patience_s(self, address: str, *, is_leader: bool) -> float | None:
         """Return how long a request that has a choice waits for this address, or None to wait for the dial's end."""
         connection, error = self._open.get(address), self._overdue.get(address)
         # These two nodes are not silent. The reply to this dial must reach the request, however long it takes.
         if (connection is not None and connection.is_open) or isinstance(error, TokenRefusedError):
             return None
-        return HEAD_START_S if error is None else 0.0
+        if error is not None:
+            return 0.0
+        return LEADER_HEAD_START_S if is_leader else HEAD_START_S
 
     async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
         """Return why a request should go to another cluster instead of this node, or "" if this node is fine.
@@ -460,6 +487,8 @@ class ConnectionPool:
         """Repeat the handshake with all connected nodes, and with one node of another cluster, chosen in turn."""
         connected = [address for address, connection in self._open.items() if connection.is_open]
         covered = {*connected, *(member for node in self._greetings() for member in node.members)}
+        if (turn + 1) % _FULL_GREET_TURNS:
+            covered.update(member for one in self._open.values() if one.was_turned_away for member in one.epoch.members)
         others = [one for one in self._addresses() if one not in covered and one not in self.known.clusters.former]
         for address in connected + ([others[turn % len(others)]] if others else []):
             self._greet_again(address)
@@ -537,10 +566,16 @@ class ConnectionPool:
         return task
 
     async def _dial(self, address: str) -> Connection | OSError:
+        pause_s, due_s = self._redials.pop(address, (0.0, 0.0))
+        if pause_s:
+            await asyncio.sleep(due_s - self._loop.time())
         dialled = await self._try_dial(address)
+        if isinstance(dialled, _DialTimeoutError | _NodeFullError):
+            pause_s = min(max(REDIAL_PAUSE_S, 2 * pause_s), REDIAL_PAUSE_S_MAX)
+            self._redials[address] = pause_s, self._loop.time() + pause_s * self._rng.uniform(0.5, 1.0)
         if not isinstance(dialled, OSError):
             self._overdue.pop(address, None)
-        elif address in self._overdue or isinstance(dialled, _DialTimeoutError):
+        elif address in self._overdue or address in self._redials:
             self._overdue[address] = dialled
         return dialled
 

@@ -299,7 +299,9 @@ class ClientCore:
         self._session = ClientSession(
             self,
             self._router,
-            partial(self._make_pool, secure=self._secure, known=self.known, given=self._addresses),
+            partial(
+                self._make_pool, secure=self._secure, known=self.known, given=self._addresses, rng=self._router.rng
+            ),
             silence_s_max=self._silence_s_max,
             zone=self._zone,
             creations=(self.account_creation, self.transfer_creation, self.transaction_creation),

@@ -45,7 +45,7 @@ OUTAGE_PAUSE_S_MAX: Final = 0.3
 FOLLOW_PAUSE_S: Final = 0.2
 # After this many pauses a waiting request searches for the leader itself, even if another request is searching.
 FOLLOW_PAUSES_MAX: Final = 8
-# The first and the longest pause before retrying a node that is overloaded or lacks history.
+# The first and the longest pause before retrying a node that is slow, overloaded or lacks history.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
 
@@ -104,6 +104,8 @@ class _Phase(Enum):
     BETWEEN_ROUNDS = 3
     # A node has rejected the request as invalid, which ends it.
     REJECTED = 4
+    # Nobody waits for the request any more, so its open attempt is its last.
+    ABANDONED = 5
 
 
 class _NextStep(Enum):
@@ -119,7 +121,8 @@ _MEANINGS: Final[dict[str, tuple[bool, _NextStep]]] = {
     "unavailable": (False, _NextStep.ELSEWHERE),
     "overloaded": (False, _NextStep.SAME_AGAIN),
     "disk_full": (False, _NextStep.SAME_AGAIN),
-    "unknown": (True, _NextStep.ELSEWHERE),
+    # The leader is slow, or has stepped down and can soon name its successor. No follower could do better.
+    "unknown": (True, _NextStep.SAME_AGAIN),
     "invalid": (False, _NextStep.NEVER),
     "too_large": (False, _NextStep.NEVER),
     "forbidden": (False, _NextStep.NEVER),
@@ -157,6 +160,8 @@ class RetryState:
     faster_method = chosen_method = ""
     _effect = _Effect.NONE
     _phase = _Phase.ASKING
+    # Whether the latest attempt was sent and has not ended.
+    _is_open = False
     # The addresses that were tried in the current round.
     _tried: frozenset[str] = frozenset()
     # Whether any node has shown that it supports this request, by refusing it for some other reason.
@@ -202,7 +207,7 @@ class RetryState:
 
     @property
     def _is_tried_once(self) -> bool:
-        return self.is_pinned or not self.router.retries
+        return self.is_pinned or not self.router.retries or self._phase is _Phase.ABANDONED
 
     @property
     def _wants_leader(self) -> bool:
@@ -231,10 +236,21 @@ class RetryState:
 
     def sent(self) -> None:
         self._effect = _AFTER_SENDING[self._effect]
+        self._is_open = True
         self._attempts += 1
 
+    def try_abandon(self) -> bool:
+        """Make the open attempt the last one, and return whether there is one."""
+        if self._is_open:
+            self._phase = _Phase.ABANDONED
+        return self._is_open
+
+    def _end_attempt(self, *, may_have_effect: bool) -> None:
+        self._is_open = False
+        self._effect = _Effect.POSSIBLE if may_have_effect else _AFTER_REFUSAL[self._effect]
+
     def succeeded(self) -> None:
-        self._effect = _Effect.POSSIBLE
+        self._end_attempt(may_have_effect=True)
         if self._wants_leader and self._pinned is None:
             self.router.found_leader(self.address)
 
@@ -262,7 +278,7 @@ class RetryState:
 
     def lost(self, why: str) -> Decision:
         """Record that an attempt was sent but got no valid response, and decide what to do next."""
-        self._effect = _Effect.POSSIBLE
+        self._end_attempt(may_have_effect=True)
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
         if self._is_tried_once or self._kind is RetryKind.NOT_IDEMPOTENT:
@@ -272,7 +288,7 @@ class RetryState:
     def refused(self, error: RpcError) -> Decision:
         """Record that the node replied with an error, and decide what to do next."""
         is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
-        self._effect = _Effect.POSSIBLE if is_uncertain else _AFTER_REFUSAL[self._effect]
+        self._end_attempt(may_have_effect=is_uncertain)
         message = _reword_for_attempt(error.message)
         self._unreachable -= {self.address}
         if error.code != "not_leader" or self._refusal[0] in ("", self.address, *self._unreachable):
@@ -329,7 +345,7 @@ class RetryState:
         previous request, or a node that is too old for pipelining.
         """
         is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
-        self._effect = _Effect.POSSIBLE if is_uncertain else _AFTER_REFUSAL[self._effect]
+        self._end_attempt(may_have_effect=is_uncertain)
 
     def not_understood(self, why: str) -> ClientError:
         """Return the error for a successful response that the client cannot decode. A retry would not help."""

@@ -306,7 +306,8 @@ def test_a_cancelled_call_leaves_nothing_behind(is_sent: bool) -> None:
 
         call.cancel()
         await asyncio.wait([call])
-        # Both places in flight are free again: two silent requests and one more would not fit otherwise.
+        for arrival in node.arrivals:
+            arrival.refuse("unavailable")
         node.script.clear()
         outcomes = await asyncio.gather(*(client.create_transfers([transfer(2 + n, 1)]) for n in range(4)))
 

@@ -94,6 +94,8 @@ def test_a_cancelled_list_leaves_its_places_to_others() -> None:
         node.usual = stay_silent
 
         paying.cancel()
+        await asyncio.wait([paying])
+        node.arrivals[1].refuse("unavailable")
         others = []
         for number in (4, 5):
             others.append(asyncio.create_task(client.create_transfer(transfer(number))))
