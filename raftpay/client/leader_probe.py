@@ -27,8 +27,9 @@ ANSWER_S_MAX: Final = 0.5
 CONFIRMED_PAUSE_S: Final = 0.1
 CONFIRMED_PAUSE_S_MAX: Final = 0.4
 # The node with the fewest misses is asked. Naming no usable leader is one miss, and these count as more.
-_SILENCE_MISSES: Final = 8
-_OTHER_CLUSTER_MISSES: Final = 4
+_DIAL_MISSES: Final = 3
+_OTHER_CLUSTER_MISSES: Final = 6
+_SILENCE_MISSES: Final = 12
 
 
 @dataclass
@@ -61,9 +62,9 @@ class LeaderProbe:
         if not others or self._loop.time() < inquiry.next_s:
             return
 
-        def rank(address: str) -> tuple[int, bool, float]:
+        def rank(address: str) -> tuple[int, float]:
             misses = inquiry.misses[address] + (0 if address in silent.epoch.members else _OTHER_CLUSTER_MISSES)
-            return misses, self._connections.ready(address) is None, self._router.rng.random()
+            return misses + (0 if self._connections.ready(address) else _DIAL_MISSES), self._router.rng.random()
 
         task = self._loop.create_task(self._probe(silent, min(others, key=rank), inquiry))
         self._probes[task] = None
