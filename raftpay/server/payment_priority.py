@@ -144,4 +144,7 @@ class PaymentPriority:
     def rest_s(self, connection: CallerConnection) -> float:
         """Return how long the connection must still rest, which is usually 0."""
         end_s = self._connections.get(connection)
-        return 0.0 if end_s is None else max(0.0, end_s - self._loop.time())
+        # Another caller may have logged in on the connection since.
+        if end_s is None or not self.is_resting(connection.caller.name):
+            return 0.0
+        return max(0.0, end_s - self._loop.time())

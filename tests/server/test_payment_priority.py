@@ -170,3 +170,14 @@ def test_a_huge_request_waits_for_one_payment_that_the_previous_one_has_delayed(
 
     assert [number for number, _ in node.steps] == [0, 1, 3, 4, 2]
     assert dict(node.steps)[2] - dict(node.steps)[4] < 0.05
+
+
+def test_a_caller_who_logs_in_on_a_resting_connection_does_not_inherit_the_rest(schedule):
+    node = Node(schedule, is_log_growing=True)
+    connection = Collected(GREEDY)
+    node.priority.charge(connection, STEP_S)
+    assert node.priority.rest_s(connection) > 0
+
+    connection.caller = MODEST
+
+    assert node.priority.rest_s(connection) == 0
