@@ -260,6 +260,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError as error:  # A write fails if the other side has left a TLS protocol message unfinished.
             self._fail(error)
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.Protocol, protocol)
+
     def write_eof(self) -> None:
         """End our side. Whatever the other side still sends is discarded."""
         assert self._below is not None
