@@ -2,7 +2,8 @@
 
 pause: the nodes stop for 2 s at half of the capacity. overload: 2.5 times the capacity. In both, the gateway has only
 --cores, so that callers on the same machine can overload it. tokens: 150 payments a second from one token and from
-many. speed: transfers and balances on 64 connections. The capacity is the rate on 64 connections too.
+many. failover: the latter, while the leader stops for 2 s. speed: transfers and balances on 64 connections.
+The capacity is the rate on 64 connections too.
 
 Each case compares what its callers were told with the ledger. The proxies come from `make .venv/programs`.
 """
@@ -31,7 +32,7 @@ from raftpay.protocol import Role
 from raftpay.wire.limits import raise_file_limit
 from raftpay_lab.drills.load import run_load
 
-CASES: Final = ("pause", "overload", "tokens", "speed")
+CASES: Final = ("pause", "overload", "tokens", "failover", "speed")
 FRONTS: Final = ("direct", "nginx", "haproxy")
 PAUSE_S: Final = 2
 WATCHED_S: Final = 12
@@ -67,23 +68,31 @@ class Cases:
 
     async def pause(self, gateway: Served) -> str:
         async with self._with_capacity(gateway) as (callers, capacity):
-            load = asyncio.create_task(callers.offer(capacity / 2, 2 + PAUSE_S + WATCHED_S))
-            await asyncio.sleep(2)
-            self._signal_nodes(signal.SIGSTOP)
-            try:
-                await asyncio.sleep(PAUSE_S)
-            finally:
-                self._signal_nodes(signal.SIGCONT)
-            resumed_s = time.monotonic()
-            await load
+            return await self._recovery(callers, capacity / 2, self.cluster.names)
+
+    async def failover(self, gateway: Served) -> str:
+        async with self._callers(gateway, self.all_tokens) as callers:
+            await callers.saturate(5, at_once=8)
+            return await self._recovery(callers, TOKENS_RATE, [await asyncio.to_thread(self.cluster.wait_leader)])
+
+    async def _recovery(self, callers: Callers, rate: float, stopped: Sequence[str]) -> str:
+        load = asyncio.create_task(callers.offer(rate, 2 + PAUSE_S + WATCHED_S))
+        await asyncio.sleep(2)
+        self._signal(stopped, signal.SIGSTOP)
+        try:
+            await asyncio.sleep(PAUSE_S)
+        finally:
+            self._signal(stopped, signal.SIGCONT)
+        resumed_s = time.monotonic()
+        await load
         rates = [round(callers.goodput(resumed_s + at, resumed_s + at + 1)) for at in range(WATCHED_S)]
         # Goodput is back at the end of the last second that had less than 80% of the load.
-        back_s = max((at + 1 for at, rate in enumerate(rates) if rate < 0.8 * capacity / 2), default=0)
+        back_s = max((at + 1 for at, one in enumerate(rates) if one < 0.8 * rate), default=0)
         verdict = f"back after {back_s} s" if back_s < WATCHED_S else f"not back after {WATCHED_S} s"
-        return f"{verdict}; load {capacity / 2:.0f}/s, then {rates}"
+        return f"{verdict}; load {rate:.0f}/s, then {rates}"
 
-    def _signal_nodes(self, number: int) -> None:
-        for name in self.cluster.names:
+    def _signal(self, names: Sequence[str], number: int) -> None:
+        for name in names:
             pid = self.cluster.pid(name)
             assert pid is not None
             os.kill(pid, number)
@@ -104,13 +113,15 @@ class Cases:
             for _ in range(5):
                 await one.offer(TOKENS_RATE, 1)
                 offered += await many.offer(TOKENS_RATE, 1)
-        alone, first, later = (
-            1000 * median([call.took_s for call in calls] or [float("nan")])
-            for calls in (one.successes, many.successes[:first_count], many.successes[first_count:])
-        )
+            alone, first, later = (
+                1000 * median([call.took_s for call in calls] or [float("nan")])
+                for calls in (one.successes, many.successes[:first_count], many.successes[first_count:])
+            )
+            paid = len(many.successes)
+            most = [await callers.saturate(2) for callers in (many, one)]
         return (
-            f"{len(many.successes)} of {offered} paid; median {later:.1f} ms, {later / alone:.2f} of one token's; "
-            f"{first:.1f} ms at a token's first use"
+            f"{paid} of {offered} paid; median {later:.1f} ms, {later / alone:.2f} of one token's; {first:.1f} ms at "
+            f"a token's first use; capacity {most[0]:.0f}/s, with one token {most[1]:.0f}/s"
         )
 
     async def speed(self, gateways: dict[str, Served], *, is_payment: bool) -> str:
@@ -132,16 +143,16 @@ class Cases:
 
 async def measure(cluster: LocalCluster, folder: Path, options: argparse.Namespace) -> None:
     async with place_of(cluster).client() as admin:
-        count = options.tokens if "tokens" in options.cases else 1
+        count = options.tokens if {"tokens", "failover"} & set(options.cases) else 1
         tokens = [await admin.add_access(f"merchant-{number}", Role.PAYER) for number in range(count)]
     cases = Cases(cluster, tokens, options.cores)
     pythons = {"now": Path(sys.executable)}
     if options.before:
         pythons["before"] = options.before.absolute() / ".venv/bin/python"
     for front in options.front or FRONTS:
-        for case in (cases.pause, cases.overload, cases.tokens):
+        for case in (cases.pause, cases.overload, cases.tokens, cases.failover):
             for name, python in pythons.items() if case.__name__ in options.cases else ():
-                share = 1 if case == cases.tokens else options.cores
+                share = options.cores if case in (cases.pause, cases.overload) else 1
                 with served(cluster, folder, python, front, round(options.proxy_limit * share)) as gateway:
                     print(f"{front}, {case.__name__}, {name}: {await case(gateway)}", flush=True)
                 gc.collect()

@@ -4,7 +4,7 @@ Without TLS there are no tokens, and the nodes serve everybody on this machine. 
 a local browser. The `Origin` header reveals such a page, and `Host` reveals one whose domain points at 127.0.0.1. With
 tokens neither header matters, because a browser adds no token by itself.
 
-With TLS only the nodes can validate a token. Each validation costs them a TLS handshake, and they limit those. Blocking
+With TLS only the nodes can validate a token. Each wrong one costs them a TLS handshake, and they limit those. Blocking
 an address is no answer, because behind a proxy right and wrong tokens share one. So logins follow these rules:
 1. Every token gets validated. Wrong tokens are only slowed down: each one delays the next suspect login.
 2. A login is suspect if its address has sent a wrong token recently. Other logins do not wait for suspect ones.

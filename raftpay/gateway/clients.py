@@ -1,5 +1,7 @@
 """The pool of raftpay clients in a gateway. Each token gets its own clients, so the nodes enforce all rights.
 
+A client that has no connection takes over an idle one (client/connection_reuse.py), for one more round trip.
+
 A ledger's lineage is a number that changes with every restore that may have lost payments. An ordinary client remembers
 the first lineage that it sees, and stops writing when it changes. That would not protect a gateway, which forgets it in
 a restart. So each write expects the lineage that its caller names, or else the one that the operator gave with
@@ -7,11 +9,12 @@ a restart. So each write expects the lineage that its caller names, or else the 
 """
 
 import asyncio
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from raftpay.client.connection_reuse import SharedSockets, TokenClient
 from raftpay.client.live_ledger import KnownClusters
 from raftpay.client.record_client import RecordClient
 from raftpay.gateway.authentication import Logins
@@ -58,15 +61,22 @@ class ClientPool:
     """A cache of clients for each token. Without TLS, `nodes_ca` is None and the only token is ""."""
 
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
-        self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
+        self._addresses = addresses
+        self._limits = limits
         # The cached clients, least recently used first. Key: (token, lineage or None for reads, resends lost writes).
         self._clients: OrderedDict[tuple[str, int | None, bool], RecordClient] = OrderedDict()
+        self._counts_by_token: Counter[str] = Counter()
+        # The roles of each accepted token, as a node named them at its login.
+        self._roles: dict[str, frozenset[str]] = {}
         # `_uses` counts each client's running requests. A client in `_dropped` is closed after its last request.
         self._uses: dict[RecordClient, int] = {}
         self._dropped: set[RecordClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
         # All clients share the known node addresses, so a new client connects even if all original nodes are gone.
         self._clusters = KnownClusters()
+        self._sockets = None if nodes_ca is None else SharedSockets(nodes_ca, self._uses.__contains__)
+        # The lineage that the live ledger last reported. It only saves a question: the nodes check every write.
+        self._live_lineage: int | None = None
         self.logins: Final = Logins(limits, self._try_token)
         if nodes_ca is None:
             self.logins.accepted.add("")
@@ -78,18 +88,27 @@ class ClientPool:
             self._clients.move_to_end(key)
         return client
 
+    def try_writer(self, token: str, lineage: int, *, repeats: bool = False) -> RecordClient | None:
+        """Return the client for writes with this accepted token, or None if `writer` must check the lineage first."""
+        client = self.try_get(token, lineage, repeats=repeats)
+        if client is None and lineage == self._live_lineage:
+            client = self._keep(token, lineage, self._new(token, lineage, repeats=repeats), repeats=repeats)
+        return client
+
     def reader(self, token: str) -> RecordClient:
         """Return the client for reads with this token, which `logins` must have accepted already."""
         return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
 
     async def writer(self, token: str, lineage: int, *, reader: RecordClient, repeats: bool) -> RecordClient:
         """Return the client for writes with this token to the given lineage. Raises ProblemError or ClientError."""
-        if client := self.try_get(token, lineage, repeats=repeats):
+        if client := self.try_writer(token, lineage, repeats=repeats):
             return client
         # Refuse a wrong lineage here already, so that made-up values do not each open a connection to the nodes.
         status = await reader.status()
-        if state_of(status) is LedgerState.LIVE and status.epoch.lineage != lineage:
-            raise restored_problem(lineage)
+        if state_of(status) is LedgerState.LIVE:
+            self._live_lineage = status.epoch.lineage
+            if lineage != self._live_lineage:
+                raise restored_problem(lineage)
         return self.try_get(token, lineage, repeats=repeats) or self._keep(
             token, lineage, self._new(token, lineage, repeats=repeats), repeats=repeats
         )
@@ -97,8 +116,10 @@ class ClientPool:
     def forget(self, token: str) -> None:
         """Drop a token and close its clients, because the nodes no longer accept it."""
         self.logins.accepted.discard(token)
+        self._roles.pop(token, None)
         for key in [key for key in self._clients if key[0] == token]:
-            self._drop(self._clients.pop(key))
+            self._evict(key)
+        del self._counts_by_token[token]
 
     def hold(self, client: RecordClient) -> None:
         """Keep the client open, even if it is evicted from the cache, until `release` is called."""
@@ -108,11 +129,17 @@ class ClientPool:
         self._uses[client] -= 1
         if not self._uses[client]:
             del self._uses[client]
+            if self._sockets is not None:
+                self._sockets.offer_idle()
             if client in self._dropped:
                 self._drop(client)
 
     async def close(self) -> None:
         await asyncio.gather(*(client.close() for client in (*self._clients.values(), *self._dropped)), *self._closing)
+
+    def _evict(self, key: tuple[str, int | None, bool]) -> None:
+        self._drop(self._clients.pop(key))
+        self._counts_by_token[key[0]] -= 1
 
     def _drop(self, client: RecordClient) -> None:
         if client in self._uses:
@@ -124,33 +151,36 @@ class ClientPool:
 
     async def _try_token(self, token: str) -> None:
         client = self._new(token, None)
+        assert isinstance(client, TokenClient), "without TLS, there is no token to try"
+        self.hold(client)
         try:
-            await client.status()
+            await client.check_token()
         except BaseException:
             await client.close()
             raise
+        finally:
+            self.release(client)
+        self._roles[token] = client.known.roles
         if self.try_get(token, None):
             self._drop(client)
         else:
             self._keep(token, None, client)
 
     def _new(self, token: str, lineage: int | None, *, repeats: bool = False) -> RecordClient:
-        client = RecordClient(
-            self._addresses,
-            deadline_s=self._limits.deadline_s,
-            certificate=self._nodes_ca,
-            token=token,
-            lineage=lineage,
-            repeats=repeats,
-        )
+        options = {"deadline_s": self._limits.deadline_s, "lineage": lineage, "repeats": repeats}
+        if self._sockets is None:
+            client = RecordClient(self._addresses, **options)
+        else:
+            client = TokenClient(self._addresses, self._sockets, token, **options)
         client.known.clusters = self._clusters
+        client.known.roles = self._roles.get(token, frozenset())
         return client
 
     def _keep(self, token: str, lineage: int | None, client: RecordClient, *, repeats: bool = False) -> RecordClient:
         self._clients[token, lineage, repeats] = client
-        own = [key for key in self._clients if key[0] == token]
-        if len(own) > _OF_ONE_TOKEN_MAX:
-            self._drop(self._clients.pop(own[0]))
+        self._counts_by_token[token] += 1
+        if self._counts_by_token[token] > _OF_ONE_TOKEN_MAX:
+            self._evict(next(key for key in self._clients if key[0] == token))
         elif len(self._clients) > self._limits.clients_max:
-            self._drop(self._clients.popitem(last=False)[1])
+            self._evict(next(iter(self._clients)))
         return client

@@ -23,7 +23,7 @@ from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_proble
 from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
-from raftpay.gateway.limits import UNSCHEDULED_MAX, ConnectionsByToken, Limits, TokenScheduler
+from raftpay.gateway.limits import UNSCHEDULED_MAX, ActiveTokens, ConnectionsByToken, Limits, TokenScheduler
 from raftpay.gateway.losses import add_loss_time
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts, certificate_lines
 from raftpay.gateway.problems import ProblemError, problem, problem_of
@@ -93,6 +93,7 @@ class Gateway:
         # Requests with an unvalidated token are counted by address, against a separate limit. Otherwise four addresses
         # could fill the common limit, and block valid tokens.
         self._unauthenticated = FairShare()
+        self._active = ActiveTokens(options.limits.active_tokens_max, options.limits.deadline_s)
         self.connections: Final = ConnectionsByToken()
         self._admission, self._local_guard = AdmittedLineage(options.lineage), LocalGuard()
         self._request_log = RequestLog(options.trusted_proxies, logs_all=options.has_access_log)
@@ -177,7 +178,12 @@ class Gateway:
             if has_tokens:
                 self.connections.assign(request.connection.transport, token)
             self._begin(request, route, token)
+            is_active = False
             try:
+                if not route.waits_for_events and not (is_active := self._active.try_enter(token)):
+                    is_active = await self._active.wait(token)
+                    if not is_active or request.connection.has_ended:
+                        raise _busy()
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )
@@ -188,6 +194,8 @@ class Gateway:
                 self._requests.add(token, -1)
                 if not route.waits_for_events:
                     self.capacity.end(token)
+                if is_active:
+                    self._active.leave(token)
         except ClientError as error:
             raise await self._explained(self._problem_of(error, token, lineage), request, token, lineage) from error
         except ProblemError as error:
@@ -242,7 +250,8 @@ class Gateway:
         if connection.has_ended and (connection.transport.is_closing() or self.capacity.is_saturated):
             raise _busy()
         clients, limits = self._clients, self.options.limits
-        client = (cached := clients.try_get(token, lineage)) or clients.reader(token)
+        writer = None if lineage is None else clients.try_writer(token, lineage)
+        client = writer or clients.reader(token)
         id_ = id_ and request_parser.check_path_id(id_, route.method)
         if lineage is not None and (roles := client.known.roles) and roles.isdisjoint(route.roles):
             needed = " or ".join(route.roles)
@@ -276,7 +285,7 @@ class Gateway:
             else:
                 waits = has_options and request_parser.waits_for_backup(request)
                 handler = partial(_with_backup, route) if waits else route.handler
-                reply = await self._write(call, handler, given, lineage, has_writer=cached is not None)
+                reply = await self._write(call, handler, given, lineage, has_writer=writer is not None)
             if type(reply) is not bytes:
                 if type(reply) is ReplyStream:
                     return reply

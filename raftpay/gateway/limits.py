@@ -4,6 +4,7 @@ docs/develop/http.md states the limits. Memory is shared in the same way by wire
 """
 
 import asyncio
+import time
 import types
 from collections.abc import Coroutine, Generator
 from dataclasses import dataclass
@@ -32,7 +33,9 @@ class Limits:
     # This limits the open connections, and separately the requests in progress, which may outlast their connections.
     connections_max: int = 10_000
     # At most this many raftpay clients are cached. A token that both reads and writes needs two.
-    clients_max: int = 256
+    clients_max: int = 8192
+    # At most this many tokens have requests in progress, apart from streams and long polls. Each needs connections.
+    active_tokens_max: int = 128
     # An address gets 429 instead of 401 after this many wrong tokens within `failed_logins_s`.
     failed_logins_max: int = 10
     failed_logins_s: float = 60.0
@@ -46,6 +49,8 @@ _WOKEN_MAX: Final = 64
 # While at most this many requests are in progress, quick ones run without the TokenScheduler, which would add a tenth
 # to their cost. Together they take about as long as one token may use in an iteration of the event loop.
 UNSCHEDULED_MAX: Final = 128
+# A queue of tokens that has moved for this long without emptying shows an overload.
+_DRAIN_S_MAX: Final = 1.0
 
 
 class ConnectionsByToken:
@@ -76,6 +81,70 @@ class ConnectionsByToken:
         most = max(self._of_token.values(), key=len)
         self.forget(oldest := next(iter(most)))
         oldest.abort()
+
+
+class ActiveTokens:
+    """Limits how many tokens have requests in progress. Further tokens wait in order, each with all its requests.
+
+    The queue may grow during an election. One that moves and still does not empty shows an overload, and is kept short.
+    """
+
+    def __init__(self, tokens_max: int, wait_s_max: float) -> None:
+        self._tokens_max = tokens_max
+        self._wait_s_max = wait_s_max
+        # The number of requests in progress, by token.
+        self._active: dict[str, int] = {}
+        self._waiting: dict[str, list[asyncio.Future[None]]] = {}
+        # When the first token of the present queue got its turn.
+        self._moves_since_s: float | None = None
+
+    def try_enter(self, token: str) -> bool:
+        """Return whether a request may begin at once. If so, `leave` must follow."""
+        # Even an active token queues behind others, or one that is never idle would keep its place for ever.
+        if self._waiting or not self._has_room(token):
+            return False
+        self._active[token] = self._active.get(token, 0) + 1
+        return True
+
+    async def wait(self, token: str) -> bool:
+        """Wait after `try_enter` has failed, and return whether the turn came in time. If so, `leave` must follow."""
+        is_overloaded = self._moves_since_s is not None and time.monotonic() > self._moves_since_s + _DRAIN_S_MAX
+        if is_overloaded and len(self._waiting) >= self._tokens_max:
+            return False
+        turn = asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(token, []).append(turn)
+        try:
+            await asyncio.wait([turn], timeout=self._wait_s_max)
+        except asyncio.CancelledError:
+            if turn.done():
+                self.leave(token)
+            raise
+        finally:
+            if not turn.done():
+                self._waiting[token].remove(turn)
+                if not self._waiting[token]:
+                    del self._waiting[token]
+                    self._admit()
+        return turn.done()
+
+    def leave(self, token: str) -> None:
+        if count := self._active.pop(token) - 1:
+            self._active[token] = count
+        elif self._waiting:
+            self._admit()
+
+    def _has_room(self, token: str) -> bool:
+        return token in self._active or len(self._active) < self._tokens_max
+
+    def _admit(self) -> None:
+        while self._waiting and self._has_room(token := next(iter(self._waiting))):
+            turns = self._waiting.pop(token)
+            self._active[token] = self._active.get(token, 0) + len(turns)
+            for turn in turns:
+                turn.set_result(None)
+            self._moves_since_s = self._moves_since_s or time.monotonic()
+        if not self._waiting:
+            self._moves_since_s = None
 
 
 class TokenScheduler:

@@ -1,4 +1,4 @@
-"""The gateway of 0.5.0 and the present one get the same bytes, and give the same replies, metrics and log lines.
+"""An earlier gateway and the present one get the same bytes, and give the same replies, metrics and log lines.
 
 Both serve one cluster. `@@@` in a request stands for a name of the gateway, so that each makes records of its own.
 """
@@ -19,13 +19,15 @@ import pytest
 from bench.cluster import loaded_cluster
 from raftpay import Account, Client, Transfer
 from raftpay.gateway import server
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.protocol import Role
-from tests.gateway.web import certify
+from tests.gateway.merchants import check_merchants
+from tests.gateway.web import certify, in_thread
 from tests.releases.table import PRESENT, RELEASES
 
 pytestmark = pytest.mark.long
 
-(BEFORE,) = (release for release in RELEASES if release.hold == "0.5.0")
+BEFORE = [release for release in RELEASES if release.hold in ("0.5.0", "0.6.0")]
 SERVE = """
 import json, sys
 from pathlib import Path
@@ -233,8 +235,9 @@ class Served:
         return list(kept.values())
 
 
+@pytest.mark.parametrize("release", BEFORE, ids=str)
 @pytest.mark.parametrize("has_tls", [True, False])
-def test_both_gateways_give_the_same_replies_metrics_and_log_lines(processes, code_of, tmp_path, has_tls):
+def test_both_gateways_give_the_same_replies_metrics_and_log_lines(processes, code_of, tmp_path, has_tls, release):
     settings = "[raft]\nelection_timeout_min_s = 2\nelection_timeout_max_s = 4\n" + "[tls]\n" * has_tls
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(loaded_cluster(tmp_path / "data", nodes=1, settings=settings, accounts=0))
@@ -248,7 +251,7 @@ def test_both_gateways_give_the_same_replies_metrics_and_log_lines(processes, co
                 tokens["limited"] = admin.add_access("limited", Role.PAYER, accounts="w:")
         nodes_ca = server.nodes_ca_of(cluster.config.certificate)
         rest = tmp_path, [cluster.addresses, nodes_ca and str(nodes_ca)], certify(tmp_path) if has_tls else None
-        old, new = Served(stack, OLD, code_of(BEFORE), *rest), Served(stack, NEW, PRESENT, *rest)
+        old, new = Served(stack, OLD, code_of(release), *rest), Served(stack, NEW, PRESENT, *rest)
         cases = [([send], token) for tag, token in tokens.items() for send in api_calls(tag)]
         cases += [(sends if isinstance(sends, list) else [sends], tokens["payer"]) for sends in exchanges()]
 
@@ -266,3 +269,16 @@ def test_both_gateways_give_the_same_replies_metrics_and_log_lines(processes, co
         lines = new.stop()
         assert lines == old.stop()
         assert len(lines) > len(cases) * has_tls
+
+
+@pytest.mark.parametrize("release", [release for release in RELEASES if release.rolls], ids=str)
+def test_tokens_take_turns_on_the_connections_to_earlier_nodes(processes, code_of, tmp_path, release):
+    environment = code_of(release).environment
+    with (
+        loaded_cluster(tmp_path / "data", settings="[tls]\n", accounts=0, environment=environment) as cluster,
+        Client(cluster.addresses, certificate=cluster.config.certificate) as admin,
+        in_thread(GatewayOptions(cluster.addresses, server.nodes_ca_of(cluster.config.certificate))) as web,
+    ):
+        assert admin.status().version == release.hold
+
+        check_merchants(web, admin, "merchant")

@@ -1,0 +1,244 @@
+"""Lets the clients of many tokens, such as a gateway's, take turns on a few TLS connections.
+
+A handshake costs far more than a payment, and nodes ration them. But a node accepts a new login on an open connection.
+1. A connection belongs to one client at a time, and changes hands only while none of its requests is open.
+2. Only the socket changes hands. The new client logs in and names its lineage, as it does on a new connection.
+3. It sends no request before the node has accepted its token, and a refusal closes the connection. That matters:
+   a node that refuses a token goes on serving the connection under the one before.
+"""
+
+import asyncio
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Container, Sequence
+from functools import partial
+from pathlib import Path
+from random import Random
+from ssl import PROTOCOL_TLS_CLIENT
+from typing import Any, Final
+
+from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError, SilenceTimeouts
+from raftpay.client.core import ClientSession
+from raftpay.client.record_client import RecordClient
+from raftpay.client.routing import Router
+from raftpay.errors import Rejected
+from raftpay.protocol import Greeting, Operations
+from raftpay.wire.rpc import Params
+from raftpay.wire.sockets import dial
+from raftpay.wire.tls import ANY_NODE, OutgoingTls, TlsContext, client_tls
+
+# With fewer connections than this to a node, a client dials. With more, it prefers an idle one of another client.
+_CONNECTIONS_MIN: Final = 8
+# Up to this number, one is still added after each _GROWTH_PAUSE_S, so that a few dozen tokens soon have their own.
+_KEPT_MAX: Final = 128
+_GROWTH_PAUSE_S: Final = 0.5
+# A client that is in use keeps a connection for this long after a reply, because its next request may follow.
+_RESERVED_S: Final = 0.05
+# More handshakes at once would only make each of them slow, until all time out.
+_DIALS_MAX: Final = 4
+# A pool passes its token on together with a context. This one trusts nobody, and only a real dial reads the CA's file.
+_UNUSED_CONTEXT: Final = TlsContext(PROTOCOL_TLS_CLIENT)
+
+
+class _ReusableConnection(Connection):
+    def __init__(self, address: str, pool: "_ReusingPool") -> None:
+        super().__init__(address, pool._timeouts, pool._track)
+        self.pool: Final = pool
+        self._is_taken_over = False
+        # The handshake that went out together with the login, and its reply.
+        self._early: tuple[Greeting, asyncio.Future[ReplyOrError]] | None = None
+
+    def take_over(self, previous: "_ReusableConnection") -> None:
+        assert previous.is_idle
+        previous.connection_lost(None)
+        previous._transport.set_protocol(self)
+        self.connection_made(previous._transport)
+        # Message ids go on, because a write may name the one before it.
+        self._last_id = previous._last_id
+        self._is_taken_over = True
+
+    def abort(self, why: str = "") -> None:
+        if not self.closed.done():  # Otherwise the socket may be another client's.
+            super().abort(why)
+
+    def ask(
+        self, method: str, params: Params, wait_s: float = 0.0, *, is_internal: bool = False
+    ) -> asyncio.Future[ReplyOrError]:
+        """Save a round trip by sending the handshake with the login. A node allows that only after an earlier login."""
+        early = self._early
+        self._early = None
+        if early is not None and params == early[0]:
+            return early[1]
+        if method == Operations.log_in.name and self._is_taken_over:
+            login = self._ask_together(method, params)
+            greeting = self.pool.known.greeting
+            self._early = greeting, self._ask_together(Operations.greet.name, greeting)
+            return login
+        return super().ask(method, params, wait_s, is_internal=is_internal)
+
+    def _ask_together(self, method: str, params: Params) -> asyncio.Future[ReplyOrError]:
+        future: asyncio.Future[ReplyOrError] = self._loop.create_future()
+
+        def on_reply(reply: ReplyOrError) -> None:
+            if not future.done():
+                future.set_result(reply)
+
+        self.request(method, params, on_reply, coalesces=True, is_internal=True)
+        return future
+
+
+class _NodeSockets:
+    """The connections of all clients to one node."""
+
+    def __init__(self, nodes_ca: Path) -> None:
+        self._nodes_ca = nodes_ca
+        self._loop = asyncio.get_running_loop()
+        # The open connections, in the order in which they are considered for another client.
+        self._open: OrderedDict[_ReusableConnection, None] = OrderedDict()
+        self._dials = 0
+        self._grows_at_s = 0.0
+        # The clients that can neither dial nor find an idle connection.
+        self._waiting: dict[asyncio.Event, None] = {}
+
+    async def connect(self, connection: _ReusableConnection, token: str) -> None:
+        while True:
+            count = len(self._open)
+            may_dial = self._dials < _DIALS_MAX
+            grows = count < _CONNECTIONS_MIN or (count < _KEPT_MAX and self._loop.time() >= self._grows_at_s)
+            if not (grows and may_dial) and (previous := self._try_take_idle()):
+                connection.take_over(previous)
+                break
+            if may_dial:
+                await self._dial(connection, token)
+                break
+            await self._wait()
+        if len(self._open) >= _KEPT_MAX and not self._waiting and (surplus := self._try_take_idle()):
+            surplus.abort()
+        self._open[connection] = None
+        connection.closed.add_done_callback(lambda _: self._open.pop(connection, None))
+
+    def wake_one(self) -> None:
+        """Wake the client that came last. An earlier one may have too little time left for a handshake."""
+        if self._waiting:
+            self._waiting.popitem()[0].set()
+
+    async def _wait(self) -> None:
+        woken = asyncio.Event()
+        self._waiting[woken] = None
+        try:
+            await woken.wait()
+        finally:
+            self._waiting.pop(woken, None)
+
+    async def _dial(self, connection: _ReusableConnection, token: str) -> None:
+        self._dials += 1
+        self._grows_at_s = self._loop.time() + _GROWTH_PAUSE_S
+        try:
+            await dial(lambda: connection, connection.address, tls=client_tls(self._nodes_ca, token))
+        finally:
+            self._dials -= 1
+            self.wake_one()
+
+    def _try_take_idle(self) -> _ReusableConnection | None:
+        for _ in range(len(self._open)):
+            connection, _none = self._open.popitem(last=False)
+            if connection.pool.try_give_up(connection):
+                return connection
+            self._open[connection] = None
+        return None
+
+
+class _ReusingPool(ConnectionPool):
+    def __init__(self, client: "TokenClient", timeouts: SilenceTimeouts, **options: Any) -> None:
+        super().__init__(timeouts, **options)
+        self._client = client
+
+    async def _open_connection(self, address: str, tls: OutgoingTls | None) -> Connection:
+        assert tls is not None
+        connection = _ReusableConnection(address, self)
+        try:
+            await self._client.shared.nodes[address].connect(connection, tls.token)
+        except BaseException:
+            self.on_greeting()  # Other clients may have met new members while this one had no connection.
+            raise
+        return connection
+
+    def try_give_up(self, connection: _ReusableConnection) -> bool:
+        if not connection.is_open or not connection.is_idle or connection.address in self._opening:
+            return False
+        if self._client.shared.is_in_use(self._client) and self._loop.time() < connection._heard_at + _RESERVED_S:
+            return False
+        self._open = {address: one for address, one in self._open.items() if one.is_open and one is not connection}
+        # A client without connections does nothing in the background, so thousands of them cost only memory.
+        if not self._open and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        return True
+
+
+class SharedSockets:
+    """What the TokenClients of one event loop share. `is_in_use` says whether a client has work in progress."""
+
+    def __init__(self, nodes_ca: Path, is_in_use: Callable[[RecordClient], bool]) -> None:
+        self.is_in_use: Final = is_in_use
+        self.nodes: Final[defaultdict[str, _NodeSockets]] = defaultdict(partial(_NodeSockets, nodes_ca))
+        # The node that last answered a client as the leader.
+        self.leader: str | None = None
+        self.rng: Final = Random()
+
+    def offer_idle(self) -> None:
+        """Call this when a client is no longer in use."""
+        for node in self.nodes.values():
+            node.wake_one()
+
+
+class _SharingRouter(Router):
+    """Takes a new leader that another client has found as a hint. Its failures stay its own."""
+
+    def __init__(self, addresses: list[str], shared: SharedSockets) -> None:
+        super().__init__(addresses, shared.rng)
+        self._shared = shared
+        self._last_hint: str | None = None
+
+    def found_leader(self, address: str) -> None:
+        self._shared.leader = self._last_hint = address
+        super().found_leader(address)
+
+    def take_hint(self) -> None:
+        if self._shared.leader is not None and self._shared.leader != self._last_hint:
+            self._last_hint = self._shared.leader
+            self.accept_leader_hint(self._last_hint, by="")
+
+    def choose(self, tried: Container[str], *, wants_leader: bool) -> str | None:
+        self.take_hint()
+        return super().choose(tried, wants_leader=wants_leader)
+
+
+class TokenClient(RecordClient):
+    """A client whose connections come from the other clients of `shared`, and go to them when it is idle."""
+
+    _router: _SharingRouter
+
+    def __init__(self, addresses: Sequence[str], shared: SharedSockets, token: str, **options: Any) -> None:
+        assert token, "without a login, a connection would keep the rights of its last client"
+        super().__init__(addresses, **options)
+        self.shared: Final = shared
+        self._secure = partial(OutgoingTls, _UNUSED_CONTEXT, ANY_NODE, token)
+        self._make_pool = partial(_ReusingPool, self)
+        self._router = _SharingRouter(self._addresses, shared)
+
+    def _open_session(self) -> ClientSession:
+        self._router.take_hint()
+        return super()._open_session()
+
+    async def check_token(self) -> None:
+        """Raise Rejected if the nodes refuse the token, or another ClientError if they do not judge it."""
+        # A random node may be far away, or may not know a new token yet.
+        self._router.prefer([self.shared.leader] if self.shared.leader else [])
+        try:
+            # Every role may ask this, and unlike the status its cost does not grow with the number of tokens.
+            await self.members()
+        except Rejected as error:
+            # The text reaches HTTP callers, who know it with this beginning.
+            raise Rejected(str(error).replace("members", "status", 1), code=error.code) from error
+        finally:
+            self._router.prefer([])
