@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo dist drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: demo dist drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous bench-traffic doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -114,6 +114,10 @@ bench-reads: .venv
 # What a synchronous backup costs with a target that answers in 20 ms. ARGS='--before TREE' compares with another checkout.
 bench-synchronous: .venv
 	$(BIN)/python -m bench.synchronous $(ARGS)
+
+# A gateway under pauses, overload and many tokens, directly and behind nginx and HAProxy, as root. See ARGS=--help.
+bench-traffic: .venv .venv/programs
+	$(BIN)/python -m bench.traffic $(ARGS)
 
 # The doctor's data, model and table again, as root. Runs in bench-out/doctor are kept: delete them to record new ones.
 doctor: .venv
