@@ -20,6 +20,8 @@ _WINDOW_S: Final = 0.5
 _BUSY_WINDOWS_MIN: Final = 2
 # While requests are refused, one new connection is begun in the time of so many requests.
 _REQUESTS_PER_CONNECTION: Final = 64
+# If requests are refused although the worker has time to spare, one is begun this often.
+_UNSATURATED_PAUSE_S: Final = 0.01
 
 
 class Capacity:
@@ -42,11 +44,14 @@ class Capacity:
     def is_saturated(self) -> bool:
         return self._limit is not None
 
+    def note_refusal(self) -> None:
+        self._refused_at_s = self._loop.time()
+
     def connection_pause_s(self) -> float:
         """Return how long to wait between two new connections."""
-        if self._limit is None or self._refused_at_s is None or self._loop.time() > self._refused_at_s + _WINDOW_S:
+        if self._refused_at_s is None or self._loop.time() > self._refused_at_s + _WINDOW_S:
             return 0.0
-        return _QUEUE_S * _REQUESTS_PER_CONNECTION / self._limit
+        return _UNSATURATED_PAUSE_S if self._limit is None else _QUEUE_S * _REQUESTS_PER_CONNECTION / self._limit
 
     def try_begin(self, token: str) -> bool:
         """Return whether a request may begin. If so, `end` must follow."""
@@ -55,7 +60,6 @@ class Capacity:
             if self._window_began_s is None:
                 self._begin_window()
             elif self._limit is not None and min(self._total, max(own, 1) * len(self._by_token)) >= self._limit:
-                self._refused_at_s = self._loop.time()
                 return False
         self._total += 1
         self._by_token[token] = own + 1

@@ -183,7 +183,7 @@ class Gateway:
                 if not route.waits_for_events and not (is_active := self._active.try_enter(token)):
                     is_active = await self._active.wait(token)
                     if not is_active or request.connection.has_ended:
-                        raise _busy()
+                        raise self._overloaded(request)
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )
@@ -208,10 +208,14 @@ class Gateway:
             raise _busy()
         if not route.waits_for_events and not self.capacity.try_begin(token):
             self._requests.add(token, -1)
-            # A refusal costs nearly as much as a payment. On an open connection, a caller who ignores Retry-After could
-            # fill the worker with refusals. A new connection has to wait its turn (acceptor.py).
-            request.keep_alive = False
-            raise _busy()
+            raise self._overloaded(request)
+
+    def _overloaded(self, request: HttpRequest) -> ProblemError:
+        # A refusal costs nearly as much as a payment. On an open connection, a caller who ignores Retry-After could
+        # fill the worker with refusals. A new connection has to wait its turn (acceptor.py).
+        request.keep_alive = False
+        self.capacity.note_refusal()
+        return _busy()
 
     async def _explained(
         self, error: ProblemError, request: HttpRequest, token: str, lineage: int | None

@@ -13,6 +13,7 @@ from raftpay.gateway import acceptor, capacity
 from raftpay.gateway.acceptor import Acceptor
 from raftpay.gateway.capacity import REQUESTS_MIN, Capacity
 from raftpay.gateway.gateway import Gateway, GatewayOptions
+from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.wire.loop_thread import new_loop
 from tests.gateway.web import request_of
@@ -138,7 +139,8 @@ def test_a_saturated_worker_keeps_a_quarter_second_of_work_and_serves_a_modest_t
 
     assert sum(worker.try_begin("hog") for _ in range(1000)) == 960 // 4 - 40
     assert sum(worker.try_begin("modest") for _ in range(1000)) == 960 // 4 // 2
-    assert worker.connection_pause_s() > 0
+    worker.note_refusal()
+    assert worker.connection_pause_s() == 64 / 960
     loop.run(1, 0.005)
     assert loop.timer is None
     assert worker.try_begin("hog")
@@ -164,14 +166,27 @@ def test_a_refusal_says_when_to_retry_and_nothing_is_begun_for_a_caller_that_has
             time.sleep(0.02)  # noqa: ASYNC251 - it stands for computing
             await asyncio.sleep(0)
 
+        monkeypatch.setattr(capacity, "_WINDOW_S", 60)
         reply = await gateway.answer(request := request_of("/v1/work"))
 
         assert (reply.status, reply.headers["Retry-After"], request.keep_alive) == (503, "1", False)
         assert b'"happened":"not_this_time"' in reply.body
         assert (await gateway.answer(request_of("/healthz"))).status == 200
+        assert gateway.capacity.connection_pause_s() > 0
         assert not gateway.is_busy
         await gateway.close()
 
     asyncio.run(main())
 
     assert len(begun) == 1
+
+
+def test_a_token_that_gets_no_turn_loses_its_connection_too():
+    async def main():
+        gateway = Gateway(GatewayOptions(["127.0.0.1:1"], limits=Limits(active_tokens_max=0, deadline_s=0.001)))
+
+        reply = await gateway.answer(request := request_of("/v1/units"))
+
+        assert (reply.status, request.keep_alive, gateway.is_busy) == (503, False, False)
+
+    asyncio.run(main())
