@@ -57,3 +57,6 @@ class Replier:
     def page(
         self, tables: Any, account: int, query: Any, cursor: int, with_balances: bool, limits: tuple[int, int]
     ) -> tuple[bytes, int | None]: ...
+
+class CacheMap:
+    def __init__(self, descriptor: int, size_bytes: int) -> None: ...

@@ -44,6 +44,7 @@ cdef enum:
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE
 
+include "indexes/cached_reads.pxi"
 include "queries/records.pxi"
 include "queries/files.pxi"
 include "queries/index.pxi"

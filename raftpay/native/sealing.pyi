@@ -43,3 +43,6 @@ def probe(
     count_max: int,
     may_wait: bool,
 ) -> list[int] | None: ...
+
+class CacheMap:
+    def __init__(self, descriptor: int, size_bytes: int) -> None: ...

@@ -334,5 +334,6 @@ def packed_rows(tuple columns not None, array places not None):
 
 
 include "indexes/packed_texts.pxi"
+include "indexes/cached_reads.pxi"
 include "indexes/keys_and_filters.pxi"
 include "indexes/pages.pxi"

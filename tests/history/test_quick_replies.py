@@ -80,8 +80,8 @@ class WholeReplies:
         self.is_cold, self.cache = False, PageCache()
         self.reads = self.waits = 0
         (folder / "probe").write_bytes(b"x")
-        with (folder / "probe").open("rb") as file:
-            if native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is None:
+        with closing(PagedFile(archive.read_cache.open(RealDisk(folder), "probe"), archive.read_cache)) as pages:
+            if native.sealing.gather(pages.descriptor, array("q", [0]), 1, False) is None:
                 pytest.skip("this file system cannot read from the page cache alone")
 
     def control_misses(self):

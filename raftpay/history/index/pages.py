@@ -5,6 +5,8 @@ page's crc, which identifies the file. So a read also detects a page that is in 
 The offsets that callers pass refer to the content alone, without the crcs.
 """
 
+import os
+import resource
 import struct
 from array import array
 from collections.abc import Iterable, Iterator
@@ -101,6 +103,18 @@ def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
         raise PageDamagedError(file.name, count)
 
 
+def _cache_maps(descriptor: int, size_bytes: int) -> tuple[object, ...]:
+    """Return what the two extensions need to read a file's cached pages on overlayfs, or nothing if that is unsafe.
+
+    They map the file, which counts against a limit on address space. And they call mincore, for which the usual
+    `SystemCallFilter=@system-service` of a systemd unit kills the process.
+    """
+    is_systemd_unit = "INVOCATION_ID" in os.environ
+    if is_systemd_unit or resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        return ()
+    return native.sealing.CacheMap(descriptor, size_bytes), native.paging.CacheMap(descriptor, size_bytes)
+
+
 class PagedFile:
     """Reads a file of checksummed pages, and raises PageDamagedError for a corrupt one. Single pages are cached.
 
@@ -111,6 +125,9 @@ class PagedFile:
         self._file, self._read_cache, self._owner = file, read_cache or ReadCache(0), object()
         # The file descriptor if compiled code can read the file, or else None.
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
+        self._cache_maps: tuple[object, ...] = ()
+        if read_cache is not None and self.descriptor is not None:
+            self._cache_maps = _cache_maps(self.descriptor, file.size())
         # The checksum of the first page, or None until it is known.
         self.first_crc = None if start is None else _first_crc_of(start)
 
@@ -184,4 +201,5 @@ class PagedFile:
 
     def close(self) -> None:
         self.descriptor = None
+        self._cache_maps = ()
         self._file.close()

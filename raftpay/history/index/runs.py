@@ -161,7 +161,7 @@ class IndexRun:
         """Close the index file. The next read opens it again."""
         opened, self._opened, self.compiled = self._opened, None, None
         if opened is not None:
-            opened[0].close()
+            opened[1].close()
 
     def _open(self) -> tuple[DiskFile, PagedFile]:
         if self._opened is None:

@@ -4,25 +4,11 @@
 cdef extern from *:
     """
     #include <errno.h>
-    #include <sys/uio.h>
     #include <unistd.h>
-    #ifdef __linux__
-    #include <sys/syscall.h>
-    #endif
 
     static inline unsigned long long folded(unsigned long long one, unsigned long long other) {
         __uint128_t product = (__uint128_t)one * other;
         return (unsigned long long)product ^ (unsigned long long)(product >> 64);
-    }
-
-    /* preadv2 with RWF_NOWAIT, as a system call because older C libraries lack the function. */
-    static inline int read_cached(int descriptor, char *to, size_t size, long long offset) {
-    #ifdef SYS_preadv2
-        struct iovec part = {to, size};
-        return syscall(SYS_preadv2, descriptor, &part, 1, offset, 0L, 8) == (long)size;
-    #else
-        return 0;
-    #endif
     }
 
     static inline int read_waiting(int descriptor, char *to, size_t size, long long offset) {
@@ -32,7 +18,6 @@ cdef extern from *:
     }
     """
     uint64 folded(uint64 one, uint64 other) noexcept nogil
-    bint read_cached(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
     bint read_waiting(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
 
 cdef enum:
@@ -268,7 +253,7 @@ cdef bint _gather_cached(
 ) noexcept nogil:
     """Read the pieces that are in the kernel's page cache, and return whether all were. Near ones share a read."""
     cdef char[SPAN_BYTES_MAX] span
-    cdef Py_ssize_t place, first = 0, end
+    cdef Py_ssize_t place, first = 0, end, span_bytes
     cdef bint is_whole = True, is_cached
     while first < count and (is_whole or is_all_tried):
         end = first + 1
@@ -277,9 +262,10 @@ cdef bint _gather_cached(
                 break
             end += 1
         if end == first + 1:
-            is_cached = read_cached(descriptor, to + first * size, size, offset[first])
+            is_cached = read_cached(descriptor, to + first * size, size, offset[first]) == size
         else:
-            is_cached = read_cached(descriptor, span, offset[end - 1] + size - offset[first], offset[first])
+            span_bytes = offset[end - 1] + size - offset[first]
+            is_cached = read_cached(descriptor, span, span_bytes, offset[first]) == span_bytes
             for place in range(first, end if is_cached else first):
                 memcpy(to + place * size, span + (offset[place] - offset[first]), size)
         memset(is_read + first, is_cached, end - first)
@@ -305,7 +291,7 @@ def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wai
     if not may_wait:
         return data if _gather_cached(descriptor, offset, count, size, to, is_read, False) else None
     with nogil:
-        # A failed non-blocking read starts the kernel's readahead, so the disk works on all pieces at once.
+        # Each miss starts its read, so the disk works on all pieces at once.
         _gather_cached(descriptor, offset, count, size, to, is_read, True)
         for place in range(count):
             if is_whole and not is_read[place]:

@@ -19,7 +19,7 @@ cdef struct Source:
 
 
 cdef bint _read(const Source *source, void *to, size_t size, int64 offset) noexcept:
-    if read_cached(source.descriptor, <char *>to, size, offset):
+    if read_cached(source.descriptor, <char *>to, size, offset) == <long>size:
         return True
     if not source.may_wait:
         return False

@@ -2,28 +2,6 @@
 # No number in a file is trusted, whatever its checksum: all bytes come through Cache.copy and Cache._read_record, which
 # check their bounds.
 
-cdef extern from *:
-    """
-    #include <errno.h>
-    #include <sys/uio.h>
-    #include <unistd.h>
-    #ifdef __linux__
-    #include <sys/syscall.h>
-    #endif
-
-    /* preadv2 with RWF_NOWAIT. Returns how many of the bytes are cached, or -1 if the read has failed. */
-    static inline long read_cached(int descriptor, char *to, size_t size, long long offset) {
-    #ifdef SYS_preadv2
-        struct iovec part = {to, size};
-        long done = syscall(SYS_preadv2, descriptor, &part, 1, offset, 0L, 8);
-        return done < 0 && errno == EAGAIN ? 0 : done;
-    #else
-        return -1;
-    #endif
-    }
-    """
-    long read_cached(int descriptor, char *to, size_t size, int64 offset) noexcept
-
 cdef object crc32c, mmap, MAP_PRIVATE
 from crc32c import crc32c
 from mmap import MAP_PRIVATE, mmap
