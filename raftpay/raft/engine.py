@@ -27,6 +27,8 @@ from raftpay.raft.messages import (
     AppendReply,
     Applied,
     BootstrapNotice,
+    Confirm,
+    ConfirmReply,
     Heartbeat,
     HeartbeatReply,
     Hello,
@@ -381,23 +383,40 @@ class Engine:
 
     def _on_read_confirmed(self, done: ReadDone, index: int) -> None:
         if index:
-            self.reads.wait_applied(index, done, is_fenced=self._host.is_fenced())
+            self.reads.wait_applied(index, self.state.applied_index, done, is_fenced=self._host.is_fenced())
         else:
             done(NotLeaderError(self.leader))
 
     def _confirm_read(self, confirmed: Callable[[int], None]) -> None:
-        self.reads.confirm(self.replication.begin_round(), self.gate.read_index, confirmed)
-        self._send_heartbeats(self.replication.connected())
+        request = Confirm(self.state.term, self.replication.begin_round())
+        self.reads.confirm(request.round, self.gate.read_index, confirmed)
+        if confirmers := self.replication.confirmers():
+            for peer in confirmers:
+                self._send(peer, request)
+        else:
+            self._send_heartbeats(self.replication.connected())
+
+    def _on_confirm(self, peer: str, request: Confirm) -> None:
+        """Confirm that this node has voted in no later term. Heartbeats do all else, such as deposing a leader."""
+        if request.term == self.state.term:
+            self._send(peer, ConfirmReply(request.term, request.round))
+
+    def _on_confirm_reply(self, peer: str, reply: ConfirmReply) -> None:
+        progress = self.replication.followers.get(peer)
+        if progress is not None and reply.term == self.state.term:
+            progress.confirmed_round = max(progress.confirmed_round, reply.round)
+            self._advance_reads()
 
     def _on_read_index(self, peer: str, message: ReadIndex) -> None:
         reply = partial(self._send_read_index, peer, message.number)
         if not self.may_answer:
             reply(0)
-        elif message.term != self.term or not self.membership.is_majority((peer,)):
+            return
+        if message.applied_index < self.gate.read_index:
+            self._send_heartbeats((peer,))  # This tells the follower what it may apply.
+        if message.term != self.term or not self.membership.is_majority((peer,)):
             self._confirm_read(reply)
         else:  # The request has confirmed this leader (read_index.py).
-            if message.applied_index < self.gate.read_index:
-                self._send_heartbeats((peer,))  # This tells the follower what it may apply.
             reply(self.gate.read_index)
 
     def _send_read_index(self, peer: str, number: int, index: int) -> None:
@@ -424,6 +443,10 @@ class Engine:
                         self._send_all(outgoing)
                     if message.match_index > self.state.commit_index:
                         self._commit()
+            case Confirm():
+                self._on_confirm(peer, message)
+            case ConfirmReply():
+                self._on_confirm_reply(peer, message)
             case Heartbeat():
                 self._on_heartbeat(peer, message)
             case HeartbeatReply():
@@ -498,9 +521,7 @@ class Engine:
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.is_followed_by(peer, reply.term):
-            progress = self.replication.followers[peer]
-            progress.heard_s = self.now()
-            progress.confirmed_round = max(progress.confirmed_round, reply.round)
+            self.replication.heartbeat_answered(peer, reply)
             self.full_disks.on_report(peer, is_full=reply.is_full)
             if reply.sent_us:  # A keep-alive has no send time, so it gives no round trip.
                 self.membership.measured(peer, int(self.now() * 1e6) - reply.sent_us)

@@ -83,6 +83,8 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     known_version: Count = 0
     # None from releases up to 0.6.0, and from a node that is repairing its log.
     outline: LogOutline | None = None
+    # False in releases up to 0.6.0, which cannot decode a `Confirm`.
+    knows_confirm: bool = False
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):
@@ -193,6 +195,20 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
     sent_us: Count
     note: FollowerCrossCheck = FollowerCrossCheck()
     is_full: bool = False
+
+
+class Confirm(Struct, frozen=True, array_like=True, tag=23):
+    """Asks a follower only whether it is still in the leader's term, for a read (read_index.py)."""
+
+    term: Count
+    round: Count
+
+
+class ConfirmReply(Struct, frozen=True, array_like=True, tag=24):
+    """Answers a `Confirm`. A node that is in another term sends no reply."""
+
+    term: Count
+    round: Count
 
 
 class LinkStats(Struct, frozen=True, array_like=True, gc=False):
@@ -368,6 +384,8 @@ Message = (
     | AppendReply
     | Heartbeat
     | HeartbeatReply
+    | Confirm
+    | ConfirmReply
     | Ping
     | Pong
     | TimeoutNow

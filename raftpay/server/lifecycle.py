@@ -186,15 +186,25 @@ class Lifecycle:
 
     def read_refusal(self, *, has_passed_barrier: bool) -> str | None:
         """Return why a read that must be current is refused, or None if it may be answered."""
-        state = self.state
-        if state in (LedgerState.CLOSED, LedgerState.STANDBY):
-            return RULES[state].read_refusal
+        # Only these three facts can refuse a read, so the whole state is not worked out.
+        if self._has_successor():
+            return RULES[LedgerState.CLOSED].read_refusal
+        if self._standby_follower is not None and self._is_following(is_empty=self.is_empty):
+            return RULES[LedgerState.STANDBY].read_refusal
         # Do not check the leader's lease yet. It may be renewed while the read waits for the leader's confirmation.
         if not has_passed_barrier:
             return None
         # A leader knows whether it has its lease. A follower learned that when the leader confirmed the read.
         is_fenced = self.is_fenced if self._raft.role == "leader" else self._raft.was_leader_fenced
-        return RULES[LedgerState.FENCED if is_fenced else state].read_refusal
+        return RULES[LedgerState.FENCED].read_refusal if is_fenced else None
+
+    def _has_successor(self) -> bool:
+        return self._machine.epoch.successor != 0 or (self._fence is not None and self._fence.is_over)
+
+    def _is_following(self, *, is_empty: bool) -> bool:
+        """An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake."""
+        follower = self._standby_follower
+        return follower is not None and (is_empty or not self._machine.epoch.is_open) and follower.info is not None
 
     def _collect_facts(self, *, is_empty: bool) -> LedgerFacts:
         raft, fence, epoch = self._raft, self._fence, self._machine.epoch
@@ -207,13 +217,8 @@ class Lifecycle:
             leader = raft.health.peers.get(raft.leader or "")
             is_confirmed = fence.has_looked and not (leader and leader.is_refusing)
         return LedgerFacts(
-            has_successor=epoch.successor != 0 or (fence is not None and fence.is_over),
-            # An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake.
-            is_following=(
-                self._standby_follower is not None
-                and (is_empty or not epoch.is_open)
-                and self._standby_follower.info is not None
-            ),
+            has_successor=self._has_successor(),
+            is_following=self._is_following(is_empty=is_empty),
             has_leader_and_data=raft.leader is not None and not is_empty,
             is_open=epoch.is_open,
             has_lost_lease=is_leader and not is_confirmed and self.is_fenced,

@@ -331,10 +331,14 @@ class Journal:
             self._store(self._superblock.store_in_mirror, ballot=ballot)
 
     def record_commit(self, index: int) -> None:
-        """Record that the entries up to `index` are committed. That survives a kill, and the next sync saves it."""
+        """Record that the entries up to `index` are committed. The next sync saves that.
+
+        If none is due, it is written at once, so that it at least survives a kill.
+        """
         if index > self.committed_index:
             self.committed_index = index
-            self._store(self._superblock.store, committed_index=min(index, self._superblock.now.synced_index))
+            if self.synced_index == self.last_index:
+                self._store(self._superblock.store, committed_index=index)
 
     def _store(self, store: Callable[..., None], **changes: int) -> None:
         if self._failure is not None:
@@ -385,13 +389,12 @@ class Journal:
         if job.syncs_folder:
             for segment in job.segments:
                 segment.is_linked = True
-        if job.index > self.synced_index:
-            self._store(self._superblock.store, **self._marks_at(job.index))
-        # A truncation or compaction during the job has outdated the slot that the job wrote.
-        if not job.is_marked or job.mark.slot.sequence != self._superblock.now.sequence:
-            self._store(self._superblock.store_in_mirror)
         self.synced_index = max(self.synced_index, job.index)
-        self._durable_committed_index = job.mark.slot.committed_index
+        if not (job.is_marked and self._superblock.try_adopt(job.mark.slot)):
+            self._store(self._superblock.store_in_mirror, **self._marks_at(self.synced_index))
+        self._durable_committed_index = self._superblock.now.committed_index
+        if self.synced_index == self.last_index and self.committed_index > self._durable_committed_index:
+            self._store(self._superblock.store, committed_index=self.committed_index)
         return self.synced_index
 
     def sync(self) -> int:

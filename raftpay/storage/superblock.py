@@ -111,6 +111,14 @@ class Superblock:
         """Return the write with which another thread can raise these fields durably."""
         return self.mirror.next_write(replace(self.now, **changes))
 
+    def try_adopt(self, slot: SuperblockSlot) -> bool:
+        """Take the slot of a finished `mirror_write` as current. Return False if another write has outdated it."""
+        now = self.now
+        if (slot.sequence, slot.ballot) != (now.sequence, now.ballot) or slot.synced_index < now.synced_index:
+            return False
+        self.now = slot
+        return True
+
     def _write(self, place: int) -> None:
         self._file.pwrite(self.now.encode(), place * SUPERBLOCK_SLOT_BYTES)
 

@@ -83,7 +83,7 @@ def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees
                 await may_go_on.wait()
                 await read_barrier()
 
-            monkeypatch.setattr(leader.raft, "read_barrier", slow_barrier)
+            monkeypatch.setattr(leader.raft, "read_barrier", lambda: asyncio.ensure_future(slow_barrier()))
             monkeypatch.setattr(KeyIndex, "try_few", lambda *given: found.append(try_few(*given)) or found[-1])
 
             search = client.send("query_transfers", {"reference": "r"})

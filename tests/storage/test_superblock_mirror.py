@@ -90,6 +90,16 @@ def test_the_commit_index_survives_a_kill_at_once_and_a_power_failure_after_one_
     assert journal.begin_sync(saves_commit=True) is None
 
 
+def test_a_commit_during_a_sync_survives_a_kill_after_it(disk, journal):
+    append(journal, 1)
+    job = journal.begin_sync()
+    journal.record_commit(31)
+    job.run()
+    journal.complete_sync(job)
+
+    assert Journal.open(disk_of(disk.files()), TINY).committed_index == 31
+
+
 def test_a_full_disk_that_copies_on_write_takes_the_mirror_from_the_reserve(disk, journal, monkeypatch):
     write = SimFile.pwrite
     assert try_refill_reserve(disk, 100_000)

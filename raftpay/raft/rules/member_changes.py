@@ -169,6 +169,9 @@ class MemberChanges:
 
     def _next(self) -> Members | None:
         """Return the configuration to propose now, which differs in at most one voter, or None if none is due."""
+        if self._membership.is_settled:
+            self._rounds.clear()
+            return self._spares.look(self._replication.followers, self._state.commit_index, self._now())
         members, met = self._membership.members, self._membership.in_touch()
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.

@@ -89,6 +89,12 @@ class Membership:
         self._voters_count = 0
         # An entry must be on this many disks before it commits: a majority of the cluster's size.
         self.copies_min = 1
+        # True if so many members have lost their votes that a majority of the voters has too few disks.
+        self.needs_learners = False
+        # How many other voters make a majority with this node.
+        self.others_needed = 0
+        # True if all members vote, each with the data directory and command version of its last hello.
+        self.is_settled = False
         # The newest command version that every member can apply now, and the highest in any configuration in the log.
         self.command_version = self._reached_version = 0
         self.recount()
@@ -159,6 +165,7 @@ class Membership:
             self.watermarks.of(receiver),
             knows_pings=True,
             known_version=options.command_version,
+            knows_confirm=True,
         )
 
     def met(self, hello: Hello) -> bool:
@@ -216,6 +223,10 @@ class Membership:
             for name in voting
             if name in self.hellos and self.hellos[name].incarnation == self.members[name].incarnation
         )
+        self.needs_learners = self.copies_min > len(voting) // 2 + 1
+        self.others_needed = len(voting) // 2 + 1 - self._counts_self
+        are_plain_voters = all(one.is_voter and not one.is_spare and not one.replaces for one in self.members.values())
+        self.is_settled = are_plain_voters and configurations.updated_from_hellos(self.members, self.in_touch()) is None
 
     @property
     def counts_self(self) -> bool:
@@ -259,11 +270,6 @@ class Membership:
         needed = self._voters_count // 2 + 1
         reached.sort()
         return reached[-needed] if len(reached) >= needed else 0
-
-    @property
-    def needs_learners(self) -> bool:
-        """Return whether so many members have lost their votes that a majority of the voters has too few disks."""
-        return self.copies_min > self._voters_count // 2 + 1
 
     def stored_by_majority(self, own: int, others: Sequence[tuple[str, int]]) -> int:
         """Return the highest log index that a majority of the voters has, and that is on `copies_min` disks."""

@@ -1,9 +1,13 @@
 """Tracks linearizable reads for the engine, by the read index method of Raft thesis 6.4. No clock is involved.
 
-A leader notes its commit index, and confirms with a new round of heartbeats that a majority still follows it. A
-follower asks the leader for that index. Either node answers the read once it has applied that far.
+A leader notes its commit index, and confirms with a new *round* that a majority still follows it. A follower asks the
+leader for that index. Either node answers the read once it has applied that far.
 
-A follower's request names its term. If that is the leader's, and the two are a majority, no heartbeats are needed. Both
+The leader asks only as many followers as a majority needs, and chooses those that answered its last heartbeat first.
+Every heartbeat carries the round too. So if one of them falls silent, the next heartbeat confirms the read, and leads
+to another choice.
+
+A follower's request names its term. If that is the leader's, and the two are a majority, no round is needed. Both
 were in that term after the read had arrived, so no later leader can have been elected before it.
 """
 
@@ -53,21 +57,20 @@ class PendingReads:
             return
         if read_index == 0:
             done(NotLeaderError(None))
-            return
-        self.was_fenced = is_fenced
-        if applied_index >= read_index:
-            done(None)
         else:
-            self._unapplied.append((read_index, done))
+            self.wait_applied(read_index, applied_index, done, is_fenced=is_fenced)
 
     def confirm(self, round_: int, read_index: int, confirmed: Confirmed) -> None:
         """Queue a read until a majority has answered the heartbeat round `round_`."""
         self._unconfirmed.append((round_, read_index, confirmed))
 
-    def wait_applied(self, read_index: int, done: ReadDone, *, is_fenced: bool) -> None:
-        """Queue a read until `read_index` is applied. A majority has already confirmed this leader for the read."""
+    def wait_applied(self, read_index: int, applied_index: int, done: ReadDone, *, is_fenced: bool) -> None:
+        """Complete a read once `read_index` is applied. A majority has already confirmed the leader for the read."""
         self.was_fenced = is_fenced
-        self._unapplied.append((read_index, done))
+        if applied_index >= read_index:
+            done(None)
+        else:
+            self._unapplied.append((read_index, done))
 
     def advance(self, confirmed_round: int, applied_index: int) -> None:
         """Complete the reads whose heartbeat round is confirmed, and then those whose read index is applied."""

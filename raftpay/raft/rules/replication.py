@@ -12,7 +12,16 @@ from typing import Final
 from raftpay.errors import DiskFullError, ProtocolError
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog, holds_entry
-from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderCrossCheck, LogEntry, Outgoing
+from raftpay.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Heartbeat,
+    HeartbeatReply,
+    Hello,
+    LeaderCrossCheck,
+    LogEntry,
+    Outgoing,
+)
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.pysyncobj_state import RaftState
@@ -39,6 +48,8 @@ class FollowerProgress:
     in_flight_bytes: int = 0
     # The highest heartbeat round that the follower has answered in this term. Reads wait for it (Raft thesis 6.4).
     confirmed_round: int = 0
+    # When the last heartbeat that the follower has answered was sent.
+    answered_us: int = 0
 
     def reset_connection(self) -> None:
         """Go back to probing after a reconnect, because the messages in flight may be lost."""
@@ -107,6 +118,8 @@ class Replication:
         self.followers: dict[str, FollowerProgress] = {}
         # The heartbeat round, which is incremented to confirm leadership for reads (Raft thesis 6.4).
         self.round = 0
+        # The followers that are asked to confirm a round, or None if they have to be chosen again.
+        self._confirmers: list[str] | None = None
         # A cache of the last message with entries: the state that it was built from, the message, and its size.
         self._latest: tuple[tuple[int, ...], AppendEntries, int] | None = None
 
@@ -121,6 +134,7 @@ class Replication:
         self.followers, self._latest = {}, None
 
     def members_changed(self) -> None:
+        self._confirmers = None
         others = self._membership.others
         known = {peer: progress for peer, progress in self.followers.items() if peer in others}
         self.followers = known | {peer: self._unknown() for peer in others if peer not in known}
@@ -130,6 +144,7 @@ class Replication:
 
     def met(self, hello: Hello, *, is_replaced: bool) -> None:
         """Lower a follower's progress if its hello shows a shorter log or a replaced disk."""
+        self._confirmers = None
         progress = self.followers.get(hello.sender)
         if progress is not None and is_replaced:
             self.followers[hello.sender] = self._unknown()
@@ -179,9 +194,26 @@ class Replication:
         self.round += 1
         return self.round
 
+    def heartbeat_answered(self, peer: str, reply: HeartbeatReply) -> None:
+        progress = self.followers[peer]
+        progress.heard_s = self._now()
+        progress.confirmed_round = max(progress.confirmed_round, reply.round)
+        progress.answered_us = max(progress.answered_us, reply.sent_us)
+        self._confirmers = None
+
+    def confirmers(self) -> list[str]:
+        """Return the quickest voters that make a majority with this node, or [] if all need a heartbeat instead."""
+        if self._confirmers is None:
+            membership = self._membership
+            voters = [peer for peer in self.connected() if membership.counts(peer)]
+            voters.sort(key=lambda peer: (-self.followers[peer].answered_us, self.followers[peer].heard_s))
+            chosen = voters[: membership.others_needed]
+            self._confirmers = chosen if all(membership.hellos[peer].knows_confirm for peer in chosen) else []
+        return self._confirmers
+
     def confirmed_round(self) -> int:
         """Return the latest heartbeat round that a majority, including this node, has answered in this term."""
-        confirmed = ((peer, progress.confirmed_round) for peer, progress in self.followers.items())
+        confirmed = [(peer, progress.confirmed_round) for peer, progress in self.followers.items()]
         return self._membership.reached_by_majority(self.round, confirmed)
 
     # ---- messages

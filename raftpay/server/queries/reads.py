@@ -280,6 +280,11 @@ class LinearizableReads:
         # that wait for that barrier.
         self._round: asyncio.Future[object] | asyncio.Handle | None = None
         self._served: list[PendingQuery] = []
+        # True if the last barrier served a single read. The next one then begins without waiting for others.
+        self._is_lone_reader = False
+        # One timer watches barrier after barrier, because setting one for each would be a good part of a read's cost.
+        self._timer: asyncio.TimerHandle | None = None
+        self._deadline_s = 0.0
         self._now_s = clock.now_s
         # When the current read barrier began, and when the last successful one began. This node has applied every write
         # that was acknowledged before `_confirmed_s`.
@@ -312,7 +317,10 @@ class LinearizableReads:
             self._waiting.append(PendingQuery(call, steps, is_heavy, wanted))
             self._scheduler.update_counts(call, 1)
             if self._round is None:
-                self._start_round()
+                if self._is_lone_reader and not call.connection.sent_several:
+                    self._begin_round()
+                else:
+                    self._start_round()
                 if ahead is not None and self._scheduler.count == 1:
                     self._scheduler.add(call, ahead)
 
@@ -353,8 +361,9 @@ class LinearizableReads:
         return call.is_open
 
     def close(self) -> None:
-        if self._round is not None:
-            self._round.cancel()
+        for pending in (self._round, self._timer):
+            if pending is not None:
+                pending.cancel()
         waiting, self._served, self._waiting, self._round = self._served + self._waiting, [], [], None
         for call in self._given_up(waiting):
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
@@ -369,16 +378,26 @@ class LinearizableReads:
         self._waiting = []
         self.round_count += 1
         self._begun_s = self._now_s()
-        self._round = barrier = asyncio.ensure_future(self._raft.read_barrier())
-        barrier.add_done_callback(partial(self._confirmed, self._loop.call_later(self._timeout_s, barrier.cancel)))
+        self._round = barrier = self._raft.read_barrier()
+        barrier.add_done_callback(self._confirmed)
+        self._deadline_s = self._loop.time() + self._timeout_s
+        if self._timer is None:
+            self._timer = self._loop.call_at(self._deadline_s, self._on_timer, barrier)
 
-    def _confirmed(self, timer: asyncio.TimerHandle, barrier: "asyncio.Future[object]") -> None:
+    def _on_timer(self, watched: "asyncio.Future[object]") -> None:
+        self._timer = None
+        if watched is self._round:
+            watched.cancel()
+        elif isinstance(self._round, asyncio.Future):
+            self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self._round)
+
+    def _confirmed(self, barrier: "asyncio.Future[object]") -> None:
         """Run or refuse the reads of the finished read barrier, then start the next barrier if reads are waiting."""
-        timer.cancel()
         error = TimeoutError() if barrier.cancelled() else barrier.exception()
         if barrier is not self._round:
             return  # The node is stopping.
         served, self._served, self._round = self._served, [], None
+        self._is_lone_reader = len(served) == 1 and not self._waiting
         match error:
             case None:
                 self._confirmed_s = self._begun_s
