@@ -281,6 +281,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the disk of {{ $labels.instance }} is full"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#disk_full"
+      - alert: RaftpayCannotCreateFiles
+        expr: >-
+          raftpay_condition{condition="cannot_create_files"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} cannot create files"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#cannot_create_files"
       - alert: RaftpayDiskFilling
         expr: >-
           raftpay_disk_free_bytes < 0.1 * raftpay_disk_bytes or predict_linear(raftpay_disk_free_bytes[1h], 6 * 3600) <

@@ -112,7 +112,9 @@ def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]
     for other in moment.others(node):
         past = [sample for sample in moment.past(other) if node.name in sample.peers]
         # Older releases take no samples and reply only to a leader, so for them an open connection is the sign of life.
-        sign = attrgetter("replies" if node.samples else "is_connected")
+        # A node that does not answer us has no samples either, but may hang with its connections open.
+        is_old = not node.samples and node.status is not None
+        sign = attrgetter("is_connected" if is_old else "replies")
         last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
         heard += [] if last is None else [other.time_of(last)]
         listening += [other.time_of(sample) - sample.span_s for sample in past[:1]]
@@ -132,6 +134,8 @@ def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority:
         advice = f"A node says: {waits[0]}."
     elif has_data and (full := [status.name for status in statuses if status.is_disk_full]):
         advice = f"If no election ends within seconds, free disk space on {', '.join(full)}: a reserve may be used up."
+    elif has_data and (unable := [status for status in statuses if status.file_error]):
+        advice = " ".join(f"{status.name} cannot store a vote: {status.file_error}." for status in unable)
     elif has_data:
         advice = (
             "A majority is up, so an election should end within seconds. If it does not, the nodes cannot reach each "

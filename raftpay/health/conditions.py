@@ -405,6 +405,18 @@ CONDITIONS: Final = {
         cause=Cause.DISK_FILLING,
         check=lambda status: f"There is no room in {status.data_directory}" if status.is_disk_full else "",
     ),
+    "cannot_create_files": HealthCondition(
+        "{node} cannot create files",
+        Alert("CannotCreateFiles", "1m"),
+        "Check the volume's inodes (`df -i`), its quota, whether it has turned read-only (`dmesg`), and the owner of "
+        "the data directory. Delete nothing in the data directory.",
+        when="It cannot create a small file in its data directory, although the disk is not full.",
+        effect="A vote needs a new file, so do not count on this node in the next election.",
+        cause=Cause.DISK_FILLING,
+        check=lambda status: (
+            f"In {status.data_directory}: {status.file_error}" if status.file_error and not status.is_disk_full else ""
+        ),
+    ),
     "disk_filling": HealthCondition(
         "the disk of {node} is filling up",
         Alert(

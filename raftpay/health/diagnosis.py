@@ -11,7 +11,7 @@ from raftpay.health.conditions import CONDITIONS, STOPPED
 from raftpay.health.findings import Cause, Diagnosis, Finding
 from raftpay.health.model import WINDOW_S, DecisionTree, default_model
 from raftpay.health.observations import ClusterMoment, ObservedNode
-from raftpay.health.setup_notes import quota_notes, zone_notes
+from raftpay.health.setup_notes import leader_notes, quota_notes, zone_notes
 
 _RULES: Final = (
     availability_rules.find_unreachable,
@@ -147,4 +147,5 @@ def _notes(moment: ClusterMoment) -> list[str]:
             notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
     voters = {node.name: node.zone for node in moment.nodes if node.is_voter}
     notes += zone_notes(voters, [node.name for node in moment.nodes if not moment.is_up(node)])
+    notes += leader_notes(voters, moment.status(moment.leader) if moment.leader else None)
     return notes + quota_notes([status for node in moment.nodes if (status := moment.status(node)) is not None])

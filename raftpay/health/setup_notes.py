@@ -26,6 +26,16 @@ def zone_notes(voters: Mapping[str, str], down: Collection[str] = ()) -> list[st
     return notes
 
 
+def leader_notes(voters: Mapping[str, str], leader: NodeStatus | None) -> list[str]:
+    """Return a note if the leader is outside the zone that should lead. `voters` maps each voter to its zone."""
+    if leader is None or not leader.leader_zone or voters.get(leader.name, leader.leader_zone) == leader.leader_zone:
+        return []
+    return [
+        f"{leader.name} leads outside zone {leader.leader_zone}, so payments may be slower. Leadership returns to a "
+        "healthy node there by itself, at most once in ten minutes. `raftpay member lead NAME` moves it now."
+    ]
+
+
 def quota_notes(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return a note for each quota that differs between these nodes."""
     quotas = {

@@ -136,6 +136,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
     history: the progress of fetching sealed history; None if the node has all of it.
     fork: from which members the node's committed log differs, after a disk was rolled back; otherwise "".
+    file_error: why the node cannot create a file in its data directory, as it must to store a vote; otherwise "".
+    leader_zone: the zone that should lead, by the node's file; or "".
     """
 
     name: str
@@ -195,6 +197,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     open_holds_max: int = 0
     history: HistoryInfo | None = None
     fork: str = ""
+    file_error: str = ""
+    leader_zone: str = ""
     data_directory: str
     pid: int
 

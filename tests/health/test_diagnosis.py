@@ -3,6 +3,7 @@
 import re
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from raftpay.health.conditions import CONDITIONS
@@ -100,6 +101,7 @@ def endpoint(**fields):
 # gives the metrics of the same stories to promtool.
 REPORTED = [
     ("log_forked", 1, lambda s: s.says("n2", fork="From entry 4 on, n2 has another log than n1, n3")),
+    ("cannot_create_files", 0, lambda s: s.says("n2", file_error="the volume has no free inodes")),
     ("entry_failed", 0, lambda s: s.says("n2", failed_entry="entry 5 raised KeyError")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its lease has ended")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
@@ -358,6 +360,26 @@ def test_a_node_is_said_to_have_been_heard_only_if_it_was(first, words):
     (found,) = Story().down("n3", first).diagnosis().findings
 
     assert words in found.evidence
+
+
+def test_an_open_connection_of_a_hung_node_is_no_sign_of_life():
+    story = Story().down("n3", 80)
+    for name in ("n1", "n2"):
+        for sample in story.samples[name].values():
+            sample.peers["n3"] = msgspec.structs.replace(sample.peers["n3"], is_connected=True)
+    story.samples["n3"].clear()
+
+    (found,) = story.diagnosis().findings
+
+    assert int(re.search(r"last heard from it (\d+) s ago", found.evidence)[1]) > 30
+
+
+@pytest.mark.parametrize(("zone", "count"), [("a", 0), ("b", 1), ("", 0)])
+def test_a_leader_outside_its_zone_is_a_note_and_no_finding(zone, count):
+    diagnosis = Story().zoned(n1="a", n2="b", n3="c").says(ALL, leader_zone=zone).diagnosis()
+
+    assert sum("n1 leads outside zone" in note for note in diagnosis.notes) == count
+    assert diagnosis.findings == []
 
 
 def test_a_quota_that_differs_between_nodes_is_a_note_and_no_finding():

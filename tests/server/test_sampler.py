@@ -1,5 +1,6 @@
 """A node's indicators: what they count, and that their file survives a restart and harms nobody."""
 
+import errno
 import os
 import resource
 import time
@@ -139,5 +140,26 @@ def test_times_keep_rising_after_the_clock_was_set_back(run_cluster):
         times = [sample.time_s for sample in found.samples] + [found.now_s]
         assert len(times) >= 4
         assert times == sorted(set(times))
+
+    run_scenario(scenario)
+
+
+def test_the_try_to_make_a_file_leaves_none_behind(tmp_path):
+    assert host_stats.file_error(tmp_path) == ""
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("number", "words"), [(errno.EDQUOT, "quota exceeded"), (errno.EROFS, "read-only")])
+def test_a_node_that_cannot_make_a_file_says_so_until_it_can(run_cluster, monkeypatch, number, words):
+    def refuse(**_):
+        raise OSError(number, os.strerror(number))
+
+    async def scenario():
+        async with run_cluster(STEADY) as cluster:
+            reporter = (await cluster.leader()).service.reporter
+            with monkeypatch.context() as patch:
+                patch.setattr(host_stats.tempfile, "TemporaryFile", refuse)
+                await until(lambda: words in reporter.status().file_error)
+            await until(lambda: not reporter.status().file_error)
 
     run_scenario(scenario)

@@ -22,7 +22,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Finding
 from raftpay.health.observations import ObservedNode
-from raftpay.health.setup_notes import quota_notes, zone_notes
+from raftpay.health.setup_notes import leader_notes, quota_notes, zone_notes
 from raftpay_cli.cluster.local_advice import with_local_advice
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -106,7 +106,8 @@ def _setup_notes(view: ClusterSurvey) -> list[str]:
     members = [] if view.members is None else view.members.members
     voters = {member.name: member.zone for member in members if member.is_voter}
     statuses = [node.status for node in view.nodes if node.is_member and node.status is not None]
-    return zone_notes(voters, [node.name for node in view.nodes if node.is_down]) + quota_notes(statuses)
+    down = [node.name for node in view.nodes if node.is_down]
+    return zone_notes(voters, down) + leader_notes(voters, view.leader) + quota_notes(statuses)
 
 
 def _lag(status: NodeStatus, view: ClusterSurvey) -> int:

@@ -52,6 +52,8 @@ class StatusReporter:
         self._relays = RelayTable(replica)
         self._started = time.monotonic()
         self._lifecycle = lifecycle
+        # Why the sampler's thread could not create a file at its last try, or "".
+        self.file_error = ""
 
     def greet(self, call: Call, request: Greeting) -> None:
         call.connection.lineage = request.lineage
@@ -201,6 +203,8 @@ class StatusReporter:
             synchronous_waits_for_upgrade=self._lifecycle.mode.waits_for_upgrade,
             history=self._replica.fetcher.info,
             fork=raft.fork,
+            file_error=self.file_error,
+            leader_zone=self._config.leader_zone,
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

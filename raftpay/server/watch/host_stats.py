@@ -6,6 +6,7 @@ Each measurement is None if the system does not provide it.
 import hashlib
 import os
 import resource
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -84,3 +85,17 @@ def _read(path: str | Path) -> bytes:
         finally:
             os.close(descriptor)
     return b""
+
+
+def file_error(folder: Path) -> str:
+    """Return why no small file can be made in `folder`, or "". Trying is the only way to see every kind of quota."""
+    try:
+        with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+            file.write(b"\0")
+    except OSError as error:
+        with suppress(OSError):
+            volume = os.statvfs(folder)
+            if volume.f_files and not volume.f_favail:
+                return "the volume has no free inodes"
+        return (error.strerror or str(error)).lower()
+    return ""

@@ -249,6 +249,7 @@ class Sampler:
                 with suppress(RuntimeError):  # If the disk hung, the event loop may be closed by now.
                     self._loop.call_soon_threadsafe(self._raft.health.fsyncs.add, time.monotonic() - began_s)
             self._usage = self._read_usage()
+            self._service.reporter.file_error = host_stats.file_error(self._folder)
         file.close()
 
     def _read_usage(self) -> _ResourceUsage:
