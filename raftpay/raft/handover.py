@@ -10,6 +10,7 @@ These are all the reasons for which a leader hands over:
 | it cannot apply an entry, or has lost files | a peer that has applied it, or has its files | `hand_over_if_stuck` |
 | it waits for the backup target | a peer whose probes pass while its own fail | `hand_over_if_cut_off_from_target` |
 | its processor, disk or links are slow (node_health.py) | a peer that is clearly better | `step_aside_if_sick` |
+| no client reaches it (client_traffic.py) | a peer that clients reach | `hand_over_if_unreached` |
 | its clock is wrong | a peer whose clock is right | `_hand_over_if_clock_wrong` |
 | the members' ledgers differ | each voter in turn | `_hand_over_if_disputed` |
 | a spare replaces it | any voter | `_hand_over_if_replaced` |
@@ -48,8 +49,8 @@ _DISPUTE_EVERY_S: Final = RETRY_S + 1.0
 # own looks wrong until the next heartbeat replies arrive.
 _WRONG_CLOCK_MIN_S: Final = 0.5
 
-# A leader that is not a preferred leader hands over once the cluster has been healthy for _HEALTHY_MIN_S. It does so at
-# most once in _PREFERRED_EVERY_S, because the preferred node probably gave up leadership for a reason.
+# A leader that is not a preferred leader hands over once a preferred one has been fit for _HEALTHY_MIN_S. The cluster
+# does so at most once in _PREFERRED_EVERY_S, because that node probably gave up leadership for a reason.
 _HEALTHY_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
 # A follower that lags by up to this many entries counts as up to date, because under load some are always in flight.
@@ -129,7 +130,7 @@ class Handover:
         # The applied index a second ago, and for how many seconds in a row this leader has been stuck.
         self._applied_index = 0
         self._stuck_seconds = 0
-        # The time since which the cluster has been healthy. It is set to a future time to delay the next handover.
+        # The time since which a preferred leader has been fit to take over.
         self._healthy_since_s = self._now()
         self._task: asyncio.Task[None] | None = None
         # The node that was last asked to take over, and the earliest time for the next request.
@@ -256,7 +257,7 @@ class Handover:
         if not self._is_leading:
             self._is_leading = True
             self._clock_right_s = self._undisputed_s = self._now()
-            self._healthy_since_s = max(self._healthy_since_s, self._clock_right_s)
+            self._healthy_since_s = self._now()
             self._step_aside_policy.begin_term(self._clock_right_s)
             self._unfit, self._engine.timeouts.distance_us = [], 0
         self._hand_over_if_clock_wrong()
@@ -386,21 +387,45 @@ class Handover:
         await self._until(lambda: bool(errors))
         return 0.0 if errors[0] else self._now() - begun_s
 
-    def hand_over_if_not_preferred(self) -> None:
-        """Hand over to a preferred leader once all voters have been connected and healthy for a while."""
-        engine, preferred = self._engine, self._engine.membership.preferred_leaders
-        if not preferred or engine.options.name in preferred:
+    def hand_over_if_unreached(self) -> None:
+        """Hand over if clients reach followers, but none reaches this leader. Called once a second."""
+        engine, policy = self._engine, self._step_aside_policy
+        reached = self._health.clients.end_second(self._health.peers, is_leading=self._is_leading)
+        if not reached or not engine.options.steps_aside or not policy.may_step_aside(self._now()):
             return
-        answering = [name for name in self._successors(_DISTANT_LACKING_MAX) if name not in self._health.silent]
-        well = [name for name in answering if not engine.cross_checks.clocks.is_off(name)]
-        is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
-        fit = [name for name in well if name in preferred and name not in self._unfit]
-        fit = [name for name in fit if not engine.membership.history.is_known_partial(name)]
-        if not is_calm or not fit:
-            self._healthy_since_s = max(self._healthy_since_s, self._now())
-        elif self._now() - self._healthy_since_s >= _HEALTHY_MIN_S:
-            self._healthy_since_s = self._now() + _PREFERRED_EVERY_S
+        fit = [name for name in self._fit_successors() if name in reached]
+        if fit:
+            logger.warning("no client reaches this leader, asking another node to lead. Check its client port")
+            # This node now rests, so it does not get leadership back merely because it is in the preferred zone.
+            policy.stepped_aside(self._now())
+            fit.sort(key=lambda name: name not in engine.membership.preferred_leaders)
             self._task = asyncio.create_task(self._to_preferred(fit))
+
+    def hand_over_if_not_preferred(self) -> None:
+        """Hand over to a preferred leader once it has been fit for a while."""
+        health, preferred = self._health, self._engine.membership.preferred_leaders
+        if not preferred or self._engine.options.name in preferred:
+            return
+        if self._now() < max(health.returned_at_s, health.peer_returned_at_s) + _PREFERRED_EVERY_S:
+            self._healthy_since_s = self._now()
+            return
+        fit = [name for name in self._fit_successors() if name in preferred]
+        if not fit:
+            self._healthy_since_s = self._now()
+        elif self._now() - self._healthy_since_s >= _HEALTHY_MIN_S:
+            health.returned_at_s = self._now()
+            self._task = asyncio.create_task(self._to_preferred(fit))
+
+    def _fit_successors(self) -> list[str]:
+        """Return the healthy voters that have all history, and whose pings a majority with right clocks answers."""
+        engine, membership = self._engine, self._engine.membership
+        if not engine.may_answer or self.is_pending:
+            return []
+        peers = self._health.peers
+        answering = [name for name in self._successors(_DISTANT_LACKING_MAX) if name in peers]
+        well = [name for name in answering if not engine.cross_checks.clocks.is_off(name)]
+        fit = [name for name in well if name not in self._unfit and not membership.history.is_known_partial(name)]
+        return [name for name in fit if membership.is_majority({name, *peers[name].links}.intersection(well))]
 
     async def _to_preferred(
         self, preferred: Sequence[str], may_go: Callable[[], Awaitable[bool]] | None = None

@@ -83,8 +83,9 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     known_version: Count = 0
     # None from releases up to 0.6.0, and from a node that is repairing its log.
     outline: LogOutline | None = None
-    # False in releases up to 0.6.0, which cannot decode a `Confirm`.
+    # Both are False in releases up to 0.6.0, which cannot decode a `Confirm` or a `LeadRequest`.
     knows_confirm: bool = False
+    knows_lead_requests: bool = False
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):
@@ -261,6 +262,10 @@ class HealthStats(Struct, frozen=True, array_like=True):
     has_lost_files: bool = False
     # The last entry that the node has applied. It is 0 from 0.5.0, which tells that only if it has all history.
     applied_index: Count = 0
+    # How many requests the node has redirected to a leader since its start (client_traffic.py).
+    redirect_count: Count = 0
+    # How long ago the node last asked a preferred leader to take over.
+    returned_s: Measure | None = None
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):
@@ -281,6 +286,24 @@ class TimeoutNow(Struct, frozen=True, array_like=True, tag=9):
     """The leader asks its chosen successor to start an election at once (Raft thesis 3.10)."""
 
     term: Count
+
+
+class LeadRequest(Struct, frozen=True, array_like=True, tag=25):
+    """A follower passes on an admin's request that `successor` lead (lead_requests.py)."""
+
+    term: Count
+    number: Count
+    successor: str
+    # The admin's name, or "" in a cluster without TLS.
+    caller: str
+
+
+class LeadReply(Struct, frozen=True, array_like=True, tag=26):
+    """Answers a `LeadRequest`. With neither a new term nor a refusal, the request should be repeated."""
+
+    number: Count
+    new_term: Count = 0
+    refusal: str = ""
 
 
 class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
@@ -389,6 +412,8 @@ Message = (
     | Ping
     | Pong
     | TimeoutNow
+    | LeadRequest
+    | LeadReply
     | ReadIndex
     | ReadIndexReply
     | Applied

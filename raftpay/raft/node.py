@@ -27,8 +27,9 @@ from raftpay.raft.io.driver import Driver, FsyncRunnerFactory
 from raftpay.raft.io.file_transfer import FILE_MESSAGES, FileTransfers
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport, version_problem
+from raftpay.raft.lead_requests import LeadRequests
 from raftpay.raft.log import RaftLog
-from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
+from raftpay.raft.messages import HeartbeatReply, Hello, LeadReply, LeadRequest, Message, Ping, Pong
 from raftpay.raft.node_health import HealthMonitor, StepAsidePolicy
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.applier import ProposalDone
@@ -144,6 +145,8 @@ class RaftNode:
         self.health.on_second.append(self._handover.step_aside_if_sick)
         self.health.on_second.append(self._handover.hand_over_if_stuck)
         self.health.on_second.append(self._handover.hand_over_if_cut_off_from_target)
+        self.health.on_second.append(self._handover.hand_over_if_unreached)
+        self.lead_requests = LeadRequests(self._engine, self._transport.send)
 
     def _make_transfers(self, snapshots: SnapshotParts | None) -> FileTransfers:
         return FileTransfers(
@@ -195,6 +198,7 @@ class RaftNode:
         """Close all connections and finish the running fsync. The caller still has to close the journal."""
         self._driver.stop_timer()
         self._handover.stop()
+        self.lead_requests.stop()
         for timer in (self._hint, self._greeting):
             if timer is not None:
                 timer.cancel()
@@ -579,6 +583,8 @@ class RaftNode:
             self._driver.call(self.files.received, peer, message)
         elif isinstance(message, (Ping, Pong)):
             self._driver.call(self.health.received, peer, message)
+        elif isinstance(message, (LeadRequest, LeadReply)):
+            self.lead_requests.received(peer, message)
         else:
             if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
                 self.health.round_trips[peer].add(self._now() - message.sent_us / 1e6)

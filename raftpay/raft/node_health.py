@@ -21,6 +21,7 @@ from math import ceil, inf
 from statistics import fmean, median_low
 from typing import Final
 
+from raftpay.raft.client_traffic import ClientTraffic
 from raftpay.raft.host import RaftHost
 from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
 from raftpay.raft.rules.history_copies import HistoryCopies
@@ -81,6 +82,10 @@ class HealthMonitor:
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
         self._pinged, self._send, self._asides = pinged, send, asides
         self.history = history
+        self.clients = ClientTraffic()
+        # When this node, and when any of its peers, last asked a preferred leader to take over.
+        self.returned_at_s = -inf
+        self.peer_returned_at_s = -inf
         # This node's statistics for the last second.
         self.own = HealthStats()
         # Each of these is called once a second, after the statistics and timings have been updated.
@@ -141,6 +146,8 @@ class HealthMonitor:
             self._send(peer, Pong(message.sent_us))
             self._reported[peer] = now_s, message.health
             self.history.note(peer, message.history_index)
+            if message.health.returned_s is not None:
+                self.peer_returned_at_s = max(self.peer_returned_at_s, now_s - message.health.returned_s)
         # Ignore implausible times: the pong may answer a ping from before a restart, with another clock.
         elif 0 < (took_s := now_s - message.sent_us / 1e6) < ANSWERS_KEPT * PING_EVERY_S:
             self._answers.setdefault(peer, deque(maxlen=ANSWERS_KEPT)).append((now_s, took_s))
@@ -169,6 +176,8 @@ class HealthMonitor:
             target=self._host.target_access(),
             has_lost_files=self._host.has_lost_files(),
             applied_index=self.history.applied_index(),
+            redirect_count=self.clients.redirect_count,
+            returned_s=max(0.0, now_s - self.returned_at_s) if self.returned_at_s > -inf else None,
         )
         self._begin_second()
         for callback in self.on_second:
@@ -324,6 +333,10 @@ class StepAsidePolicy:
             return []
         steady = [name for name in better if sum(name in then for then in self._better) >= MOST * len(self._better)]
         return sorted(steady, key=lambda name: (survey.health[name].is_resting, survey.round_trip_s(name)))
+
+    def may_step_aside(self, now_s: float) -> bool:
+        """Return whether the last handover for a fault, by any member, is long enough ago (rule 3)."""
+        return now_s >= self._not_before_s(now_s)
 
     def _not_before_s(self, now_s: float) -> float:
         gap_end_s = self._latest_aside_s + GAP * self._sick_s

@@ -110,6 +110,7 @@ class Service:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         raft, self._machine = replica.raft, replica.machine
         self._host, self._fetcher = host, replica.fetcher
+        self._traffic = raft.health.clients
         mode = BackupMode(config.backup, replica, protection)
         self._quick = CompiledReplies(replica.ledger, replica.archive) if replica.archive.is_compiled else None
         self.lifecycle = Lifecycle(replica, protection, mode, host)
@@ -157,6 +158,7 @@ class Service:
             self.tokens.note_use(caller.name)
         try:
             if operation.kind is not RetryKind.QUERY and entry.is_guarded:
+                self._traffic.has_served = True
                 self.group_commit.check_writable()
                 if call.connection.lineage not in (None, self._machine.epoch.lineage):
                     call.refuse(RESTORED, self._loss_message(call.connection.lineage))
@@ -175,6 +177,8 @@ class Service:
                 call.expect(request, caller.accounts, self._ledger, self.reads)
             entry.handle(self, call, request)
         except (ProtocolError, NotLeaderError, LedgerClosedError, ClockError) as error:
+            if isinstance(error, NotLeaderError) and entry.is_guarded:
+                self._traffic.redirect_count += 1
             self._refusals.refuse(call, error)
 
     def _read_large(self, read: Callable[[], Any]) -> Any:  # Any: the type varies by operation.
@@ -348,6 +352,8 @@ def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int]
     """Return the handler for a query. `rows(request)` gives the most result rows that the query keeps in memory."""
 
     def handle(service: Service, call: Call, request: Request) -> None:
+        if request != _PROBE:
+            service._traffic.has_served = True
         service._submit_query(answer, call, request, is_heavy=rows is None or rows(request) > LIGHT_ROWS_MAX)
 
     return OperationHandler(handle, uses, answer)

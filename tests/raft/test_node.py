@@ -253,9 +253,7 @@ def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
     with_group(tmp_path, test)
 
 
-def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_preferred_node_takes_over_while_another_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 0.0)
 
     async def test(group: Group) -> None:
@@ -265,9 +263,28 @@ def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
         await until(lambda: any(not peer.is_connected for peer in leader.raft.peers()))
         leader.raft._engine.membership._options = replace(leader.options, preferred_leaders=(preferred.options.name,))
 
-        leader.raft._handover.hand_over_if_not_preferred()
+        await until(lambda: preferred.raft.is_ready)
 
-        assert leader.raft._handover._task is None
+    with_group(tmp_path, test)
+
+
+def test_the_limit_on_returns_to_a_preferred_node_holds_for_the_cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 0.0)
+
+    async def test(group: Group) -> None:
+        first = await group.leader()
+        preferred, third = (member for member in group.members.values() if member is not first)
+        for one in group.members.values():
+            one.raft._engine.membership._options = replace(one.options, preferred_leaders=(preferred.options.name,))
+        await until(lambda: preferred.raft.is_ready and third.raft.health.peer_returned_at_s > 0)
+
+        await preferred.raft.hand_over_to(third.options.name)
+        await until(lambda: preferred.options.name in third.raft._handover._fit_successors())
+        third.raft._handover.hand_over_if_not_preferred()
+
+        assert third.raft._handover._task is None
+        monkeypatch.setattr(handover, "_PREFERRED_EVERY_S", 0.0)
+        await until(lambda: preferred.raft.is_ready)
 
     with_group(tmp_path, test)
 
@@ -368,10 +385,10 @@ def test_a_leader_that_stops_while_it_confirms_a_read_sends_the_reader_elsewhere
     async def test(group: Group) -> None:
         leader = await group.leader()
 
-        def break_off(peers: list[str]) -> None:
+        def break_off() -> None:
             raise UnreadableError("a sector is gone")
 
-        leader.raft._engine._send_heartbeats = break_off  # type: ignore[method-assign]
+        leader.raft._engine.replication.confirmers = break_off  # type: ignore[method-assign]
         with pytest.raises(NotLeaderError):
             await leader.raft.read_barrier()
 

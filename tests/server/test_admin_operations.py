@@ -27,7 +27,7 @@ from raftpay.ledger import (
     TransferQuery,
     ValueQuery,
 )
-from raftpay.protocol import Role
+from raftpay.protocol import MemberName, Operations, Role
 from raftpay.replica.epochs import Epoch
 from raftpay.server.node import Node
 from raftpay.server.rpc import rpc_server
@@ -273,6 +273,25 @@ def test_audit_events_say_who_acted(tmp_path: Path) -> None:
                 "operator remove_member n4",
                 f"operator remove_member {leader.name}",
             ]
+
+    run_scenario(scenario)
+
+
+def test_a_handover_through_a_follower_is_audited_once(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running(tmp_path) as (cluster, admin, _):
+            asked, wanted = await cluster.followers()
+            await admin._ask(
+                Operations.hand_over,
+                MemberName(wanted.name),
+                address=cluster.config.nodes[asked.name].client,
+                deadline_s=None,
+            )
+
+            events = await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))
+
+            assert [event.reference for event in events.items] == [f"operator hand_over {wanted.name}"]
+            assert wanted.raft.role == "leader"
 
     run_scenario(scenario)
 

@@ -166,6 +166,7 @@ class Membership:
             knows_pings=True,
             known_version=options.command_version,
             knows_confirm=True,
+            knows_lead_requests=True,
         )
 
     def met(self, hello: Hello) -> bool:

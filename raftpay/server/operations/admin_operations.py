@@ -35,6 +35,7 @@ from raftpay.protocol import (
     MemberName,
     MembersChanged,
     OperateRequest,
+    Operations,
     Pause,
     PlacedMember,
     Role,
@@ -44,7 +45,7 @@ from raftpay.raft.configurations import new_member
 from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event
 from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.operations.epoch_changer import EpochChanger
-from raftpay.server.rpc.callers import LOCAL, operations_of, with_current_rights
+from raftpay.server.rpc.callers import LOCAL, Caller, operations_of, with_current_rights
 from raftpay.server.rpc.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
 from raftpay.server.writes.group_commit import GroupCommit
 from raftpay.server.writes.ledger_actions import ActionRequest, check_action, operate_of
@@ -72,13 +73,17 @@ class AdminOperations:
         self._group_commit, self._epoch_changer, self._refusals = group_commit, epoch_changer, refusals
         # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
         self._changes: set[asyncio.Task[None]] = set()
+        self._raft.lead_requests.hand_over = self._hand_over_for
 
     def _is_audited(self, call: Call) -> bool:
         """Return whether to record this call as an audit event, which needs a named caller and an open ledger.
 
         Every member must also support audit events. Other calls run unrecorded, so a closed cluster can change members.
         """
-        return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
+        return call.caller is not LOCAL and self._takes_audit_events()
+
+    def _takes_audit_events(self) -> bool:
+        return self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
     def _submit(self, call: Call, description: str, change: Operate | Access | None) -> None:
         act = AuditEvent(call.caller.name, description, change)
@@ -240,6 +245,9 @@ class AdminOperations:
     def hand_over(self, call: Call, request: MemberName) -> None:
         if complaint := name_complaint(request.name):
             raise ProtocolError(f"name: {complaint}")
+        if self._raft.role != "leader":
+            self._start(call, self._pass_to_leader(call.caller, request.name))
+            return
         try:
             self._raft.check_successor(request.name)
         except MembershipError as error:
@@ -250,6 +258,25 @@ class AdminOperations:
         else:
             self._change(call, f"hand_over {request.name}", lambda: self._raft.hand_over_to(request.name))
 
+    async def _pass_to_leader(self, caller: Caller, successor: str) -> int:
+        # This follower may not have heard of a revocation yet. If there is one, the repeated request is refused.
+        await self._raft.read_barrier()
+        if Operations.hand_over not in with_current_rights(caller, self._ledger.access).operations:
+            raise NotLeaderError(self._raft.leader)
+        return await self._raft.lead_requests.pass_on(successor, "" if caller is LOCAL else caller.name)
+
+    async def _hand_over_for(self, successor: str, caller: str) -> int:
+        """Carry out a request that a follower has passed on. The successor gets the audit event before it leads."""
+        self._raft.check_successor(successor)
+        if successor == self._raft.options.name:
+            return self._raft.term
+        if caller and self._takes_audit_events():
+            last_index = self._raft.last_index
+            self._group_commit.record(AuditEvent(caller, f"hand_over {successor}"))
+            if self._raft.last_index == last_index:
+                raise NotLeaderError(None)  # The caller then tries the leader itself, which says what is wrong.
+        return await self._raft.hand_over_to(successor)
+
     def finish_upgrade(self, call: Call) -> None:
         async def finish() -> int:
             await self._raft.finish_upgrade()
@@ -259,17 +286,16 @@ class AdminOperations:
 
     def _change(self, call: Call, description: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
         """Write the audit event for a change of members or leader, then start `change`, which may return the reply."""
-
-        def begin() -> None:
-            task = asyncio.get_running_loop().create_task(self._run(call, change()))
-            self._changes.add(task)
-            task.add_done_callback(self._changes.discard)
-
         # A leader asked to remove itself writes no audit event: it hands over, and the next leader does the rest.
         if self._is_audited(call) and description != f"remove_member {self._raft.options.name}":
-            self._submit(_AuditedCall(call, begin), description, None)
+            self._submit(_AuditedCall(call, lambda: self._start(call, change())), description, None)
         else:
-            begin()
+            self._start(call, change())
+
+    def _start(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
+        task = asyncio.get_running_loop().create_task(self._run(call, change))
+        self._changes.add(task)
+        task.add_done_callback(self._changes.discard)
 
     async def _run(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
         try:

@@ -1,0 +1,70 @@
+"""Passes an operator's request for another leader from a follower to the leader, which the operator may not reach."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftpay.errors import MembershipError, NotLeaderError, RaftError
+from raftpay.raft.engine import Engine
+from raftpay.raft.messages import LeadReply, LeadRequest, Message
+
+# Hands over to a successor in the name of a caller, and returns the new term. Raises RaftError.
+HandOver = Callable[[str, str], Awaitable[int]]
+
+
+class LeadRequests:
+    """Both ends of a `LeadRequest`. The server sets `hand_over`, because the leader records who asked."""
+
+    hand_over: HandOver
+
+    def __init__(self, engine: Engine, send: Callable[[str, Message], None]) -> None:
+        self._engine = engine
+        self._send = send
+        self._number = 0
+        self._replies: dict[int, asyncio.Future[LeadReply]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def pass_on(self, successor: str, caller: str) -> int:
+        """Ask the leader to hand over, and return the new term. The caller sets a timeout, as a reply can be lost.
+
+        Raises MembershipError if the successor cannot lead, and NotLeaderError if the request should be repeated.
+        """
+        leader = self._engine.leader
+        hello = self._engine.membership.hellos.get(leader or "")
+        if hello is None or not hello.knows_lead_requests:
+            raise NotLeaderError(leader)
+        self._number += 1
+        request = LeadRequest(self._engine.term, self._number, successor, caller)
+        self._replies[request.number] = asyncio.get_running_loop().create_future()
+        try:
+            self._send(hello.sender, request)
+            reply = await self._replies[request.number]
+        finally:
+            del self._replies[request.number]
+        if reply.refusal:
+            raise MembershipError(reply.refusal)
+        if not reply.new_term:
+            raise NotLeaderError(self._engine.leader)
+        return reply.new_term
+
+    def received(self, peer: str, message: LeadRequest | LeadReply) -> None:
+        if isinstance(message, LeadRequest):
+            task = asyncio.create_task(self._answer(peer, message))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        elif (reply := self._replies.get(message.number)) is not None and not reply.done():
+            reply.set_result(message)
+
+    def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def _answer(self, peer: str, request: LeadRequest) -> None:
+        try:
+            if request.term != self._engine.term:
+                raise NotLeaderError(self._engine.leader)
+            reply = LeadReply(request.number, await self.hand_over(request.successor, request.caller))
+        except MembershipError as error:
+            reply = LeadReply(request.number, refusal=str(error))
+        except RaftError:
+            reply = LeadReply(request.number)
+        self._send(peer, reply)
