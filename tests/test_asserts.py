@@ -14,7 +14,7 @@ PURE = {
     *("all", "any", "int", "isinstance", "len", "list", "map", "max", "min", "range", "sorted", "sum"),
     *("Py_SIZE", "count", "current_thread", "main_thread", "sizeof"),
     *("CreateAccountResult", "CreateTransferResult", "_block_of", "balance_columns", "columns_of", "is_open", "status"),
-    *("_term_at", "covers", "mutable_columns", "term_at"),
+    *("_conflicts_with", "_term_at", "covers", "mutable_columns", "term_at"),
 }
 REPLAY = """
 from tests.ledger.recording import COMMAND_VERSION, new_ledger, played, read

@@ -48,6 +48,7 @@ class Desk:
             ),
             self.files,
             members=lambda _index: None,
+            term_starts=lambda _index: b"",
             install=lambda _info, _become: False,
             is_voter=lambda: True,
             cluster_id=CLUSTER,

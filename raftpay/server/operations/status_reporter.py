@@ -137,17 +137,20 @@ class StatusReporter:
             if name not in access or access[name].role
         ]
 
+    def _is_shown_ready(self, refusal: str) -> bool:
+        """A leader that only waits for the synchronous backup is shown as ready, so that its refusal is seen."""
+        is_held = self._raft.role == "leader" and self._raft.gate.is_holding
+        return self._raft.is_ready or (is_held and (bool(refusal) or self._lifecycle.state is LedgerState.CLOSED))
+
     def status(self, refusal: str = "") -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.clock_offsets_ns()
         leader, tls, machine, state = raft.leader, raft.options.tls, self._machine, self._lifecycle.state
-        # Report a leader as ready if it only waits for the synchronous backup, so that its reason for refusing is seen.
-        is_held = raft.role == "leader" and raft.gate.is_holding and (bool(refusal) or state is LedgerState.CLOSED)
         return NodeStatus(
             name=self._name,
             cluster_id=self._config.cluster_id,
             version=raftpay.__version__,
             role=raft.role,
-            is_ready=raft.is_ready or is_held,
+            is_ready=self._is_shown_ready(refusal),
             is_voter=raft.is_voter,
             is_spare=raft.is_spare,
             leader=leader,
@@ -175,9 +178,7 @@ class StatusReporter:
             peers=[self._peer(peer, clocks.get(peer.name)) for peer in raft.peers()],
             scrub=replace(self._scrubber.report, damaged=self._scrubber.damaged),
             founding_id=raft.bootstrap_id,
-            epoch=describe_epoch(
-                self._machine.epoch, is_admitted=is_admitted(self._machine.epoch, ledger, raft.command_version)
-            ),
+            epoch=describe_epoch(machine.epoch, is_admitted=is_admitted(machine.epoch, ledger, raft.command_version)),
             standing=state.value,
             waits_for=raft.waits_for,
             refusal=refusal,

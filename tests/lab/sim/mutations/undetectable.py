@@ -14,9 +14,9 @@ HARD_STATE: Final = "tests/storage/test_hard_state.py"
 UNDETECTABLE: Final = (
     UndetectableMutant(
         "S1",
-        "a conflict at or below the commit index stops the node",
+        "a conflict at or below the commit index erases nothing",
         "a second line: only with another safeguard gone does a leader send such an entry",
-        (f"{RULES}::test_5_3_a_conflict_below_the_commit_index_stops_the_node",),
+        (f"{RULES}::test_5_3_a_conflict_below_the_commit_index_is_a_fork_and_erases_nothing",),
     ),
     UndetectableMutant(
         "S1",
