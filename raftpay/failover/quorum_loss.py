@@ -45,6 +45,7 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.journal_loss import check_has_journal
 from raftpay.storage.marker_files import check_not_diverged
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore
@@ -156,6 +157,7 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
     disk = OverlayDisk(path)
     try:
         check_not_diverged(disk)
+        check_has_journal(disk, cluster_id)
         journal = Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))
         opened.callback(journal.close)
         snapshot = align_journal(journal, SnapshotStore.open(disk, cluster_id))

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from raftpay.raft.messages import LogOutline, TermStart
 from raftpay.storage.entry_types import REGULAR
 from raftpay.storage.journal import Journal
+from raftpay.storage.journal_salvage import EntryId, SalvagedJournal
 from raftpay.storage.snapshots import SnapshotInfo
 
 # An outline has at most this many terms, so that it fits into a hello.
@@ -33,8 +34,11 @@ class TermStarts:
             self._starts = _decoder.decode(snapshot.header.term_starts)
         else:
             # Nothing is known of the entries before, as after a restore or with a snapshot of an earlier release.
-            term = 0 if snapshot is None else snapshot.term
-            self._starts = [TermStart(term, self._snapshot_index, command_index=self._snapshot_index)]
+            self.begin_at(self._snapshot_index, 0 if snapshot is None else snapshot.term)
+
+    def begin_at(self, index: int, term: int) -> None:
+        """Know only the term of this entry, and nothing of those before."""
+        self._starts = [TermStart(term, index, command_index=index)]
 
     def read(self, journal: Journal) -> None:
         """Add the journal's entries after the snapshot. Only the first few of each term are read."""
@@ -69,6 +73,23 @@ class TermStarts:
         if starts[-1].command_index > index:
             starts[-1] = TermStart(starts[-1].term, starts[-1].first_index)
         return starts
+
+
+def intact_outlines(journal: SalvagedJournal, snapshot: SnapshotInfo | None, current_term: int) -> list[LogOutline]:
+    """Return an outline for each unbroken run of entries in a damaged log. The first run continues the snapshot."""
+    base = EntryId(1, 0) if snapshot is None else EntryId(snapshot.index, snapshot.term)
+    committed_index = max(journal.committed_index, base.log_index)
+    starts = TermStarts(snapshot)
+    runs = []
+    last = base.log_index
+    for entry in journal.intact_entries_after(base):
+        if entry.index != last + 1:
+            runs.append((last, starts.latest()))
+            starts.begin_at(entry.index, entry.term)
+        starts.append(entry.index, entry.term, entry.payload)
+        last = entry.index
+    runs.append((last, starts.latest()))
+    return [LogOutline(current_term, min(committed_index, end), end, terms) for end, terms in runs]
 
 
 def term_in(outline: LogOutline, index: int) -> int:

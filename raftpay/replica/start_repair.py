@@ -19,6 +19,7 @@ from raftpay.raft.io.file_peer import FilePeer
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport
 from raftpay.raft.log import RaftLog
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.outline import intact_outlines
 from raftpay.replica.repair.entries import EntryFetcher
 from raftpay.replica.repair.files import REPAIRED, FileFetcher
 from raftpay.replica.repair.plan import AskPeers, Plan, Refuse, Start, plan_repair
@@ -94,6 +95,7 @@ class StartRepair:
         # The log is only read, with the methods that the two kinds of journal share.
         log = RaftLog(cast(Journal, inventory.journal), inventory.hard_state, inventory.store.newest, has_gaps=True)
         peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
+        peers.outlines = intact_outlines(inventory.journal, inventory.store.newest, inventory.hard_state.term)
         if not inventory.snapshots:
             # Without a snapshot the node may know only the founders, which can have been replaced long ago.
             peers.addresses |= {name: address for name, address in self.raft.peers.items() if name != self.raft.name}
@@ -157,6 +159,11 @@ def _prepare_start(inventory: Inventory, plan: Start) -> list[str]:
 
 def _advice(plan: AskPeers, peers: FilePeer) -> str:
     """Say what the operator can do, the least drastic first. Other files than the shared ones differ between nodes."""
+    if peers.forked:
+        return (
+            f"This node has another log than {', '.join(sorted(peers.forked))}, and may have the only copy of some "
+            'payments. Keep its data directory, and see "The log has forked" in the runbook'
+        )
     steps = ["No peer could repair that"]
     if absent := sorted(peers.addresses.keys() - peers.ever_reached):
         steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]

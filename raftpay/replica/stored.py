@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Self
 
 from raftpay.config import HistoryConfig, ScrubConfig
-from raftpay.errors import CorruptionError, DiskFullError
+from raftpay.errors import DiskFullError
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Ledger
@@ -21,15 +21,13 @@ from raftpay.raft.log import restore_state_machine
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.replica.table_files import StoredTables
-from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.disk import Disk, RealDisk
-from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile
+from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
-from raftpay.storage.journal_format import cluster_hash
+from raftpay.storage.journal_loss import check_has_journal
 from raftpay.storage.marker_files import check_not_diverged
 from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.snapshots import SnapshotStore, has_summaries
-from raftpay.storage.superblock import SUPERBLOCK_NAME, Superblock
 
 logger = logging.getLogger("raftpay.node")
 
@@ -59,16 +57,6 @@ class StoredParts:
     scratch_disk: Callable[[Path], RealDisk] = RealDisk
 
 
-def _check_has_journal(disk: Disk, cluster_id: str) -> None:
-    """Raise CorruptionError if a node has run, and has lost its journal without a mirror to say what it had."""
-    if (superblock := Superblock.open(disk, cluster_hash(cluster_id))) is not None:
-        superblock.close()
-    elif disk.exists(HARD_STATE_NAME) and HardStateFile.open(disk, cluster_id).has_met_peers:
-        raise CorruptionError(
-            f"{SUPERBLOCK_NAME} is missing or empty, but this node had a journal", advice=REBUILD_ADVICE
-        )
-
-
 class StoredReplica:
     """Owns the ledger and the open files of one data directory."""
 
@@ -77,7 +65,7 @@ class StoredReplica:
         self.options = options
         cluster_id = options.journal.cluster_id
         check_not_diverged(disk)
-        _check_has_journal(disk, cluster_id)
+        check_has_journal(disk, cluster_id)
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)

@@ -92,6 +92,9 @@ class SalvagedJournal:
         self._salt = self._synced_index = 0
         # How far the hard state is known to have come.
         self.ballot = 0
+        self.committed_index = 0
+        # The last synced entry by the superblock. Releases up to 0.6.0 leave its term at 0.
+        self.last_marked = EntryId(0, 0)
         # The number of entries that have come from peers.
         self.filled_count = 0
         # The last entry with an intact header. If there is none, it is the entry before the last segment.
@@ -119,6 +122,8 @@ class SalvagedJournal:
             now = superblock.now
         self._salt, self._synced_index = now.salt, now.synced_index
         self.ballot = now.ballot
+        self.committed_index = now.committed_index
+        self.last_marked = EntryId(now.synced_index, now.synced_term)
         if now.truncate_segment or self._disk.exists(RESET_NAME):
             raise CorruptionError("a truncation could not be completed")
         numbers = filter(None, map(segment_number, self._disk.list("journal")))
@@ -176,6 +181,11 @@ class SalvagedJournal:
                 break
             found.append(self.entry(index))
         return found
+
+    def intact_entries_after(self, snapshot: EntryId) -> Iterator[Entry]:
+        if not self._conflicts_with(snapshot):
+            later = self._found[bisect_right(self._found, snapshot.log_index) :]
+            yield from (self.entry(index) for index in later if self._payload_at(index) is not None)
 
     def indexes_starting_with(self, byte: int) -> list[int]:
         return [index for index in self._found if (self._payload_at(index) or b"")[:1] == bytes((byte,))]
@@ -292,6 +302,10 @@ class SalvagedJournal:
         return _Span(before.number, before.stop, before.stop + size)
 
     # ---- writing
+
+    def record_ballot(self, ballot: int) -> None:
+        with closing(self._open_superblock()) as superblock:
+            superblock.store_in_mirror(ballot=ballot)
 
     def write(self, snapshot: EntryId) -> None:
         """Replace the journal with one segment, once it has no gap after this durable snapshot.

@@ -1,5 +1,6 @@
 """Parts of the table of disk faults. `python -m tests.disk_faults` tries all of it."""
 
+from contextlib import closing
 from functools import cache
 
 import pytest
@@ -78,3 +79,21 @@ def test_a_new_kind_of_file_enters_the_table():
 
     assert {Fault("ideas/01.new", damage) for damage in Damage if damage is not Damage.NONE} <= faults
     assert {fault.target for fault in faults} == {"", "old", "ideas/", "ideas/01.new", "ideas/03.new"}
+
+
+def test_a_damaged_node_takes_no_repair_from_the_other_side_of_a_fork():
+    case = simulated.Case(3, simulated.Stop.KILL, "follower", simulated.ROLLBACK, "DBI", simulated.PAID_BY_MAJORITY)
+    stopped = simulated.stopped_cluster(3, case.stop, case.paid_count)
+    with simulated.without_logs_and_gc(), closing(simulated._damaged_cluster(case, stopped)) as run:
+        intact = run.members[stopped.names[0]]
+        marker = stopped.run.paid[-1].encode()
+        ((name, data),) = [one for one in intact.disk.files().items() if one[0].endswith(".seg") and marker in one[1]]
+        intact.disk.flip_bit(name, data.index(marker))
+        intact.is_damaged = True
+
+        simulated._start(run, case, stopped)
+        run.demand("the node gives up", lambda: intact.is_corrupt)
+
+        assert "The log has forked" in intact.last_words
+        assert "rebuild" not in intact.last_words
+        assert intact.disk.exists(name)

@@ -129,7 +129,7 @@ def directory(path: Path, log: Log) -> Path:
     """
     terms, committed_index = log
     held = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
-    HardStateFile.open(held.disk, CLUSTER)
+    HardStateFile.open(held.disk, CLUSTER).save(4, None)
     journal = Journal.open(held.disk, OPTIONS)
     for index, term in enumerate(map(int, terms), 1):
         journal.append(index, term, NO_OP)
@@ -206,6 +206,16 @@ def test_a_damaged_survivor_is_named_and_must_be_kept(tmp_path: Path) -> None:
     with pytest.raises(CorruptionError, match=r"n2: .*Keep this directory as it is, and try without it") as caught:
         survey_disks([whole, damaged])
     assert "rebuild" not in str(caught.value)
+
+
+def test_a_survivor_without_its_journal_does_not_count(tmp_path: Path) -> None:
+    whole, emptied = directory(tmp_path / "n1", ("1", 0)), directory(tmp_path / "n2", ("1", 0))
+    HardStateFile.open(RealDisk(emptied), CLUSTER).save(9, None)
+    shutil.rmtree(emptied / "journal")
+    (emptied / "journal-marks").unlink()
+
+    with pytest.raises(CorruptionError, match=r"n2: .*had a journal.*try without it"):
+        survey_disks([whole, emptied])
 
 
 def test_directories_that_do_not_belong_together_and_those_in_use_are_refused(tmp_path: Path) -> None:

@@ -217,3 +217,9 @@ def test_nothing_is_said_as_the_old_number_once_another_is_taken(lab: Lab) -> No
     engine.receive("n3", RequestVote(engine.term + 9, 99, 99))
 
     assert [message for message in lab.links["n2", "n3"] if isinstance(message, Vote)] == []
+
+
+def test_a_rebuilt_node_records_that_it_has_run_before_it_takes_an_entry(lab):
+    lab.elect("n1")
+
+    assert lab.wipe("n2").engine.log.hard_state.has_met_peers

@@ -259,13 +259,13 @@ def test_a_last_entry_of_unknown_term_is_taken_only_from_the_log_of_the_current_
     assert repair(disk, log_of(TERMS)) is None
 
 
-def test_a_last_entry_from_before_the_current_term_is_taken_from_a_log_that_reaches_that_term() -> None:
+def test_a_last_entry_from_before_the_current_term_is_taken_only_with_the_term_that_was_marked() -> None:
     log = log_of((1, 1, 2, 2))
     disk = disk_with(log)
     disk.flip_bit(SEGMENT, place(4) + 24)
 
-    assert repair(disk, log_of((1, 1, 2, 2, 2, 3))) is not None
-    assert (repair(disk, log_of((1, 1, 2, 2, 2, 3, 4))), entries(disk)) == (None, log)
+    assert repair(disk, log_of((1, 1, 2, 3, 3, 3))) is not None
+    assert (repair(disk, log_of((1, 1, 2, 2, 2, 3))), entries(disk)) == (None, log)
 
 
 def test_an_unreadable_sector_across_the_snapshot_and_a_lost_last_segment_are_repaired() -> None:
@@ -442,3 +442,20 @@ def test_entries_that_a_truncation_removed_never_return_with_an_older_segment(st
     disk.put_files({SEGMENT: older})
 
     assert not salvaged(disk).is_usable or repair(disk, log) is not None
+
+
+@pytest.mark.parametrize(("peer_terms", "is_repaired"), [((*TERMS, 6), True), ((*TERMS[:5], 3, 3, 3), False)])
+def test_a_lost_journal_is_fetched_although_the_last_term_had_no_leader(peer_terms, is_repaired):
+    disk = disk_with(log_of(TERMS))
+    for name in disk.list("journal"):
+        disk.remove(f"journal/{name}")
+
+    assert (repair(disk, log_of(peer_terms), term=5) is None) == is_repaired
+
+
+def test_a_lost_last_entry_gives_way_to_the_log_of_the_current_terms_leader():
+    disk = disk_with(log_of((1, 1, 2, 2)))
+    disk.flip_bit(SEGMENT, place(4) + 24)
+
+    assert repair(disk, log_of((1, 1, 2, 3, 3, 4))) is None
+    assert entries(disk) == log_of((1, 1, 2, 3))

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.errors import CorruptionError, DiskFullError
+from raftpay.replica.repair.survey import Inventory
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.disk_space import reserved_bytes, try_refill_reserve
 from raftpay.storage.journal import Journal
@@ -151,3 +152,25 @@ def test_a_node_that_has_voted_does_not_start_without_both_journal_and_mirror(di
     for _ in range(2):
         with pytest.raises(CorruptionError, match="this node had a journal"):
             StoredReplica.open(left, ReplicaOptions(TINY))
+
+
+def test_nor_does_one_that_has_only_followed_a_leader(disk):
+    StoredReplica.open(disk, ReplicaOptions(TINY)).hard_state.save(1, None)
+
+    with pytest.raises(CorruptionError, match="this node had a journal"):
+        StoredReplica.open(disk_of({"hard_state": disk.files()["hard_state"]}), ReplicaOptions(TINY))
+
+
+def test_a_mirror_that_an_earlier_release_has_left_behind_does_not_guide_a_repair(disk):
+    replica = StoredReplica.open(disk, ReplicaOptions(TINY))
+    replica.hard_state.save(1, None)
+    replica.journal.record_ballot(replica.hard_state.ballot)
+    append(replica.journal, 5)
+    replica.journal.sync()
+    replica.hard_state.save(2, None)
+    left = disk_of({name: disk.files()[name] for name in ("hard_state", MIRROR_NAME)})
+
+    with pytest.raises(CorruptionError, match="out of date") as error:
+        StoredReplica.open(left, ReplicaOptions(TINY))
+    with pytest.raises(CorruptionError, match="out of date"):
+        Inventory(left, TINY, error.value)

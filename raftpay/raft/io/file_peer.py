@@ -18,8 +18,9 @@ from raftpay.raft.io.file_transfer import (
 )
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork
 from raftpay.raft.log import RaftLog
-from raftpay.raft.messages import Hello, Message
+from raftpay.raft.messages import Hello, LogOutline, Message
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.outline import try_find_fork
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.storage.disk import Disk
@@ -54,6 +55,10 @@ class FilePeer:
         self._running: set[str] = set()
         # The peers that have let a request time out. They are not asked until they are heard again.
         self._silent: set[str] = set()
+        # The peers whose committed log differs (rules/forks.py). Their files would erase this node's payments.
+        self.forked: set[str] = set()
+        # The outlines of the intact parts of this node's log.
+        self.outlines: list[LogOutline] = []
         self._hellos: dict[str, Hello] = {}
         self._woken = asyncio.Event()
         events = PeerEvents(
@@ -86,7 +91,7 @@ class FilePeer:
 
     @property
     def reached(self) -> list[str]:
-        return sorted(self._reached - self._silent)
+        return sorted(self._reached - self._silent - self.forked)
 
     @property
     def are_all_running(self) -> bool:
@@ -96,6 +101,10 @@ class FilePeer:
     def is_old_copy(self) -> bool:
         """Return whether a peer has seen more on this node's disk than it holds."""
         return any(self._membership.watermarks.shows_rollback(hello.known) for hello in self._hellos.values())
+
+    def term_of(self, peer: str) -> int:
+        """Return the term in which a peer that has sent something was when it connected."""
+        return self._hellos[peer].term
 
     async def wait_for_news(self, timeout_s: float) -> None:
         """Serve the peers until one connects or turns out to run, but no longer than this."""
@@ -131,7 +140,7 @@ class FilePeer:
         await self._serve_until(lambda: bool(senders))
         if peer in self._reached and self._files.now() - self._files.heard_s.get(peer, 0.0) > TIMEOUT_S:
             self._silent.add(peer)
-        return None if senders[0] is None else download
+        return None if senders[0] is None or peer in self.forked else download
 
     async def list_snapshots(self, peer: str) -> list[EntryId]:
         """Return the last entry of each snapshot that the peer has, intact or not."""
@@ -148,9 +157,17 @@ class FilePeer:
 
     def _hello_received(self, hello: Hello) -> None:
         self._hellos[hello.sender] = hello
+        if self._has_forked(hello):
+            self.forked.add(hello.sender)
         self._running.discard(hello.sender)
         self._silent.discard(hello.sender)
         self._files.reconnected(hello.sender)
+
+    def _has_forked(self, hello: Hello) -> bool:
+        known = self._membership.watermarks.of(hello.sender)
+        if known.fork_index and known.incarnation == hello.incarnation:
+            return True
+        return hello.outline is not None and any(try_find_fork(own, hello.outline) for own in self.outlines)
 
     def _connected(self, peer: str) -> None:
         self._reached.add(peer)

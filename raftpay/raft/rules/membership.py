@@ -41,6 +41,9 @@ class PeerWatermarks:
         if self.of(hello.sender).incarnation != hello.incarnation:
             self._known[hello.sender] = Watermark(hello.incarnation, 0, 0)
         self.note(hello.sender, term=hello.term)
+        hard_state = self._log.hard_state
+        if not hard_state.watermarks and not hard_state.bootstrap_config:
+            self.save()  # From now on, this directory does not pass for a new one if it loses its journal.
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
         """Record that a peer has reached this term, or has acknowledged this committed index."""

@@ -7,8 +7,9 @@ meanwhile. storage/journal_salvage.py chooses the witnesses.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Protocol
 
 from raftpay.log import log_line
@@ -39,13 +40,18 @@ class EntryFetcher:
     is_stopping: Callable[[], bool]
 
     async def fill_gaps(self) -> None:
-        await self._fill_after(self.base)
+        marked = self.journal.last_marked
+        if 0 < marked.term < self.current_term:
+            # The current term may have had no leader, and then no entry of it can be a witness.
+            gaps = self.journal.gaps(self.base, marked.term)
+            await self._fill(takewhile(lambda gap: gap.index + gap.following_count <= marked.log_index, gaps))
+        await self._fill(self.journal.gaps(self.base, self.current_term))
         # The snapshot covers the lost entries before it, but only their sizes show where the journal ends.
         if self.journal.last_found < self.base and self.journal.first_gap(self.base, self.current_term):
-            await self._fill_after(self.journal.last_found)
+            await self._fill(self.journal.gaps(self.journal.last_found, self.current_term))
 
-    async def _fill_after(self, start: EntryId) -> None:
-        for gap in self.journal.gaps(start, self.current_term):
+    async def _fill(self, gaps: Iterable[Gap]) -> None:
+        for gap in gaps:
             witnesses = list(gap.witnesses)
             if witnesses:
                 witnesses[-1] = await self._skip_older_terms(witnesses[-1], gap.terms.start)

@@ -66,9 +66,10 @@ class FileFetcher:
         with suppress(CorruptionError):
             is_here = await self._try_download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART)
             if is_here and await self._try_fetch_named_files():
-                # No entry of a node is ever from a later term than the node's own.
-                if last.term > hard_state.term:
-                    hard_state.save(last.term, None)
+                # A node has always reached the term that committed its entries. raft/outline.py relies on that.
+                if (term := max(last.term, self._peers.term_of(peer))) > hard_state.term:
+                    hard_state.save(term, None)
+                    self._inventory.journal.record_ballot(hard_state.ballot)
                 run_steps(self._store.receive(_SNAPSHOT_PART, *last, written))
         self._store.forget([_SNAPSHOT_PART])
         if written.info is None:

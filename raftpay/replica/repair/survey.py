@@ -9,6 +9,7 @@ from raftpay.replica.repair.plan import JournalState, Survey
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.journal_loss import check_has_journal
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists, is_segment_file
 from raftpay.storage.table_files import is_table_file
@@ -22,6 +23,7 @@ class Inventory:
     """
 
     def __init__(self, disk: Disk, options: JournalOptions, error: CorruptionError) -> None:
+        check_has_journal(disk, options.cluster_id)
         self.hard_state = HardStateFile.open(disk, options.cluster_id)
         self.store = SnapshotStore.open(disk, options.cluster_id)
         self.journal = SalvagedJournal(disk, self.store.cluster)

@@ -1,0 +1,39 @@
+"""Tells a data directory that has lost its journal from a new or restored one, which has never had one."""
+
+from contextlib import closing
+
+from raftpay.errors import CorruptionError
+from raftpay.storage.advice import REBUILD_ADVICE
+from raftpay.storage.disk import Disk
+from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile
+from raftpay.storage.journal_format import cluster_hash
+from raftpay.storage.snapshots import SnapshotStore
+from raftpay.storage.superblock import SUPERBLOCK_NAME, Superblock
+from raftpay.storage.superblock_mirror import MIRROR_NAME
+
+
+def check_has_journal(disk: Disk, cluster_id: str) -> None:
+    """Raise CorruptionError if a node has lost its journal, and no current mirror says how far it reached."""
+    if not disk.exists(HARD_STATE_NAME):
+        return
+    superblock = Superblock.open(disk, cluster_hash(cluster_id))
+    if superblock is None:
+        if _has_run(disk, cluster_id):
+            found = f"{SUPERBLOCK_NAME} is missing or empty, but this node had a journal"
+            raise CorruptionError(found, advice=REBUILD_ADVICE)
+        return
+    with closing(superblock):
+        now = superblock.now
+    is_lost = now.synced_index > 0 and [f"journal/{name}" for name in disk.list("journal")] == [SUPERBLOCK_NAME]
+    # A node that went back to 0.6.0 has left its mirror behind.
+    if is_lost and 0 < now.ballot < HardStateFile.open(disk, cluster_id).ballot:
+        raise CorruptionError(f"the journal is missing, and {MIRROR_NAME} is out of date", advice=REBUILD_ADVICE)
+
+
+def _has_run(disk: Disk, cluster_id: str) -> bool:
+    hard_state = HardStateFile.open(disk, cluster_id)
+    if hard_state.has_met_peers:
+        return True
+    # Releases up to 0.6.0 did not record each first meeting. A restored directory has the term of its snapshot.
+    snapshot = SnapshotStore.open(disk, cluster_id).newest
+    return hard_state.term > (0 if snapshot is None else snapshot.term)
