@@ -438,7 +438,7 @@ class Engine:
             case AppendEntries():
                 self._on_append_entries(peer, message)
             case AppendReply():
-                if self.elections.is_followed_by(peer, message.term):
+                if self.elections.try_count_reply(peer, message.term):
                     if outgoing := self.replication.answered(peer, message):
                         self._send_all(outgoing)
                     if message.match_index > self.state.commit_index:
@@ -481,7 +481,7 @@ class Engine:
         self._invariants.check_state()
 
     def _on_append_entries(self, peer: str, message: AppendEntries) -> None:
-        if not self.elections.is_led_by(peer, message.term):
+        if not self.elections.try_follow(peer, message.term):
             # Reply with our term, so that a stale leader learns that it must step down (PySyncObj defect S16).
             self._send(peer, AppendReply(self.term, False, 0, message.prev_index))
             return
@@ -500,7 +500,7 @@ class Engine:
     def _on_heartbeat(self, peer: str, message: Heartbeat) -> None:
         """Handle a heartbeat, which can arrive before entries sent earlier. The reply tells a stale leader our term."""
         is_first = peer != self.state.leader
-        if self.elections.is_led_by(peer, message.term):
+        if self.elections.try_follow(peer, message.term):
             if is_first:
                 self._progress.leader_found(message.commit_index, self.last_index)
             self.leader_commit_index = message.commit_index
@@ -520,7 +520,7 @@ class Engine:
         return self.log.journal.is_full or (self.snapshots is not None and self.snapshots.fetcher.is_out_of_space)
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
-        if self.elections.is_followed_by(peer, reply.term):
+        if self.elections.try_count_reply(peer, reply.term):
             self.replication.heartbeat_answered(peer, reply)
             self.full_disks.on_report(peer, is_full=reply.is_full)
             if reply.sent_us:  # A keep-alive has no send time, so it gives no round trip.

@@ -92,8 +92,8 @@ class Elections:
 
     # ---- who leads --------------------------------------------------------------------------------------------------
 
-    def is_led_by(self, peer: str, term: int) -> bool:
-        """Return whether `peer` is the valid leader of `term`. If so, follow it and restart the election timer."""
+    def try_follow(self, peer: str, term: int) -> bool:
+        """Follow `peer` and restart the election timer, if it is the valid leader of `term`. Return whether it is."""
         state = self._state
         if term < state.term:
             return False
@@ -124,7 +124,7 @@ class Elections:
         is_led = peer == self._state.leader and self._state.role == FOLLOWER
         if not is_led or self._now() - self._leader_contact_s < self._timeouts.heartbeat_s:
             return []
-        self.is_led_by(peer, term)
+        self.try_follow(peer, term)
         return [(peer, self._sign_of_life())]
 
     def leader_hung_up(self, *, may_campaign: bool) -> None:
@@ -141,8 +141,8 @@ class Elections:
                 self.deadline_s, self._now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s
             )
 
-    def is_followed_by(self, peer: str, term: int) -> bool:
-        """Return whether this node leads, and `peer` has replied in the current term. If so, record the contact."""
+    def try_count_reply(self, peer: str, term: int) -> bool:
+        """Record a reply to this leader in its term, and return whether it is one. A later term deposes the leader."""
         state, membership = self._state, self._membership
         if not membership.is_member(peer):
             return False  # A removed node must not depose a leader (Raft thesis 4.2.3).

@@ -20,9 +20,9 @@ from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Instead, Returns
 
 
-def follow_old_leaders(is_led_by: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
+def follow_old_leaders(try_follow: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
     state = elections._state
-    return is_led_by(elections, peer, term if state.role == LEADER else max(term, state.term))
+    return try_follow(elections, peer, term if state.role == LEADER else max(term, state.term))
 
 
 def count_unsynced(replication: Replication) -> int:
@@ -30,8 +30,8 @@ def count_unsynced(replication: Replication) -> int:
     return replication._membership.reached_by_majority(replication._log.journal.last_index, matches)
 
 
-def count_old_replies(is_followed_by: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
-    return is_followed_by(elections, peer, max(term, elections._state.term))
+def count_old_replies(try_count_reply: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
+    return try_count_reply(elections, peer, max(term, elections._state.term))
 
 
 def ignore_full_disk(add: Callable[..., None], *arguments: object) -> None:
@@ -70,7 +70,7 @@ MUTANTS: Final = (
         "old-terms",
         "5.1",
         "a follower takes entries from the leader of an old term",
-        (Around(Elections.is_led_by, follow_old_leaders),),
+        (Around(Elections.try_follow, follow_old_leaders),),
         first=3,
     ),
     Mutant(
@@ -93,7 +93,7 @@ MUTANTS: Final = (
         "reply-terms",
         "S2",
         "an acknowledgement that was given to another term counts in this one",
-        (Around(Elections.is_followed_by, count_old_replies),),
+        (Around(Elections.try_count_reply, count_old_replies),),
         nodes=5,
         faults=("exile",),
         first=12,
