@@ -115,6 +115,14 @@ renew() {
 # pip chooses among the wheels of a folder without an index, where a stranger's package may have the name raftpay.
 install_raftpay() {
     package=$(realpath "$1")
+    if [ ! -x /opt/raftpay/bin/raftpay ]; then
+        python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
+            fail "python3 is $(python3 --version), expected 3.11 or newer. Put a newer python3 first on root's PATH"
+        # venv would keep the links to the Python of an attempt that has failed.
+        rm -f /opt/raftpay/bin/python*
+    fi
+    [ "$(uname -m)" != x86_64 ] || grep -qw sse4_2 /proc/cpuinfo ||
+        warn "this processor lacks x86-64-v2, without which numpy crashes a node. Give a virtual machine a newer model"
     python3 -m venv /opt/raftpay
     if [ -d "$package" ] && [ ! -f "$package/pyproject.toml" ]; then
         chosen=$(mktemp -d)
