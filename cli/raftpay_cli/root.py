@@ -23,7 +23,7 @@ import click
 import raftpay
 from raftpay import native
 from raftpay.errors import RaftpayError
-from raftpay_cli.command import CliGroup, global_options
+from raftpay_cli.command import CliGroup, global_options, warn
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.short_help import NoCommandError, page
@@ -119,6 +119,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         code = int(root.main(args=arguments, prog_name="raftpay", standalone_mode=False, obj=settings) or 0)
         sys.stdout.flush()
+        # This is no error, because a script may give the same global options to every command.
+        if settings.given_addresses and not settings.are_addresses_used and not settings.logs_json:
+            warn("--address had no effect: this command did not connect to those nodes.")
     except (Exception, KeyboardInterrupt, SystemExit) as error:  # noqa: BLE001 - the end of the process
         has_failed = True
         code = _explain(error, logs_json=settings.logs_json)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftpay.addresses import split_address
+from raftpay.addresses import is_loopback, split_address
 from raftpay.environment import CONFIG_NAME as CONFIG_NAME
 from raftpay.environment import DATA_DEFAULT as DATA_DEFAULT
 from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
@@ -30,6 +30,8 @@ class CliSettings:
     config: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CONFIG"))
     # The addresses given with --address, which take precedence over those in a cluster.toml.
     given_addresses: tuple[str, ...] = ()
+    # True once the command has asked for those. If it never does, the user is told that they had no effect.
+    are_addresses_used: bool = False
     # The path from --certificate or RAFTPAY_CERTIFICATE, or None. It overrides the certificate in the cluster file.
     given_certificate: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CERTIFICATE"))
     # The time limit for one request to the cluster.
@@ -56,7 +58,24 @@ class CliSettings:
         return self.config or default_config_path("use --config PATH or --address HOST:PORT")
 
     def directory(self, data: Path | None) -> Path:
-        """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data."""
+        """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data.
+
+        Raises ConfigError if --address names a node of another cluster.
+        """
+        directory = self._directory(data)
+        if self.given_addresses and (directory / CONFIG_NAME).exists():
+            from raftpay.config import load  # noqa: PLC0415 - as in `cluster`
+
+            ports = {split_address(address)[1] for address in load(directory / CONFIG_NAME).client_addresses}
+            given = map(split_address, self.use_given_addresses())
+            if not any(is_loopback(host) and port in ports for host, port in given):
+                raise ConfigError(
+                    f"this command acts on the local cluster in {directory}, and --address names none of its nodes. "
+                    "Leave out --address, and choose the cluster with --data"
+                )
+        return directory
+
+    def _directory(self, data: Path | None) -> Path:
         if data is not None:
             return data
         if self.config is None:
@@ -104,8 +123,13 @@ class CliSettings:
     def named_addresses(self) -> dict[str, str]:
         """Return the nodes' client addresses by node name. With --address, each address serves as its own name."""
         if self.given_addresses:
-            return {_checked_address(address): address for address in self.given_addresses}
+            return {address: address for address in self.use_given_addresses()}
         return {node.name: node.client for node in self.cluster().nodes.values()}
+
+    def use_given_addresses(self) -> list[str]:
+        """Return the addresses of --address, if any, for a command that honours them. Raises ConfigError."""
+        self.are_addresses_used = True
+        return [_checked_address(address) for address in self.given_addresses]
 
     def data_directories(self) -> dict[str, Path]:
         """Return each node's data directory from the cluster.toml, or nothing if the user gave only addresses."""

@@ -5,13 +5,15 @@ request is safe to repeat, because it does not change a cluster that is already 
 """
 
 import time
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
 
 from raftpay.admin.probe import ask_all, call, probe
 from raftpay.config import ClusterConfig
-from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
+from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import BootstrapRequest, Founded, Operations
 from raftpay.wire.rpc import decode_value
 
@@ -28,16 +30,23 @@ class Unanswered(Struct, frozen=True):
     """Means that a bootstrap request was sent but got no reply, so the cluster may or may not be bootstrapped."""
 
 
-def bootstrap_cluster(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLED_S) -> Founded:
+def bootstrap_cluster(
+    config: ClusterConfig,
+    *,
+    deadline_s: float,
+    settled_s: float = SETTLED_S,
+    through: Sequence[str] = (),
+    certificate: Path | None = None,
+) -> Founded:
     """Bootstrap the configured cluster once all its initial members are up, and retry if a reply is lost.
 
     `settled_s` is how long every initial member must have been running. Pass 0 only if the data directories were
     created just now. Raises Rejected if the cluster must not be bootstrapped, and NotCommitted or OutcomeUnknown at the
-    deadline.
+    deadline. A node that answers at an address in `through` is reached there, and `certificate` replaces the file's.
     """
     deadline, may_be_ours = time.monotonic() + deadline_s, False
     while True:
-        answer = try_bootstrap(config, settled_s=settled_s)
+        answer = try_bootstrap(config, settled_s=settled_s, through=through, certificate=certificate)
         if isinstance(answer, Founded):
             return Founded(is_new=answer.is_new or may_be_ours, members=answer.members)
         may_be_ours = may_be_ours or isinstance(answer, Unanswered)
@@ -46,19 +55,35 @@ def bootstrap_cluster(config: ClusterConfig, *, deadline_s: float, settled_s: fl
                 raise OutcomeUnknown(
                     "the cluster may have been bootstrapped, but the answer was lost. Run it again: that is safe"
                 )
-            raise NotCommitted(f"the cluster is not bootstrapped: {answer}")
+            raise NotCommitted(f"this command has not bootstrapped the cluster: {answer}")
         time.sleep(_PAUSE_S)
 
 
-def try_bootstrap(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswered | str:
+def _identify(config: ClusterConfig, addresses: Sequence[str], certificate: Path | None) -> dict[str, str]:
+    """Return the addresses at which a node answers, by its name. Raises ConfigError for a node of another cluster."""
+    found = {}
+    for address in addresses:
+        if (status := probe(address, certificate=certificate)) is None:
+            continue
+        if status.cluster_id != config.cluster_id:
+            raise ConfigError(
+                f"--address {address}: found a node of {status.cluster_id}, expected one of {config.cluster_id}. "
+                "Give that cluster's file with --config"
+            )
+        found[status.name] = address
+    return found
+
+
+def try_bootstrap(
+    config: ClusterConfig, *, settled_s: float, through: Sequence[str] = (), certificate: Path | None = None
+) -> Founded | Unanswered | str:
     """Make one attempt to bootstrap the cluster. If that is not possible yet, return the reason as a string.
 
     Raises Rejected if the cluster must not be bootstrapped.
     """
-    seen = ask_all(
-        {node.name: node.client for node in config.nodes.values()},
-        lambda address: probe(address, certificate=config.certificate),
-    )
+    certificate = certificate or config.certificate
+    addresses = {node.name: node.client for node in config.nodes.values()} | _identify(config, through, certificate)
+    seen = ask_all(addresses, lambda address: probe(address, certificate=certificate))
     for status in seen.values():
         if status is not None and status.members_index > 0:
             return Founded(is_new=False, members=sorted({status.name, *(peer.name for peer in status.peers)}))
@@ -69,13 +94,13 @@ def try_bootstrap(config: ClusterConfig, *, settled_s: float) -> Founded | Unans
     young = [status.name for status in seen.values() if status is not None and status.uptime_s < settled_s]
     if young:
         return f"{', '.join(young)} started less than {settled_s:g} s ago, and may not have met other nodes yet"
-    first = config.nodes[initial_members[0]].client
+    first = addresses[initial_members[0]]
     answer = call(
         first,
         Operations.found,
         BootstrapRequest(initial_members),
         timeout_s=ANSWER_TIMEOUT_S,
-        certificate=config.certificate,
+        certificate=certificate,
     )
     if answer is None:
         return Unanswered()

@@ -48,9 +48,8 @@ def read_first_tokens(config: ClusterConfig) -> dict[str, tuple[Grant, str]]:
     return {name: (grant, tokens[name]) for name, grant in grants.items()}
 
 
-def grant_first_tokens(config: ClusterConfig, tokens: Mapping[str, tuple[Grant, str]], *, deadline_s: float) -> None:
+def grant_first_tokens(config: ClusterConfig, tokens: Mapping[str, tuple[Grant, str]], client: Client) -> None:
     """Grant the tokens, then delete `first-tokens.toml`. Raises ClientError; it is safe to repeat."""
-    with Client(config.client_addresses, certificate=config.certificate, deadline_s=deadline_s) as client:
-        for name, (grant, token) in tokens.items():
-            client.add_access(name, grant.role, extra=grant.extra, token=token)
+    for name, (grant, token) in tokens.items():
+        client.add_access(name, grant.role, extra=grant.extra, token=token)
     config.path.with_name(GRANTS_NAME).unlink()

@@ -9,6 +9,7 @@ import errno
 import os
 import stat
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -30,12 +31,14 @@ _STAYS: Final = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROF
 _MOVING: Final = "rebuild-unfinished"
 
 
-def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None) -> Path | None:
+def put_aside(
+    config: ClusterConfig, name: str, *, leader_within_s: float | None, through: Sequence[str] = ()
+) -> Path | None:
     """Move a node's data aside and leave an empty directory. Returns the new path, or None if there was no data.
 
     `leader_within_s` is how long to wait for another node to lead with a majority; None means that no leader is
     required. Raises LocalClusterError if no node leads or no other has all history by then, DataDirectoryError if the
-    node is running, and StorageError.
+    node is running, and StorageError. `through` has further addresses at which the other nodes may answer.
     """
     path = config.node(name).data
     with lock_if_unused(path) as is_unused:
@@ -43,7 +46,7 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
             raise DataDirectoryError(f"{name} is running: stop it first. Nothing was put aside")
     if leader_within_s is not None:
         _check_not_forked(path, config.cluster_id, name)
-        _wait_served(config, name, leader_within_s)
+        _wait_served(config, name, leader_within_s, through)
     if not path.is_dir() or not contents(path):
         return None
     lock = take_lock(path)
@@ -121,9 +124,9 @@ def _has_other_history(view: ClusterSurvey, name: str) -> bool:
     return any(one and one.history is None and one.applied_index >= view.leader.snapshot_index for one in others)
 
 
-def _wait_served(config: ClusterConfig, name: str, within_s: float) -> None:
+def _wait_served(config: ClusterConfig, name: str, within_s: float, through: Sequence[str]) -> None:
     """Wait until another node leads, and one has all history. Otherwise this node's data may be the last copy."""
-    addresses = {node.name: node.client for node in config.nodes.values()}
+    addresses = {address: address for address in through} | {node.name: node.client for node in config.nodes.values()}
     deadline = time.monotonic() + within_s
     while True:
         view = survey_cluster(addresses, cluster_id=config.cluster_id, certificate=config.certificate)

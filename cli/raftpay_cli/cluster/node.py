@@ -129,7 +129,8 @@ def rebuild(settings: CliSettings, name: str, force: bool) -> int:
     from raftpay_cli.output import emit, say  # noqa: PLC0415
 
     config = settings.cluster()
-    aside = put_aside(config, name, leader_within_s=None if force else settings.deadline_s)
+    through = settings.use_given_addresses()
+    aside = put_aside(config, name, leader_within_s=None if force else settings.deadline_s, through=through)
     value = {"node": name, "aside": None if aside is None else str(aside)}
     message = (
         f"{name} has no data: start it, and it fetches everything" if aside is None else f"{name}: moved to {aside}"

@@ -142,6 +142,8 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     may have payments that the disks lack.
     """
     planned, config = read_plan(file), settings.cluster()
+    if settings.given_addresses:
+        check_none_runs(settings.named_addresses())
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
     targets = [url, *(one.target for one in planned.backups), _configured(settings)]

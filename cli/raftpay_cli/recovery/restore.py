@@ -153,6 +153,8 @@ def restore(settings: CliSettings, /, **options: Any) -> int:  # The type is Any
     host = None
     if args.node is not None:
         host = HostRestore(config, args.node, args.ticket, is_copy=args.is_copy, point=args.point)
+    if settings.given_addresses and not (args.dry_run or args.is_copy or args.join or config.standby):
+        check_none_runs(settings.named_addresses())
     history = _choose_history(args, backups, config)
     rebuilding = _rebuilding(args, backups, history, config, host)
     if args.dry_run:
