@@ -24,9 +24,14 @@ _HOME: Final = "/var/lib/raftpay"
 _HEAD: Final = """\
 # Made by `raftpay init --compose`. All containers share one machine, so this site does not survive the loss of it.
 #   docker build --file deploy/Containerfile --tag {image} .    (in a clone)
-#   docker compose up --detach
+#   docker compose up --wait
 #   docker compose run --rm operator found --deadline 60    (once)
 """
+# The image has no curl. This asks the container's own process, so it uses no proxy and checks no certificate.
+_GET: Final = (
+    "import ssl, sys, urllib.request as web; https = web.HTTPSHandler(context=ssl._create_unverified_context()); "
+    "web.build_opener(web.ProxyHandler({}), https).open(sys.argv[1])"
+)
 
 Service = dict[str, object]
 
@@ -54,6 +59,7 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
         services[f"gateway-{gateway.name}"] = daemon | {
             "command": ["serve", "--certificate=nodes-ca.crt", *https, *addresses],
             "volumes": [f"./{gateway.name}/gateway:{_HOME}:ro"],
+            **_http_health_check("https", gateway),
         }
     for port, gateway in () if is_local else _published(gateways):
         services[f"gateway-{gateway.name}"]["ports"] = [f"127.0.0.1:{port}:{gateway.port}"]
@@ -62,8 +68,10 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
         services[f"relay-{relay.name}"] = daemon | {
             "command": ["relay", "run", "relay.toml", "--certificate=relay.token", *metrics, *addresses],
             "volumes": [f"./{relay.name}/relay:{_HOME}"],
+            **_http_health_check("http", relay),
         }
     services["operator"] = common | {"profiles": ["tools"], "volumes": [f".:{_HOME}", *_backup_volumes(config)]}
+    services["operator"] |= _backup_variables(config, next(iter(config.nodes)))
     path = config.path.with_name(COMPOSE_NAME)
     path.write_text(
         _HEAD.format(image=image) + "".join(_lines(f"raftpay-{config.cluster_id}", services)), encoding="utf-8"
@@ -89,18 +97,34 @@ def _published(gateways: Sequence[SiteProcess]) -> list[tuple[int, SiteProcess]]
 
 
 def _node(config: ClusterConfig, name: str) -> Service:
-    has_env = (config.path.parent / name / BACKUP_ENV_NAME).exists()
     return {
         "command": ["node", "run", "--name", name],
         "volumes": [f"./{name}:{_HOME}", *_backup_volumes(config)],
-        "ulimits": {"nofile": 65_536},
-        **({"env_file": [f"./{name}/{BACKUP_ENV_NAME}"]} if has_env else {}),
+        # Not `ready`, which no node is before the bootstrap.
+        **_health_check("raftpay", "node", "live", "--name", name),
+        **_backup_variables(config, name),
     }
+
+
+def _health_check(*command: str) -> Service:
+    return {"healthcheck": {"test": ["CMD", *command], "interval": "15s", "timeout": "30s", "start_period": "10m"}}
+
+
+def _http_health_check(scheme: str, process: SiteProcess) -> Service:
+    listen = process.listen.replace("0.0.0.0:", "127.0.0.1:").replace("[::]:", "[::1]:")
+    return _health_check("python", "-c", _GET, f"{scheme}://{listen}/healthz") if listen else {}
+
+
+def _backup_variables(config: ClusterConfig, node: str) -> Service:
+    has_env = (config.path.parent / node / BACKUP_ENV_NAME).exists()
+    return {"env_file": [f"./{node}/{BACKUP_ENV_NAME}"]} if has_env else {}
 
 
 def _backup_volumes(config: ClusterConfig) -> list[object]:
     folder = backup_folder(config)
-    return [{"type": "bind", "source": folder, "target": folder}] if folder else []
+    # The engine would create a missing folder for root, and the nodes could not write to it.
+    mount = {"type": "bind", "source": folder, "target": folder, "bind": {"create_host_path": False}}
+    return [mount] if folder else []
 
 
 def _is_address(host: str) -> bool:
