@@ -1,5 +1,6 @@
 # HTTP gateways for the cluster of kubernetes.yaml (docs/develop/http.md). They need a certificate for HTTPS:
 #   kubectl create secret tls raftpay-gateway --cert gateway.crt --key gateway.key
+# The rest of this file is generated from raftpay/admin/kubernetes/templates by `make reference`.
 apiVersion: v1
 kind: Service
 metadata:
@@ -22,6 +23,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: raftpay-gateway
+  labels: {app: raftpay-gateway}
 spec:
   replicas: 2
   selector:
@@ -66,9 +68,15 @@ spec:
           lifecycle:
             preStop:
               exec: {command: [sleep, "5"]}
+          startupProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 150
           # Also without a cluster, because its errors then tell callers what to do.
           readinessProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            timeoutSeconds: 10
           livenessProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             timeoutSeconds: 10

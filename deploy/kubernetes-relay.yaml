@@ -1,9 +1,10 @@
 # Two relays for the cluster of kubernetes.yaml (docs/develop/relay.md): one sends, and the other stands by.
-# Begin relay.toml with `positions = "/var/lib/raftpay-relay"`, add a token `--role reader --with relay`, and run:
+# Their token needs `--role reader --with relay`. `raftpay init --relay NAME` puts all files into NAME/relay. Run there:
 #   kubectl create secret generic raftpay-relay --from-file=relay.toml --from-file=relay.token \
-#     --from-file=tls/nodes-ca.crt --from-file=shop.secret
+#     --from-file=nodes-ca.crt --from-file=webhook.secret
 # These pods have no disk, so all nodes must run 0.4 or later: older ones keep no positions. To move a relay here, first
 # let it run in its old place, with the same token, until `raftpay relay status` lists its endpoints.
+# The rest of this file is generated from raftpay/admin/kubernetes/templates by `make reference`.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -17,6 +18,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: raftpay-relay
+  labels: {app: raftpay-relay}
 spec:
   replicas: 2
   selector:
@@ -60,9 +62,15 @@ spec:
             - --metrics=0.0.0.0:9702
           ports:
             - {name: metrics, containerPort: 9702}
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 150
           # Both succeed also while it stands by, or the cluster or a receiver is down: a restart would not cure that.
           readinessProbe:
             httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 10
           livenessProbe:
             httpGet: {path: /healthz, port: metrics}
             timeoutSeconds: 10
@@ -75,6 +83,8 @@ spec:
           volumeMounts:
             - {name: files, mountPath: /etc/raftpay-relay}
             - {name: positions, mountPath: /var/lib/raftpay-relay}
+            # For a relay.toml that does not set `positions`.
+            - {name: positions, mountPath: /etc/raftpay-relay/relay-positions}
       volumes:
         - name: files
           secret: {secretName: raftpay-relay, defaultMode: 0440}

@@ -3,6 +3,7 @@
 #   kubectl create secret generic raftpay-verify --from-literal=TARGET=s3://pay-backup/example \
 #     --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
 # Start the first test with `kubectl create job --from=cronjob/raftpay-verify first-test`.
+# The rest of this file is generated from raftpay/admin/kubernetes/templates by `make reference`.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -56,4 +57,4 @@ spec:
                   spec:
                     accessModes: [ReadWriteOnce]
                     resources:
-                      requests: {storage: 20Gi}
+                      requests: {storage: "20Gi"}

@@ -1,11 +1,13 @@
-# Three nodes, one per machine. docs/operate/deploy.md says how to create the ConfigMap and the Secret that this needs.
+# Three nodes, one per machine. docs/operate/containers.md#the-plain-manifests says how to create the ConfigMap and the
+# Secret that this needs. For zones, or for a new site, use `raftpay init --kubernetes` instead.
+# The rest of this file is generated from raftpay/admin/kubernetes/templates by `make reference`.
 apiVersion: v1
 kind: Service
 metadata:
   name: raftpay
   labels: {app: raftpay}
 spec:
-  # Each pod has a name of its own, raftpay-0.raftpay, by which nodes and clients reach it.
+  # Each pod has a name of its own, POD.raftpay, by which nodes and clients reach it.
   clusterIP: None
   # No pod is ready while the cluster takes no payments. Peers, clients and operators must reach them all the same.
   publishNotReadyAddresses: true
@@ -20,8 +22,8 @@ kind: PodDisruptionBudget
 metadata:
   name: raftpay
 spec:
-  # A majority of three.
-  minAvailable: 2
+  # A drain may stop one node, and only while all others are ready.
+  maxUnavailable: 1
   selector:
     matchLabels: {app: raftpay}
 ---
@@ -29,6 +31,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raftpay
+  labels: {app: raftpay}
 spec:
   serviceName: raftpay
   replicas: 3
@@ -100,6 +103,7 @@ spec:
             httpGet: {path: /alive, port: metrics}
             periodSeconds: 20
             timeoutSeconds: 15
+          # Set no limit on CPU: a leader that is throttled delays payments, and then steps aside.
           resources:
             requests: {cpu: "1", memory: 1Gi}
           securityContext:
@@ -131,4 +135,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 20Gi}
+          requests: {storage: "20Gi"}

@@ -245,6 +245,13 @@ def add_unit(host: Path, name: str, replacements: Mapping[str, str]) -> None:
     shutil.copyfile(_HOST_FILES / "install.sh", host / "install.sh")
 
 
+def remove_host_installer(host: Path) -> None:
+    """Remove from a host's folder what only install.sh uses, so that nobody edits a copy that has no effect."""
+    shutil.rmtree(host / "units", ignore_errors=True)
+    for name in ("install.sh", "cluster.toml", KEY_NAME, BACKUP_ENV_NAME, _BACKUP_FOLDER_NAME):
+        (host / name).unlink(missing_ok=True)
+
+
 def write_secret(path: Path, text: str) -> None:
     """Create a file that only its owner can read."""
     path.touch(mode=0o600, exist_ok=False)

@@ -17,7 +17,7 @@ import msgspec
 from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import GATEWAYS_CA, make_gateway_certificate, refresh_gateway
 from raftpay.admin.cluster_files import BACKUP_ENV_NAME, add_unit, bare_host, section, write_secret
-from raftpay.admin.env_file import rewritten
+from raftpay.admin.env_file import EnvFile
 from raftpay.admin.first_tokens import GRANTS_NAME, Grant, tls_folder
 from raftpay.client.ids import new_token
 from raftpay.config import ClusterConfig, name_complaint
@@ -40,15 +40,17 @@ class SiteOptions:
     relays: Mapping[str, str] = field(default_factory=dict)
     # The URL to which the relays send events.
     webhook: str = ""
+    allows_http: bool = False
     tokens: Mapping[str, Role] = field(default_factory=dict)
     # A file with the environment variables for the backup's bucket, of which each node gets a copy.
-    backup_env: Path | None = None
+    backup_env: EnvFile | None = None
     gateway_port: int = GATEWAY_PORT
     # A port of 0 disables the relays' metrics.
     relay_metrics_port: int = RELAY_METRICS_PORT
     # For a standby, the cluster that it follows. The gateways and relays then serve both.
     primary: ClusterConfig | None = None
-    is_for_compose: bool = False
+    # The names at which callers reach any of the gateways. Each one's certificate has them besides its own host.
+    shared_gateway_hosts: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,13 +98,12 @@ def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SitePro
         )
     _write_grants(config, grants)
     for gateway in gateways:
-        _add_gateway(config, gateway, addresses)
+        _add_gateway(config, gateway, addresses, options.shared_gateway_hosts)
     for relay in relays:
-        _add_relay(config, relay, addresses, options.webhook)
+        _add_relay(config, relay, addresses, options)
     if options.backup_env is not None:
-        variables = rewritten(options.backup_env, is_for_compose=options.is_for_compose)
         for name in config.nodes:
-            write_secret(config.path.parent / name / BACKUP_ENV_NAME, variables)
+            write_secret(config.path.parent / name / BACKUP_ENV_NAME, options.backup_env.text)
     return gateways, relays
 
 
@@ -169,21 +170,27 @@ def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str, address
     return folder
 
 
-def _add_gateway(config: ClusterConfig, gateway: SiteProcess, addresses: Sequence[str]) -> None:
+def _add_gateway(
+    config: ClusterConfig, gateway: SiteProcess, addresses: Sequence[str], shared_hosts: Sequence[str]
+) -> None:
     folder = _make_folder(config, gateway, "gateway", addresses)
-    make_gateway_certificate(config.cluster_id, tls_folder(config), gateway.name, [gateway.host, "localhost"])
+    make_gateway_certificate(
+        config.cluster_id, tls_folder(config), gateway.name, [gateway.host, *shared_hosts, "localhost"]
+    )
     refresh_gateway(tls_folder(config), folder, gateway.name)
     add_unit(
         folder.parent, "raftpay-gateway.service", {f"--listen 0.0.0.0:{GATEWAY_PORT}": f"--listen {gateway.listen}"}
     )
 
 
-def _add_relay(config: ClusterConfig, relay: SiteProcess, addresses: Sequence[str], webhook: str) -> None:
+def _add_relay(config: ClusterConfig, relay: SiteProcess, addresses: Sequence[str], options: SiteOptions) -> None:
     folder = _make_folder(config, relay, "relay", addresses)
     for source in (config.path.with_name(SECRET_NAME), tls_folder(config) / f"{_RELAY}.token"):
         write_secret(folder / source.name, source.read_text())
     # Begin at "start", so that a relay that starts late misses no event. A new ledger has none to repeat.
-    endpoint = {"url": webhook, "secret_file": SECRET_NAME, "after": "start", "internal": False}
+    endpoint = {"url": options.webhook, "secret_file": SECRET_NAME, "after": "start", "internal": False}
+    if options.allows_http:
+        endpoint["allow_http"] = True
     # The file is private because the URL may contain a password.
     write_secret(
         folder / "relay.toml", "# docs/reference/relay.md explains all keys." + section("webhook.main", endpoint)

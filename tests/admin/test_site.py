@@ -121,7 +121,8 @@ def test_a_certificate_that_grants_everything_by_default_comes_with_a_warning(tm
         (["--gateway=../up=host"], "1 to 32 of a-z"),
         (["--gateway=tls=host"], "cannot be called tls"),
         (["--relay=n1"], "go together"),
-        (["--relay=n1", "--webhook=http://shop.example"], "in the clear"),
+        (["--relay=n1", "--webhook=http://shop.example"], "in the clear. Use https, or add --allow-http"),
+        (["--allow-http"], "is for a webhook"),
         (["--token=shop=all"], "expected NAME=ROLE"),
         (["--token=operator=reader"], "is taken"),
         (["--backup=/mnt/backup"], "file:///FOLDER"),
@@ -172,6 +173,41 @@ def test_a_backup_folder_need_not_exist_here_but_one_that_systemd_hides_gets_a_w
     made = init(tmp_path / "pay", *NAMED, f"--backup=file://{folder}")
 
     assert (made.exit_code, f"unit hides {folder}" in made.stderr) == (ExitCode.OK, is_hidden)
+
+
+def test_a_webhook_without_tls_can_be_allowed(tmp_path):
+    made = init(tmp_path / "pay", *NAMED, "--relay=n1", "--webhook=http://shop:8000/raftpay", "--allow-http")
+
+    assert made.exit_code == ExitCode.OK, made.output
+    assert "allow_http = true" in (tmp_path / "pay/n1/relay/relay.toml").read_text()
+
+
+def test_compose_gets_its_own_steps_and_the_warnings_about_its_variables(tmp_path):
+    (tmp_path / "aws.env").touch()
+
+    made = init(
+        tmp_path / "pay", *NAMED, "--compose", f"--backup=file://{tmp_path}/new", f"--backup-env={tmp_path}/aws.env"
+    )
+
+    assert f"mkdir -p {tmp_path}/new" in made.stderr
+    assert "aws.env has no variables" in made.stderr
+    assert "install.sh" not in made.stderr
+
+
+def test_the_installer_names_an_old_python_and_keeps_no_link_to_it(processes, tmp_path):
+    script = (ROOT / "raftpay/admin/host_files/install.sh").read_text().replace("/opt/raftpay", f"{tmp_path}/opt")
+    functions = script.partition('\n[ -n "$root" ] ||')[0]
+    link = tmp_path / "opt/bin/python3"
+    link.parent.mkdir(parents=True)
+    link.symlink_to("/bin/false")
+
+    def attempt(python):
+        text = f"{functions}\npython3() {{ {python}; }}\ninstall_raftpay ."
+        return subprocess.run(["sh", "-c", text], cwd=tmp_path, capture_output=True, text=True).stderr
+
+    assert "python3 is Python 3.9, expected 3.11" in attempt("echo Python 3.9; false")
+    attempt(f'{sys.executable} "$@" --without-pip')
+    assert link.resolve() == Path(sys.executable).resolve()
 
 
 def test_git_takes_no_file_of_a_site(processes, tmp_path):

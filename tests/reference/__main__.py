@@ -1,8 +1,10 @@
-"""`make reference`: rewrite the generated pages of docs/reference."""
+"""`make reference`: rewrite the generated pages of docs/reference, and the generated files of deploy/."""
 
-from tests.reference import conditions
+from tests.reference import conditions, manifests
 from tests.reference.pages import GENERATORS, generated
 
 for page in GENERATORS:
     page.write_text(generated(page))
 conditions.ALERTS.write_text(conditions.alerts())
+for name in manifests.FILES:
+    (manifests.FOLDER / name).write_text(manifests.generated(name))

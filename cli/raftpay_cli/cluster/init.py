@@ -2,29 +2,35 @@
 
 import os
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import click
 from rich.text import Text
 
+from raftpay import __version__
 from raftpay.admin.cluster_files import (
     CLIENT_PORT,
     IDENTITY_NAME,
     METRICS_PORT,
     PEER_PORT,
     backup_folder,
+    bare_host,
     is_hidden_from_unit,
     make_cluster,
     read_primary_settings,
     removed_on_failure,
 )
-from raftpay.admin.compose import COMPOSE_NAME, gateway_urls, write_compose
-from raftpay.admin.site import GATEWAY_PORT, SECRET_NAME, SiteOptions, SiteProcess, address_options, make_site
+from raftpay.admin.compose import gateway_urls, write_compose
+from raftpay.admin.env_file import EnvFile, read_env_file
+from raftpay.admin.kubernetes.kustomization import SCRIPT_NAME, write_kustomization
+from raftpay.admin.kubernetes.settings import STORAGE, KubernetesSite
+from raftpay.admin.site import GATEWAY_PORT, SECRET_NAME, SiteOptions, address_options, make_site
 from raftpay.config import BackupConfig, ClusterConfig, load
 from raftpay.errors import ConfigError
 from raftpay.protocol import Role
+from raftpay_cli.cluster.kubernetes_options import KubernetesOptions, kubernetes_options
 from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
 from raftpay_cli.command import CliCommand, Duration, pass_settings, warn
 from raftpay_cli.exits import ExitCode
@@ -35,7 +41,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 
 @dataclass(frozen=True, slots=True)
-class InitOptions:
+class InitOptions(KubernetesOptions):
     cluster_id: str | None
     standby_of: Path | None
     identity: Path | None
@@ -55,6 +61,7 @@ class InitOptions:
     gateway_port: int
     relays: tuple[str, ...]
     webhook: str
+    allow_http: bool
     tokens: tuple[str, ...]
     compose: bool
 
@@ -98,8 +105,10 @@ class InitOptions:
 @click.option("--gateway-port", type=click.IntRange(1, 65_000), default=GATEWAY_PORT, show_default=True)
 @click.option("--relay", "relays", multiple=True, metavar="NAME[=HOST]", help="A relay, likewise. Needs --webhook.")
 @click.option("--webhook", default="", metavar="URL", help="Where the relays send the ledger's events.")
+@click.option("--allow-http", is_flag=True, help="Allow a --webhook without TLS, on a network that you trust.")
 @click.option("--token", "tokens", multiple=True, metavar="NAME=ROLE", help="A token that `raftpay found` will grant.")
 @click.option("--compose", is_flag=True, help="Also write compose.yaml, which runs all of this on one machine.")
+@kubernetes_options
 @pass_settings
 def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions has the type of each option.
     """Create the files of a new site: cluster.toml, certificates, keys, tokens, and a folder for each host.
@@ -116,15 +125,56 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
     raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3 \\
         --zone paris=n1 --zone lille=n2 --zone madrid=n3 --leader-zone paris
     raftpay init --standby-of pay/cluster.toml --node s1=far1 --node s2=far2 --node s3=far3
+    raftpay init --cluster pay --node n1 --node n2 --node n3 --kubernetes --image registry.example/raftpay:TAG
     """
     given = InitOptions(**options)
     _check_backup_options(given)
     first = None if given.standby_of is None else load(given.standby_of)
     cluster_id = _cluster_id(given, first)
-    hosts = named_hosts({"--node": given.nodes, "--spare": given.spares})
+    pods = _kubernetes_site(given, cluster_id) if given.kubernetes else None
+    hosts = named_hosts({"--node": given.nodes, "--spare": given.spares}, pods)
     site = _site_options(given, hosts, first)
+    if pods is not None:
+        site = _behind_service(site, pods, hosts)
+    variables = site.backup_env or EnvFile()
     directory = given.folder or Path(cluster_id if first is None else f"{cluster_id}-standby")
-    made = make_cluster(
+    made = _make_cluster(directory, cluster_id, hosts, given, first)
+    with removed_on_failure(directory):
+        config = load(directory / "cluster.toml")
+        gateways, relays = make_site(config, site)
+        for relay in relays:
+            _check_relay(directory / relay.name / "relay/relay.toml")
+        if given.compose:
+            write_compose(config, gateways, relays)
+        if pods is not None:
+            write_kustomization(config, pods, given.image or "", variables.values)
+    made |= {one.name: directory / one.name for one in (*gateways, *relays)}
+    settings.mark_done(f"made {directory}.")
+    emit(
+        {"folder": str(directory), "hosts": {name: str(path) for name, path in made.items()}},
+        is_json=settings.is_json,
+        table=lambda: [Text(f"made {directory}, with a folder for each host: {', '.join(made)}")],
+    )
+    if pods is not None:
+        urls = [f"https://{pods.gateway_host}"]
+        _say_kubernetes_steps(directory, pods.namespace)
+    elif given.compose:
+        urls = gateway_urls(config, gateways, relays)
+        _say_compose_steps(directory, config, urls)
+    else:
+        urls = [gateway.url for gateway in gateways]
+        _say_host_steps(directory, config, first, hosts)
+    _say_what_to_hand_out(directory, given, urls)
+    warn_of_zones(config)
+    for warning in variables.warnings:
+        warn(warning)
+    return ExitCode.OK
+
+
+def _make_cluster(
+    directory: Path, cluster_id: str, hosts: dict[str, str], given: InitOptions, first: ClusterConfig | None
+) -> dict[str, Path]:
+    return make_cluster(
         directory,
         cluster_id,
         hosts,
@@ -139,30 +189,40 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
         lease_s=given.lease_s,
         is_synchronous=given.synchronous,
     )
-    with removed_on_failure(directory):
-        config = load(directory / "cluster.toml")
-        gateways, relays = make_site(config, site)
-        for relay in relays:
-            _check_relay(directory / relay.name / "relay/relay.toml")
-        if given.compose:
-            write_compose(config, gateways, relays)
-    made |= {one.name: directory / one.name for one in (*gateways, *relays)}
-    settings.mark_done(f"made {directory}.")
-    emit(
-        {"folder": str(directory), "hosts": {name: str(path) for name, path in made.items()}},
-        is_json=settings.is_json,
-        table=lambda: [Text(f"made {directory}, with a folder for each host: {', '.join(made)}")],
-    )
-    _say_next_steps(directory, config, first, hosts)
+
+
+def _kubernetes_site(given: InitOptions, cluster_id: str) -> KubernetesSite:
     if given.compose:
-        say(f"The first lines of {directory / COMPOSE_NAME} say how to run it all in containers instead.")
-    if given.compose and gateways:
-        say(f"In containers, the gateways answer at {', '.join(gateway_urls(config, gateways, relays))}.")
-    _say_what_to_hand_out(directory, given, gateways)
-    warn_of_zones(config)
-    if is_hidden_from_unit(folder := backup_folder(config)):
-        warn(f"the systemd unit hides {folder} from a node. With install.sh, use a folder below /mnt.")
-    return ExitCode.OK
+        raise click.UsageError("--compose and --kubernetes exclude each other: give one of them")
+    if given.standby_of is not None:
+        raise click.UsageError(
+            "--kubernetes makes no standby, because the names of pods do not resolve at another site"
+        )
+
+    def zones_of(values: tuple[str, ...]) -> dict[str, str]:
+        return {name: given.zones.get(name, "") for name in (value.partition("=")[0] for value in values)}
+
+    site = KubernetesSite(
+        namespace=cluster_id if given.namespace is None else given.namespace,
+        storage=STORAGE if given.storage is None else given.storage,
+        storage_class=given.storage_class,
+        zone_labels=given.labels_by_zone(),
+        backup_role=given.backup_role,
+        backup_claim=given.backup_claim,
+        gateways=zones_of(given.gateways),
+        relays=zones_of(given.relays),
+        gateway_port=given.gateway_port,
+    )
+    site.check()
+    return site
+
+
+def _behind_service(site: SiteOptions, pods: KubernetesSite, nodes: dict[str, str]) -> SiteOptions:
+    """Give each gateway the names of their Service and every HOST of --gateway, because any of them may answer."""
+    service = pods.gateway_host
+    names = [service.partition(".")[0], service.removesuffix(".svc"), f"{service}.cluster.local"]
+    names += [bare_host(name, host) for name, host in site.gateways.items() if name not in nodes]
+    return replace(site, gateways=dict.fromkeys(site.gateways, service), shared_gateway_hosts=names)
 
 
 def _check_backup_options(given: InitOptions) -> None:
@@ -197,6 +257,8 @@ def _cluster_id(given: InitOptions, first: ClusterConfig | None) -> str:
 def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterConfig | None) -> SiteOptions:
     if bool(given.relays) != bool(given.webhook):
         raise click.UsageError("--relay and --webhook go together: give both")
+    if given.allow_http and not given.webhook:
+        raise click.UsageError("--allow-http is for a webhook: add --relay and --webhook")
     known, roles, tokens = dict(nodes), {role.value: role for role in Role}, {}
 
     def hosts_of(option: str, values: tuple[str, ...]) -> dict[str, str]:
@@ -221,11 +283,11 @@ def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterCon
         relays=hosts_of("--relay", given.relays),
         webhook=given.webhook,
         tokens=tokens,
-        backup_env=given.backup_env,
+        backup_env=read_env_file(given.backup_env, is_for_compose=given.compose) if given.backup_env else None,
         gateway_port=given.gateway_port,
         relay_metrics_port=given.metrics_port and given.metrics_port + 1,
         primary=primary,
-        is_for_compose=given.compose,
+        allows_http=given.allow_http,
     )
 
 
@@ -236,10 +298,30 @@ def _check_relay(file: Path) -> None:
     try:
         webhook.WebhookSender(endpoints.load(file).webhook["main"], file.parent)
     except ConfigError as error:
-        raise ConfigError(f"--webhook: {error}") from error
+        raise ConfigError(f"--webhook: {error}".replace("set allow_http = true", "add --allow-http")) from error
 
 
-def _say_next_steps(directory: Path, config: ClusterConfig, first: ClusterConfig | None, hosts: dict[str, str]) -> None:
+def _say_kubernetes_steps(directory: Path, namespace: str) -> None:
+    say("Start the site, and bootstrap it once:")
+    say(f"  cd {shlex.quote(str(directory))}")
+    say(f"  kubectl create namespace {namespace}")
+    say("  kubectl apply -k .")
+    say(f"  ./{SCRIPT_NAME} found --deadline 600")
+
+
+def _say_compose_steps(directory: Path, config: ClusterConfig, urls: list[str]) -> None:
+    say(f"Build the image in a clone: docker build --file deploy/Containerfile --tag raftpay:{__version__} .")
+    say("Start the site, and bootstrap it once:")
+    if (folder := backup_folder(config)) and not os.path.isdir(folder):
+        say(f"  mkdir -p {shlex.quote(folder)}    # it must be writable for your user")
+    say(f"  cd {shlex.quote(str(directory))}")
+    say("  docker compose up --wait")
+    say("  docker compose run --rm operator found --deadline 60")
+    if urls:
+        say(f"In containers, the gateways answer at {', '.join(urls)}.")
+
+
+def _say_host_steps(directory: Path, config: ClusterConfig, first: ClusterConfig | None, hosts: dict[str, str]) -> None:
     if first is not None and first.backup is not None:
         say(f"Fill its data directories, from here: {_restore_command(directory, first.backup)}")
         say("Move each data-NAME into the folder NAME.")
@@ -255,25 +337,30 @@ def _say_next_steps(directory: Path, config: ClusterConfig, first: ClusterConfig
         say("Give all clients the addresses of both clusters. For the primary's gateways and relays, add this to the")
         say("line in /etc/raftpay-gateway/options and /etc/raftpay-relay/options, and restart them:")
         say(f"  {address_options(config.client_addresses)}")
+    if is_hidden_from_unit(folder := backup_folder(config)):
+        warn(f"the systemd unit hides {folder} from a node. With install.sh, use a folder below /mnt.")
 
 
-def _say_what_to_hand_out(directory: Path, given: InitOptions, gateways: list[SiteProcess]) -> None:
+def _say_what_to_hand_out(directory: Path, given: InitOptions, urls: list[str]) -> None:
     if given.backup:
         say(f"Keep {directory / IDENTITY_NAME} in two safe places: without it nobody can restore the backup.")
-    if gateways:
-        say(f"Callers of {', '.join(one.url for one in gateways)} must trust {directory}/tls/gateways-ca.crt.")
+    if given.gateways:
+        say(f"Callers of {', '.join(urls)} must trust {directory}/tls/gateways-ca.crt.")
     if given.relays:
         say(f"Give the webhook's receiver the secret in {directory / SECRET_NAME}.")
     if given.tokens:
         say(f"The tokens are in {directory}/tls/NAME.token. They do not expire.")
 
 
-def named_hosts(given: dict[str, tuple[str, ...]]) -> dict[str, str]:
-    """Parse NAME=HOST arguments into a map from node name to host. `given` maps each option to its values."""
+def named_hosts(given: dict[str, tuple[str, ...]], pods: KubernetesSite | None) -> dict[str, str]:
+    """Parse NAME=HOST arguments into a map from node name to host. `given` maps each option to its values.
+
+    On Kubernetes the values are only names.
+    """
     hosts = {}
     for option, nodes in given.items():
         for node in nodes:
-            name, is_given, host = node.partition("=")
+            name, is_given, host = (node if pods is None else pods.with_host(option, node)).partition("=")
             if not is_given or not host or name in hosts:
                 raise click.UsageError(f"{option} {node}: expected NAME=HOST, such as n1=host1, each name once")
             hosts[name] = host

@@ -24,6 +24,7 @@ from raftpay_cli.settings import CliSettings
 # Import this only for type checking, because only `member replace` needs the server's packages at run time.
 if TYPE_CHECKING:
     from raftpay.admin.cluster_files import NewHost, ReplacementNode
+    from raftpay.admin.kubernetes.settings import KubernetesSite
 
 _PORT = click.IntRange(1, 65_535)
 
@@ -87,33 +88,53 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
     Run this in the folder that `raftpay init` made. It creates a folder with everything that the new host needs, secret
     keys included. Once the new node runs there and has caught up, it takes the place of OLD, as a voter or as a spare,
     and the cluster removes OLD. Until then the command is safe to repeat. Other hosts and clients need no change.
+    On Kubernetes, --with takes only a NAME, and the command updates the manifests.
 
     \b
     raftpay member replace n2 --with n4=host4
     raftpay node run --config n4/cluster.toml --name n4    # on host4
     """
     from raftpay.admin.cluster_files import ReplacementNode  # noqa: PLC0415
+    from raftpay.admin.kubernetes.settings import try_load_site  # noqa: PLC0415
     from raftpay_cli.cluster.init import named_hosts  # noqa: PLC0415
 
+    pods = try_load_site(settings.config_path().parent)
     ports, successor = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics")), None
     if new is not None:
-        successor = ReplacementNode(*named_hosts({"--with": (new,)}).popitem(), zone, ports)
+        successor = ReplacementNode(*named_hosts({"--with": (new,)}, pods).popitem(), zone, ports)
     elif any(value is not None for value in (zone, *ports)):
         raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
     host = _make_host(settings, old, successor)
     name, folder = host.node.name, os.path.relpath(host.folder)
     message = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
     before = None if successor is None else host.update_own_file()
+    if pods is not None:
+        _update_manifests(settings, pods, name)
     settings.mark_done(message)
     value = {"name": name, "replaces": old, "folder": str(host.folder), "client": host.node.client}
     emit(value, is_json=settings.is_json, table=lambda: [message])
-    say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
-    if (config := settings.cluster()).backup or config.standby:
-        say("Like the other hosts, it needs the mount or the credentials of the backup target.")
+    config = settings.cluster()
+    if pods is not None:
+        say("Start the node: kubectl apply -k .")
+    else:
+        say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
+        if config.backup or config.standby:
+            say("Like the other hosts, it needs the mount or the credentials of the backup target.")
     if before is not None:
         say(f"Once it has caught up, the cluster removes {old}: watch it with `raftpay member list`.")
         say(f"{config.path.name} here now has {name} in place of {old}; {before.name} is the file as it was.")
     return ExitCode.OK
+
+
+def _update_manifests(settings: CliSettings, pods: "KubernetesSite", name: str) -> None:
+    from raftpay.admin.kubernetes.kustomization import write_manifests  # noqa: PLC0415
+
+    try:
+        write_manifests(settings.cluster(), pods, new_nodes=[name])
+    except OSError as error:
+        raise ConfigError(
+            f"{error.filename} cannot be written: {error.strerror}. Fix that, and run this again"
+        ) from error
 
 
 def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | None") -> "NewHost":

@@ -1,0 +1,67 @@
+"""The options of `raftpay init --kubernetes`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+
+import click
+
+from raftpay.admin.kubernetes.settings import STORAGE, ZONE_LABEL
+
+_OPTIONS = (
+    click.option(
+        "--kubernetes", is_flag=True, help="Write a kustomization, and raftpay.sh to operate it. Nodes take no HOST."
+    ),
+    click.option("--image", metavar="NAME:TAG", help="For Kubernetes: raftpay's image in your registry."),
+    click.option("--namespace", metavar="NAME", help="For Kubernetes: a namespace with no other site.  [default: ID]"),
+    click.option("--storage", metavar="SIZE", help=f"For Kubernetes: each node's volume.  [default: {STORAGE}]"),
+    click.option("--storage-class", metavar="NAME", help="For Kubernetes: its class.  [default: the default class]"),
+    click.option(
+        "--zone-label",
+        multiple=True,
+        metavar="ZONE=[KEY=]VALUE",
+        help=f"For Kubernetes: the label of a zone's machines; repeatable.  [default: {ZONE_LABEL}=ZONE]",
+    ),
+    click.option(
+        "--backup-role", metavar="ARN", help="For Kubernetes: the role that the service account assumes for the bucket."
+    ),
+    click.option(
+        "--backup-claim", metavar="NAME", help="For Kubernetes: the ReadWriteMany claim with the backup's folder."
+    ),
+)
+
+
+def kubernetes_options(function: Callable[..., int]) -> Callable[..., int]:
+    """Add the options whose values are the fields of `KubernetesOptions`."""
+    for option in reversed(_OPTIONS):
+        function = option(function)
+    return function
+
+
+@dataclass(frozen=True, slots=True)
+class KubernetesOptions:
+    """The constructor raises UsageError for options that do not go together."""
+
+    kubernetes: bool
+    image: str | None
+    namespace: str | None
+    storage: str | None
+    storage_class: str | None
+    zone_label: tuple[str, ...]
+    backup_role: str | None
+    backup_claim: str | None
+
+    def __post_init__(self) -> None:
+        given = [field.name for field in fields(KubernetesOptions) if getattr(self, field.name)]
+        if given and not self.kubernetes:
+            raise click.UsageError(f"--{given[0].replace('_', '-')} is for Kubernetes: add --kubernetes")
+        if self.kubernetes and not self.image:
+            raise click.UsageError("--kubernetes needs the image that you have pushed: add --image REGISTRY/NAME:TAG")
+
+    def labels_by_zone(self) -> dict[str, str]:
+        labels = {}
+        for value in self.zone_label:
+            zone, _, label = value.partition("=")
+            if not label or zone in labels:
+                raise click.UsageError(f"--zone-label {value}: expected ZONE=VALUE or ZONE=KEY=VALUE, each zone once")
+            labels[zone] = label
+        return labels

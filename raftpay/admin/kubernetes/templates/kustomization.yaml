@@ -1,0 +1,16 @@
+# Made by `raftpay init --kubernetes`: docs/operate/containers.md says how to use it.
+# Put your own changes here, as `patches`, because `raftpay member replace` writes the folder kubernetes/ again.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: ${namespace}
+images:
+  - name: raftpay
+    newName: ${repository}
+    newTag: ${tag}
+    digest: ${digest}
+resources: [kubernetes]
+# Its name has a hash, so a node that is being replaced keeps a cluster file that lists it.
+configMapGenerator:
+  - {name: raftpay, files: [cluster.toml]}
+secretGenerator:
+  - ${secrets}

@@ -1,0 +1,115 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: ${name}
+  labels: {app: raftpay}
+spec:
+  serviceName: raftpay
+  replicas: ${replicas}
+  # One after another, the first node would wait for the others to become ready, and they for it to start.
+  podManagementPolicy: Parallel
+  # A rolling update of parallel pods stops one even while another is down, and ignores the disruption budget.
+  updateStrategy: {type: OnDelete}
+  selector:
+    matchLabels: ${labels}
+  template:
+    metadata:
+      # alerts.yaml finds the nodes by this label, whatever their job is called.
+      labels: ${labels}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "${metrics_port}"}
+    spec:
+      nodeSelector: ${zone}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: raftpay}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftpay}
+      serviceAccountName: ${service_account}
+      automountServiceAccountToken: false
+      # A stop hands over leadership and takes a snapshot.
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: raftpay
+          image: ${image}
+          # The probes need this port, also with a cluster file that has none. In an IPv6 cluster use "[::]:${metrics_port}".
+          args: [node, run, --name, $(RAFTPAY_NODE), --metrics, "0.0.0.0:${metrics_port}"]
+          env:
+            - name: RAFTPAY_NODE
+              valueFrom:
+                fieldRef: {fieldPath: ${name_field}}
+            - {name: RAFTPAY_CONFIG, value: /var/lib/raftpay/cluster.toml}
+            - ${backup_variables}
+          # The AWS_* variables for backups in S3.
+          envFrom:
+            - secretRef: {name: raftpay-s3, optional: true}
+          ports:
+            - {name: peer, containerPort: ${peer_port}}
+            - {name: client, containerPort: ${client_port}}
+            - {name: metrics, containerPort: ${metrics_port}}
+          # It listens once its ledger is rebuilt from snapshot and journal.
+          startupProbe:
+            httpGet: {path: /alive, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 300
+          # It votes and has caught up, and the leader takes payments. No pod is ready before the bootstrap.
+          readinessProbe:
+            httpGet: {path: /ready, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # Fails only if the event loop hangs: never for a lost leader, a slow node, DNS or a bad Secret, which a
+          # restart would not cure, and which would restart all pods at once.
+          livenessProbe:
+            httpGet: {path: /alive, port: metrics}
+            periodSeconds: 20
+            timeoutSeconds: 15
+          # Set no limit on CPU: a leader that is throttled delays payments, and then steps aside.
+          resources:
+            requests: {cpu: "1", memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftpay}
+            # A subPath does not follow the ConfigMap. Nor does a running node: restart the pods after a change.
+            - {name: config, mountPath: /var/lib/raftpay/cluster.toml, subPath: cluster.toml}
+            - {name: certificates, mountPath: /var/lib/raftpay/tls}
+            - ${key_mount}
+            - {name: tmp, mountPath: /tmp}
+            - ${backup_mounts}
+      volumes:
+        # `backup verify` and `export --from` rebuild the ledger here. Without it they would fill the data volume.
+        # Run them in a pod of their own if the ledger is large: a pod that fills its machine's disk is evicted.
+        - name: tmp
+          emptyDir: {}
+        - name: config
+          configMap: {name: raftpay}
+        - name: certificates
+          secret: {secretName: ${secret}, defaultMode: 0440}
+        # backup.key, never backup.identity.
+        - name: backup
+          secret: {secretName: raftpay-backup, optional: true, defaultMode: 0440}
+        - ${backup_volumes}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        storageClassName: ${storage_class}
+        resources:
+          requests: {storage: ${storage}}

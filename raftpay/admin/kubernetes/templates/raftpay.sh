@@ -1,0 +1,231 @@
+#!/usr/bin/env bash
+# Runs a command of raftpay in a short-lived pod of this site. docs/operate/containers.md has examples.
+#
+#   ./raftpay.sh COMMAND...                       as `raftpay COMMAND...`, with the same exit code
+#   ./raftpay.sh --volume NODE COMMAND...         with the volume of a stopped node, at /var/lib/raftpay
+#   ./raftpay.sh [--volume NODE] exec PROGRAM...  runs another program there
+#   ./raftpay.sh restart [NODE...]                restarts the nodes in turn, each once all others are ready
+#
+# The pod gets the cluster file, your certificate, and the files of this folder that the command names. It keeps them in
+# memory. Files that the command writes there are copied back. This uses kubectl's current context.
+# shellcheck disable=SC2016,SC2317
+set -euo pipefail
+shopt -s nullglob
+WAIT_S=${WAIT_S:-600}
+# Exit codes of raftpay.
+USAGE=2
+NODE_FAILED=3
+NOT_COMMITTED=4
+OUTCOME_UNKNOWN=5
+
+fail() {
+    printf 'Error: %s\n' "$2" >&2
+    exit "$1"
+}
+
+kube() {
+    kubectl --namespace "$namespace" "$@"
+}
+
+# Runs a program in the pod, which stays alive for that long.
+inside() {
+    kube exec "$pod" --container operator -- flock /site sh -c 'touch /tmp/used; exec "$@"' sh "$@"
+}
+
+check_node() {
+    kube get statefulset "raftpay-$1" > /dev/null || fail $USAGE "found no node $1 in the namespace $namespace"
+}
+
+# Prints the id of a node's pod, or nothing if it has none.
+pod_id() {
+    kube get pod "raftpay-$1-0" --ignore-not-found --output 'jsonpath={.metadata.uid}'
+}
+
+# Repeats a command until it succeeds. Fails after WAIT_S seconds, with its last message.
+await() {
+    local deadline=$((SECONDS + WAIT_S)) message
+    until message=$("$@" 2>&1); do
+        [ $SECONDS -lt $deadline ] || { echo "$message" >&2 && return 1; }
+        sleep 2
+    done
+}
+
+has_no_pod() {
+    local id
+    id=$(pod_id "$1") && [ -z "$id" ]
+}
+
+has_other_pod() {
+    local id
+    id=$(pod_id "$1") && [ "$id" != "$2" ]
+}
+
+is_not_being_deleted() {
+    [ -z "$(kube get pvc "$1" --ignore-not-found --output 'jsonpath={.metadata.deletionTimestamp}')" ]
+}
+
+# Prints a node's StatefulSet through a JSONPath template.
+of_node() {
+    kube get statefulset "raftpay-$1" --output "jsonpath=$2"
+}
+
+# Makes sure that a node is stopped and has a volume, and sets `patch` so that the pod mounts that.
+claim_volume() {
+    local claim=data-raftpay-$1-0 zone tolerations
+    check_node "$1"
+    [ "$(of_node "$1" '{.spec.replicas}')" = 0 ] ||
+        fail $NODE_FAILED "$1 is not stopped. Run: kubectl -n $namespace scale statefulset raftpay-$1 --replicas=0"
+    await has_no_pod "$1" || fail $NODE_FAILED "the pod of $1 has not ended. Is its machine cut off?"
+    await is_not_being_deleted "$claim" || fail $NODE_FAILED "$claim is being deleted, but a pod still uses it"
+    if ! kube get pvc "$claim" > /dev/null 2>&1; then
+        kube create --filename - >&2 << END || fail $NOT_COMMITTED "$1 has no volume, and none could be claimed"
+{"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+ "metadata": {"name": "$claim", "labels": $(of_node "$1" '{.spec.selector.matchLabels}')},
+ "spec": $(of_node "$1" '{.spec.volumeClaimTemplates[0].spec}')}
+END
+    fi
+    # A new volume is made in the zone of its first pod.
+    zone=$(of_node "$1" '{.spec.template.spec.nodeSelector}') || exit $NOT_COMMITTED
+    tolerations=$(of_node "$1" '{.spec.template.spec.tolerations}') || exit $NOT_COMMITTED
+    patch="template: {spec: {nodeSelector: ${zone:-null}, tolerations: ${tolerations:-null},
+        volumes: [{name: data, persistentVolumeClaim: {claimName: $claim}}],
+        containers: [{name: operator, volumeMounts: [{name: data, mountPath: /var/lib/raftpay}]}]}}"
+}
+
+# Sets `files` to what the command needs. Other secrets stay here.
+choose_files() {
+    local word file
+    local wanted=(cluster.toml backup.key tls/*-ca.crt tls/client-operator.* drills/*/report.json)
+    case " $* " in
+        *" found "*) [ ! -f first-tokens.toml ] || wanted+=(first-tokens.toml tls/*.token) ;;
+        *" member replace "*) wanted+=(tls/nodes-ca.key kubernetes/site.json) ;;
+    esac
+    for word; do
+        file=${word#--*=}
+        [[ $file != /tmp/* ]] || fail $USAGE "$file would be in the pod, and end with it. Use a path below this folder"
+        [ -f "$file" ] || continue
+        case /$file in
+            //* | */../*) fail $USAGE "the pod cannot get $file. Copy it into this folder, and give its relative path" ;;
+            *-ca.crt) ;;
+            *.crt) wanted+=("${file%.crt}.key") ;;
+        esac
+        # A token needs the CA beside it, and a payment file the reports of earlier runs.
+        wanted+=("$file" "$(dirname "./$file")/nodes-ca.crt" "${file%.*}".*.{csv,xml})
+    done
+    files=()
+    for file in "${wanted[@]}"; do
+        [ ! -f "$file" ] || files+=("./$file")
+    done
+}
+
+start_pod() {
+    local spec
+    spec=$(kube patch podtemplate raftpay-operator --dry-run=client --patch "$patch" --output 'jsonpath={.template.spec}') ||
+        fail $NOT_COMMITTED "found no site in the namespace $namespace. Check kubectl's context, or run: kubectl apply -k ."
+    pod=$(kube create --filename - --output name <<< '{"apiVersion": "v1", "kind": "Pod", "spec": '"$spec"',
+        "metadata": {"generateName": "raftpay-operator-", "labels": {"app": "raftpay-operator"}}}') || exit $NOT_COMMITTED
+    trap 'kube delete "$pod" --wait=false > /dev/null || true' EXIT
+    if ! kube wait --for=condition=Ready --timeout=30s "$pod" > /dev/null 2>&1; then
+        kube events --for "$pod" >&2 || true
+        kube wait --for=condition=Ready --timeout="${WAIT_S}s" "$pod" > /dev/null ||
+            fail $NOT_COMMITTED "$pod did not start. Nothing was done"
+    fi
+    # The files get an old date, by which `finish` tells them from what the command writes.
+    COPYFILE_DISABLE=1 tar -chf - "${files[@]}" | kube exec --stdin "$pod" --container operator -- sh -ec '
+        tar -xmf - --skip-old-files
+        find . -type f -exec touch --date=@0 {} +
+        [ -z "$1" ] || ln -s "/var/lib/raftpay/data-$1" .' sh "$volume" ||
+        fail $NOT_COMMITTED "the files could not be copied into $pod. Nothing was done"
+}
+
+# The exit code goes through a file, because kubectl's 1 for a broken connection would read as "refused".
+run() {
+    local terminal=false
+    if [ -t 0 ] && [ -t 1 ]; then terminal=true; fi
+    kube exec --stdin --tty=$terminal "$pod" --container operator -- \
+        sh -c 'trap : INT; touch /tmp/used; flock --no-fork /site "$@"; echo $? > /tmp/code' sh "$@" || true
+}
+
+# Copies back what the command has written, and sets `code` to its exit code.
+finish() {
+    code=$(kube exec "$pod" --container operator -- cat /tmp/code) && [ -n "$code" ] &&
+        inside sh -c 'find . -type f -newermt @0 -print0 | tar -cf - --null --files-from -' | (umask 077 && tar -xof -)
+}
+
+# Unlike a deletion, an eviction respects the disruption budget, so a drain cannot stop a second node.
+evict() {
+    has_other_pod "$1" "$2" ||
+        kube create --raw "/api/v1/namespaces/$namespace/pods/raftpay-$1-0/eviction" --filename - << END
+{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "raftpay-$1-0"}}
+END
+}
+
+are_ready() {
+    inside sh -ec 'for name; do raftpay node ready --name "$name" --deadline "$0"; done' "$WAIT_S" "$@"
+}
+
+# shellcheck disable=SC2046,SC2048,SC2086
+restart() {
+    local config='from raftpay.config import load; config = load("cluster.toml")' nodes target node id
+    inside raftpay member list > /dev/null || fail $NODE_FAILED "no node was restarted"
+    nodes=$(inside python -c "$config; print(*config.nodes, sep='\n')")
+    target=$(inside python -c "$config; print(config.backup.target if config.backup else '')")
+    for node in ${*:-$nodes}; do
+        are_ready $(grep -vx -e "$node" <<< "$nodes") ||
+            fail $NODE_FAILED "$node was not restarted, because another node is not ready"
+        # It exits with 1 for a target that works but is still empty.
+        [ -z "$target" ] || inside sh -c 'raftpay backup list --from "$0" > /dev/null || [ $? = 1 ]' "$target" ||
+            fail $NODE_FAILED "$node was not restarted, because it could not reach the backup target afterwards"
+        id=$(pod_id "$node")
+        [ -n "$id" ] || fail $NODE_FAILED "$node is stopped. Run: kubectl -n $namespace scale statefulset raftpay-$node --replicas=1"
+        await evict "$node" "$id" || fail $NODE_FAILED "$node was not restarted, because Kubernetes did not allow it"
+        if ! await has_other_pod "$node" "$id" || ! are_ready "$node"; then
+            fail $NODE_FAILED "$node has not come back. See: kubectl -n $namespace logs raftpay-$node-0"
+        fi
+        echo "restarted $node"
+    done
+}
+
+[ "$0" -ef raftpay.sh ] || fail $USAGE "run this in its own folder, $(dirname "$0")"
+namespace=$(sed -n 's/^namespace: *["'\'']*\([a-z0-9-]*\).*/\1/p' kustomization.yaml)
+[ -n "$namespace" ] || fail $USAGE "found no line with the namespace in kustomization.yaml"
+volume=
+patch={}
+case ${1:-} in
+    --volume=*) volume=${1#*=} && shift ;;
+    --volume) volume=${2:-} && set -- "${@:3}" ;;
+esac
+case ${1:-} in
+    "" | -h | --help) sed -n '2,10s/^# \{0,1\}//p' "$0" && exit ;;
+    # This needs no cluster, and the keys of the CAs should stay here.
+    cert) exec raftpay "$@" ;;
+    restart) for node in "${@:2}"; do check_node "$node"; done ;;
+    exec) ;;
+    # Without this, a command that was meant to run with fewer rights would run as the operator.
+    *) [ -z "${RAFTPAY_CERTIFICATE+set}" ] || fail $USAGE "the pod does not get RAFTPAY_CERTIFICATE. Unset it, and use --certificate" ;;
+esac
+# These would otherwise act on an empty folder in the pod's memory.
+case "${*//=/ } " in
+    *" --help "* | *" -h "* | *" --dry-run "* | *" --into "*) ;;
+    "restore"*" --node $volume "* | "node rebuild"*" --name $volume "*) ;;
+    "restore "*) fail $USAGE "restore each node on its volume: ./raftpay.sh --volume NODE restore --node NODE ..." ;;
+    "node rebuild "*) fail $USAGE "rebuild a node on its volume: ./raftpay.sh --volume NODE node rebuild --name NODE" ;;
+esac
+
+if [ "$1" = exec ]; then choose_files; else choose_files "$@"; fi
+[ -z "$volume" ] || claim_volume "$volume"
+start_pod
+case $1 in
+    restart) restart "${@:2}"; exit ;;
+    exec) run "${@:2}" ;;
+    *) run raftpay "$@" ;;
+esac
+if ! finish; then
+    trap - EXIT
+    fail $OUTCOME_UNKNOWN "the result did not arrive, so the command may have taken effect or may still be running. \
+Its files stay in $pod, below /site, for ten minutes after it ends"
+fi
+if [[ " ${files[*]} " = *" ./first-tokens.toml "* ]] && inside test ! -e first-tokens.toml 2> /dev/null; then
+    rm first-tokens.toml
+fi
+exit "$code"

@@ -1,0 +1,39 @@
+"""Fills in the YAML templates of this package. `make reference` makes the manifests in deploy/ from them too.
+
+`${name}` is replaced by a value in YAML's flow style. A line is left out if its value is None, and is repeated for each
+item if its value is a tuple. A line has at most one placeholder.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+TEMPLATES: Final = Path(__file__).with_name("templates")
+_PLACEHOLDER: Final = re.compile(r"\$\{(\w+)\}")
+_PLAIN: Final = re.compile(r"(?:--|/)?[A-Za-z][\w./=:-]*\w", re.ASCII)
+_KEYWORDS: Final = ("true", "false", "yes", "no", "on", "off", "null")
+
+
+def render(template: str, values: Mapping[str, object]) -> str:
+    lines = []
+    for line in (TEMPLATES / f"{template}.yaml").read_text().splitlines(keepends=True):
+        found = _PLACEHOLDER.search(line)
+        if found is None:
+            lines.append(line)
+        elif (value := values[found[1]]) is not None:
+            items = value if isinstance(value, tuple) else (value,)
+            lines += [line.replace(found[0], flow_yaml(item)) for item in items]
+    return "".join(lines)
+
+
+def flow_yaml(value: object) -> str:
+    """Return a value as YAML on one line. A text that could be read as anything else is quoted."""
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{flow_yaml(key)}: {flow_yaml(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(flow_yaml, value))}]"
+    if isinstance(value, str) and _PLAIN.fullmatch(value) and value.lower() not in _KEYWORDS:
+        return value
+    return json.dumps(value, ensure_ascii=False)
