@@ -46,10 +46,10 @@ def pytest_collection() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The modules that share a cluster run last, because even an idle one takes processor time from the others.
 
-    Those in systemd/ run first, because the other workers would wait for them for many minutes at the end.
+    Those in systemd/ and containers/ run first, because the other workers would wait long for them at the end.
     """
     sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
-    items.sort(key=lambda item: (item.path in sharing, item.path.parent.name != "systemd"))
+    items.sort(key=lambda item: (item.path in sharing, item.path.parent.name not in ("systemd", "containers")))
 
 
 def pytest_collection_finish() -> None:

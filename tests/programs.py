@@ -10,9 +10,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
-
-from rattler import Platform, VirtualPackage, install, solve
 
 # Firefox does not declare the libraries that it loads.
 FROM_CONDA_FORGE = [
@@ -35,34 +34,34 @@ LD_LIBRARY_PATH=$own exec "$own/haproxy" "$@"
 
 
 async def fetch(folder: Path, packages: list[str]) -> None:
+    from rattler import Platform, VirtualPackage, install, solve  # noqa: PLC0415 - it warns, which would fail a test
+
     platforms = [Platform.current(), Platform("noarch")]
     records = await solve(["conda-forge"], packages, platforms=platforms, virtual_packages=VirtualPackage.detect())
     await install(records, target_prefix=folder)
 
 
-def unpack_from_debian(programs: list[str], folder: Path) -> None:
+def extract_from_debian(packages: Sequence[str], root: Path) -> None:
     """With package lists of its own, because the system's may be missing, and only root can update them."""
-    if not shutil.which("apt-get"):
-        sys.exit(f"The tests need {', '.join(programs)}. Install them on the PATH, then run `make test-all` again.")
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         (scratch / "partial").mkdir()
         apt = ["apt-get", "-qq", f"-oDir::State::Lists={name}", f"-oDir::Cache={name}", "-oAPT::Sandbox::User=root"]
         subprocess.run([*apt, "update"], check=True)
         # A pattern, because only newer releases of Debian have promtool in a package of its own.
-        packages = programs + (HAPROXY_LIBRARIES if "haproxy" in programs else [])
-        pattern = f'?name("^(prometheus|{"|".join(packages)})$")'
+        pattern = f'?name("^({"|".join(packages)})$")'
         subprocess.run([*apt, "download", pattern], check=True, cwd=scratch)
         for package in scratch.glob("*.deb"):
-            subprocess.run(["dpkg-deb", "--extract", package, scratch / "root"], check=True)
+            subprocess.run(["dpkg-deb", "--extract", package, root], check=True)
+
+
+def unpack_from_debian(programs: list[str], folder: Path) -> None:
+    if not shutil.which("apt-get"):
+        sys.exit(f"The tests need {', '.join(programs)}. Install them on the PATH, then run `make test-all` again.")
+    with tempfile.TemporaryDirectory() as root:
+        extract_from_debian(["prometheus", *programs], Path(root))
         for program in programs:
-            shutil.copy(next((scratch / "root/usr").glob(f"*bin/{program}")), folder)
-        if "haproxy" in programs:
-            own = folder.parent / "haproxy"
-            own.mkdir(exist_ok=True)
-            for path in (folder / "haproxy", *scratch.glob("root/usr/lib/*/lib*.so.*")):
-                shutil.copy(path, own)
-            (folder / "haproxy").write_text(HAPROXY_SCRIPT)
+            shutil.copy(next(Path(root, "usr").glob(f"*bin/{program}")), folder)
 
 
 def install_from_npm(folder: Path) -> None:

@@ -70,13 +70,13 @@ class ScriptedS3:
     request carried out all the same, or wait for `is_closed` to hang.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, host: str = LOOPBACK) -> None:
         self.objects: dict[str, bytes] = {}
         self.requests: list[Request] = []
         self.script: Callable[[Request], Reply | None] = lambda _: None
         self.is_closed, self._lock = threading.Event(), threading.Lock()
-        self._server = _Server(self)
-        self.endpoint = f"http://{LOOPBACK}:{self._server.server_port}"
+        self._server = _Server(self, host)
+        self.endpoint = f"http://{host}:{self._server.server_port}"
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()
@@ -146,8 +146,8 @@ class ScriptedS3:
 class _Server(ThreadingHTTPServer):
     request_queue_size = 128
 
-    def __init__(self, s3: ScriptedS3) -> None:
-        super().__init__((LOOPBACK, 0), _Handler)
+    def __init__(self, s3: ScriptedS3, host: str) -> None:
+        super().__init__((host, 0), _Handler)
         self.s3 = s3
 
 
