@@ -67,11 +67,15 @@ class ExportSource:
 
     def __init__(self, replica: StoredReplica, cluster_id: str, own_id: int, doubt: str) -> None:
         # `doubt` is a warning for the user if recent transfers may be missing from this source, and otherwise "".
-        self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
-        ledger, epoch = replica.ledger, replica.machine.epoch
+        self.cluster_id = cluster_id
+        self.doubt = doubt
+        self._archive = replica.archive
+        ledger = replica.ledger
+        epoch = replica.machine.epoch
         # `lineage` identifies this ledger's branch of the history, and changes with a restore. `first_bootstrap_id`
         # identifies the cluster on which the ledger originally began, or is 0 if that is unknown.
-        self.lineage, self.first_bootstrap_id = epoch.lineage, own_id
+        self.lineage = epoch.lineage
+        self.first_bootstrap_id = own_id
         self.is_copy = epoch.is_copy
         # Whether this ledger has really taken over from the one it was restored from. A copy has not, and neither has a
         # restored ledger that was never opened for payments, since it may still be abandoned.
@@ -79,7 +83,8 @@ class ExportSource:
         # The branches of the history whose exports this source may continue: its own, and any it took over from.
         self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
         while epoch.origin is not None:
-            self.first_bootstrap_id, epoch = epoch.origin_id, epoch.origin
+            self.first_bootstrap_id = epoch.origin_id
+            epoch = epoch.origin
         # Every row with a timestamp below this is in the source. It is 0 for an empty ledger.
         self.until = ledger.time + 1 if ledger.time else 0
         self._recent = {segment.number: segment for segment in (*ledger.segments(), ledger.open_segment())}
@@ -87,7 +92,8 @@ class ExportSource:
         self.last_segment = max(self._recent)
         rows = self._recent[self.last_segment].rows()
         # The id and the currency of every account, indexed by account number.
-        self.account_ids, self.currencies = rows.account_ids, rows.account_currencies
+        self.account_ids = rows.account_ids
+        self.currencies = rows.account_currencies
 
     def segment(self, number: int) -> SegmentColumns:
         """Return the columns of one segment. Raises CorruptionError if a sealed segment does not match its digest."""
@@ -131,7 +137,8 @@ def _bootstrap_id_of(replica: StoredReplica) -> int:
 
 def _apply_committed(replica: StoredReplica, leader: NodeStatus | None) -> int:
     """Apply the log entries that are known to be committed, and return the index of the last one."""
-    journal, snapshot = replica.journal, replica.snapshots.newest
+    journal = replica.journal
+    snapshot = replica.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
     index = max(start, journal.committed_index)
     released_index = 0
@@ -295,8 +302,11 @@ class _Run:
     """Does the work of one `export` call, with only one segment in memory at a time."""
 
     def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout, accounts_max: int) -> None:
-        self._layout, self._accounts_max = layout, accounts_max
-        self._source, self._store, self.exported = source, store, ExportResult()
+        self._layout = layout
+        self._accounts_max = accounts_max
+        self._source = source
+        self._store = store
+        self.exported = ExportResult()
         self._held: SegmentColumns | None = None
 
     def _segment(self, number: int) -> SegmentColumns:
@@ -346,7 +356,8 @@ class _Run:
         return step if self.has_rows_of(step) else None
 
     def _next(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
-        source, reached_ns = self._source, 0 if last is None else last.until_ns
+        source = self._source
+        reached_ns = 0 if last is None else last.until_ns
         segment = self._segment(0 if last is None else last.segment)
         row, account = _firsts(segment) if last is None else (last.rows[1], last.accounts[1])
         # Skip the segments that have no rows or accounts left to export, such as one with only refused transfers.
@@ -376,9 +387,13 @@ class _Run:
 
     def finish(self, step: ExportStep) -> None:
         """Write the missing Parquet files for the rows in `step`, and then record the step as finished in `_done/`."""
-        source, store, exported = self._source, self._store, self.exported
+        source = self._source
+        store = self._store
+        exported = self.exported
         if not store.has(_name(_DONE, step.number)):
-            segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
+            segment = self._segment(step.segment)
+            rows = range(*step.rows)
+            accounts = range(*step.accounts)
             names = source.account_ids, source.currencies
             for file in day_files(segment, *names, rows=rows, accounts=accounts, layout=self._layout):
                 if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data, if_unsure=True):

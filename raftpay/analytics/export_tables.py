@@ -98,7 +98,8 @@ def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
 
     If there is no such row or account, the number after the last one is returned instead.
     """
-    transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
+    transfers = segment.transfers
+    accounts = segment.tables[ACCOUNTS.name]
     times = transfers.numbers["timestamp"].copy()
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
         # The row of an account change has the previous row's timestamp. Its real time is in the JSON in `reference`.
@@ -177,7 +178,8 @@ def _select(
 ) -> None:
     later = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
     columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(later)})"
-    query, kept = _QUERIES[table].format(rows=rows, accounts=accounts), "true" if layout.internal else "NOT is_internal"
+    query = _QUERIES[table].format(rows=rows, accounts=accounts)
+    kept = "true" if layout.internal else "NOT is_internal"
     connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {kept}")
 
 
@@ -205,7 +207,8 @@ def _load_other_accounts(
     connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
 ) -> None:
     """Insert into DuckDB the id and currency of each account that the segment's rows use but that it does not have."""
-    named, opened = segment.moves.accounts, segment.tables[ACCOUNTS.name]
+    named = segment.moves.accounts
+    opened = segment.tables[ACCOUNTS.name]
     others = named[(named < opened.first) | (named >= opened.last)].tolist()
     if others:
         texts = {"id": ids, "currency": currencies}

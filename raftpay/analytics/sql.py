@@ -173,7 +173,8 @@ def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
 
 
 def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> SqlResult:
-    error, relation = import_module("duckdb").Error, connection.sql(query)
+    error = import_module("duckdb").Error
+    relation = connection.sql(query)
     zoned = [str(kind) == "TIMESTAMP WITH TIME ZONE" for kind in relation.types]
     if not any(zoned):
         cursor = connection.execute(query)

@@ -156,7 +156,8 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
             raise QueryError(f"the zone of {text!r} would be dropped here: write TIMESTAMPTZ before it, or use UTC")
         if "time" in found:
             holder, key = _text_place(node)
-            holder[key], is_changed = _utc_text(text), True
+            holder[key] = _utc_text(text)
+            is_changed = True
     return is_changed
 
 

@@ -59,7 +59,8 @@ def _check_order(events: Iterable[Event]) -> None:
     # Remember the last account and the last transfer separately, because each kind has its own timestamp order.
     last: dict[bool, Any] = {}
     for event in events:
-        before, last[isinstance(event, Account)] = last.get(isinstance(event, Account)), event
+        before = last.get(isinstance(event, Account))
+        last[isinstance(event, Account)] = event
         if before is None or isinstance(event, Transaction | TransactionSettlement) or not _is_imported(event):
             continue
         if not _is_imported(before):

@@ -121,7 +121,8 @@ def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object
         return [_read(_LISTS[key], item) for item in msgspec.convert(value, list[dict[str, Any]])]
     if key != "flags":
         return msgspec.convert(value, expected)
-    names, known = set(msgspec.convert(value, list[str])), [name.lower() for name in _flag_kind(kind).__members__]
+    names = set(msgspec.convert(value, list[str]))
+    known = [name.lower() for name in _flag_kind(kind).__members__]
     if unknown := names.difference(known):
         raise ValueError(f"found {min(unknown)!r}, expected {', '.join(known)}")
     return names

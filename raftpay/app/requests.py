@@ -38,11 +38,14 @@ def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
     There is one exception. In a file, a limit of 0 is ignored for an account with CREDITS_MUST_NOT_EXCEED_DEBITS,
     because a CSV column often has a value in every row.
     """
-    get, limit = fields.get, _number(fields.get("overdraft_limit"))
+    get = fields.get
+    limit = _number(fields.get("overdraft_limit"))
     flags = _bits(AccountFlag, get("flags", ()))
     if limit or (limit == 0 and not (is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)):
         flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
-    code, reference, metadata = int(get("code") or 0), get("reference") or "", get("metadata") or None
+    code = int(get("code") or 0)
+    reference = get("reference") or ""
+    metadata = get("metadata") or None
     return Account(fields["id"], fields["currency"], code, flags, reference, limit or 0, get("timestamp", 0), metadata)
 
 
@@ -75,7 +78,8 @@ def transaction_of(fields: Fields) -> Transaction:
 
     The transaction's value date is copied to each leg that has none. Raises Rejected if a leg has a different one.
     """
-    get, day = fields.get, fields.get("value_date")
+    get = fields.get
+    day = fields.get("value_date")
     legs = [replace(leg, value_date=day) if day and not leg.value_date else leg for leg in get("legs", ())]
     if day and {leg.value_date for leg in legs} != {day}:
         found = "a leg with another one" if legs else "no legs"

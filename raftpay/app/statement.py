@@ -100,7 +100,9 @@ class StatementState:
 
         For a statement by value date, `position` identifies the state of the ledger from which both were read.
         """
-        self.account, self.period, self.position = account, period, position
+        self.account = account
+        self.period = period
+        self.position = position
         self.closing = closing or _NOTHING_YET
         # If nothing was booked in the period, open with the closing balance. `opening` was read later, so it could
         # include newer transfers.
@@ -151,11 +153,13 @@ class Statement(StatementState):
 
     def __init__(self, source: StatementSource, account: AccountRecord, period: Period) -> None:
         closing: BalanceRecord | None
-        opening, position = None, ""
+        opening = None
+        position = ""
         if period.days:
             assert isinstance(source, Client)
             sheet = source.balances(_closing_query(account, period))
-            closing, position = _balances(sheet, period.last), sheet.position
+            closing = _balances(sheet, period.last)
+            position = sheet.position
             if period.first:
                 opening = _balances(source.balances(_opening_query(account, period, position)), period.first - 1)
         else:
@@ -184,10 +188,12 @@ class AsyncStatement(StatementState):
     @classmethod
     async def open(cls, client: AsyncClient, account: AccountRecord, period: Period) -> Self:
         closing: BalanceRecord | None
-        opening, position = None, ""
+        opening = None
+        position = ""
         if period.days:
             sheet = await client.balances(_closing_query(account, period))
-            closing, position = _balances(sheet, period.last), sheet.position
+            closing = _balances(sheet, period.last)
+            position = sheet.position
             if period.first:
                 opening = _balances(await client.balances(_opening_query(account, period, position)), period.first - 1)
         else:

@@ -34,7 +34,8 @@ async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
     now = time.monotonic()
     since, units = _known.get(client, (now, NO_UNITS))
     if now - since >= _AGE_S_MAX:
-        since, units = now, NO_UNITS
+        since = now
+        units = NO_UNITS
     if not own <= units.keys():
         units = dict.fromkeys((*units, *own), 0) | await client.units()
         _known[client] = since, units
@@ -76,7 +77,8 @@ class ChangeEncoder:
 
     def __init__(self) -> None:
         self._new: dict[str, tuple[Change, Units, bytes]] = {}
-        self._old, self._size_bytes = self._new.copy(), 0
+        self._old = self._new.copy()
+        self._size_bytes = 0
 
     async def encode(self, client: AsyncClient, changes: Sequence[Change]) -> list[bytes]:
         """Return each event as JSON. `client` is used to look up currencies' decimal places. Raises ClientError."""
@@ -87,7 +89,9 @@ class ChangeEncoder:
         if known is not None and known[0] == change and known[1] == units:
             return known[2]
         if self._size_bytes > KEPT_BYTES_MAX:
-            self._old, self._new, self._size_bytes = self._new, {}, 0
+            self._old = self._new
+            self._new = {}
+            self._size_bytes = 0
         body = _encode(ChangeView.of(change, units))
         self._new[change.cursor] = change, units, body
         self._size_bytes += len(body)

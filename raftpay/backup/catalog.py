@@ -112,8 +112,10 @@ class BackupLog:
     """
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
-        self._store, self._unchained = store, f"log-{cluster_id}-{bootstrap_id:x}"
-        self._chained, self._tail = f"{self._unchained}.2", f"{self._unchained}.tail"
+        self._store = store
+        self._unchained = f"log-{cluster_id}-{bootstrap_id:x}"
+        self._chained = f"{self._unchained}.2"
+        self._tail = f"{self._unchained}.tail"
 
     @property
     def folders(self) -> tuple[str, ...]:
@@ -256,7 +258,8 @@ def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
     for block in blocks:
         if block.first > index + 1 and longest is not None:
             found.append(longest)
-            index, longest = longest.last, None
+            index = longest.last
+            longest = None
         if block.first > index + 1:
             break
         if block.last > (index if longest is None else longest.last):
@@ -470,7 +473,8 @@ class BackupHistory:
     @property
     def cut_off(self) -> str:
         """Return a message if a gap in the log makes later entries impossible to restore. Otherwise return ""."""
-        end, last = self.end, max((block.last for block in self.blocks), default=0)
+        end = self.end
+        last = max((block.last for block in self.blocks), default=0)
         return f"entry {end + 1:,} is missing from the backup, which goes on up to {last:,}" if last > end else ""
 
     def reach(self, snapshot: SnapshotObject | None) -> RestoreRecipe:

@@ -147,8 +147,10 @@ def make_key_files(cluster_id: str, writes: Path, reads: Path) -> None:
                 f"{path} exists, and only it fits the backups made so far. For new keys move {writes.name} and "
                 f"{reads.name} aside, and back up to another target from then on"
             )
-    identity, signer = Identity.generate(), Ed25519PrivateKey.generate()
-    signing_key, signed_by = signer.private_bytes_raw().hex(), signer.public_key().public_bytes_raw().hex()
+    identity = Identity.generate()
+    signer = Ed25519PrivateKey.generate()
+    signing_key = signer.private_bytes_raw().hex()
+    signed_by = signer.public_key().public_bytes_raw().hex()
     text = _READS.format(cluster_id=cluster_id, identity=identity, signed_by=signed_by)
     # The decryption key is saved first. Otherwise a crash could leave a key that writes backups nobody can read.
     save_durably(RealDisk(reads.parent), reads.name, text.encode())
@@ -171,7 +173,8 @@ class _Reader:
     """Wraps bytes as a file for pyrage. Its `read` is Python code, so other threads get the GIL while it encrypts."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._offset = memoryview(data), 0
+        self._data = memoryview(data)
+        self._offset = 0
 
     def read(self, size: int) -> bytes:
         part = bytes(self._data[self._offset : self._offset + size])

@@ -47,7 +47,8 @@ class VerificationMonitor:
     """
 
     def __init__(self, target: BackupTarget) -> None:
-        self._target, self._worker = target, StoreWorker(target.replica, target.environment.threads)
+        self._target = target
+        self._worker = StoreWorker(target.replica, target.environment.threads)
         # The time of the last successful verification: 0 for never, or None until the target has answered.
         self.last_ns: int | None = None
 
@@ -61,7 +62,8 @@ class VerificationMonitor:
         await pause(1.0 if self.last_ns is None and not self._worker.problem else LOOK_EVERY_S)
 
     async def _look(self) -> None:
-        target, bootstrap_id = self._target, self._target.replica.raft.bootstrap_id
+        target = self._target
+        bootstrap_id = self._target.replica.raft.bootstrap_id
         if target.is_used:
             self.last_ns = await self._worker.run(lambda: target.open().verified_ns(target.cluster_id, bootstrap_id))
 
@@ -102,7 +104,9 @@ class LogShipper:
     """Ships the log to the backup target, or checks that another node does. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, name: str) -> None:
-        self._target, self._name, self._raft = target, name, target.replica.raft
+        self._target = target
+        self._name = name
+        self._raft = target.replica.raft
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
         # `is_confirmed` is true once the target's log is known to match this node's log. `fork` describes a mismatch.
@@ -111,7 +115,9 @@ class LogShipper:
         self._backed_up_at: LeaseTime | None = None
         # The target has the log up to entry `_covered`, in blocks or in a snapshot. It has every entry that this node
         # had applied at the time `_complete_s`.
-        self._covered, self._complete_s, self._has_caught_up = 0, self._now_s(), False
+        self._covered = 0
+        self._complete_s = self._now_s()
+        self._has_caught_up = False
         # The times at which this node had applied entries that are not yet known to be in the target, oldest first.
         self._marks: list[_Mark] = []
         # The time since which this node has known who the leader is, or infinity while it does not know.
@@ -121,7 +127,8 @@ class LogShipper:
         # The log index of the target's newest saved state when this node first checked, or 0 for none.
         self._state_index = 0
         # `_is_stale` is true if other nodes may have shipped entries since this node last listed the target.
-        self._is_stale, self._is_standing_in = True, False
+        self._is_stale = True
+        self._is_standing_in = False
         # The entries of recent small blocks, which will be rewritten as one block.
         self._short: list[Sequence[Entry]] = []
         # The highest log index that `wait_covered` or `request_snapshot` has needed in the target.
@@ -171,7 +178,8 @@ class LogShipper:
         behind_s = self._now_s() - min(self._complete_s, self._snapshot_shipper.broken_s)
         problem = self.problem or self._snapshot_shipper.problem
         failure = self._worker.lasting_problem or self._snapshot_shipper.failure
-        damage, verified_ns = self._snapshot_shipper.damage, self.verifications.last_ns
+        damage = self._snapshot_shipper.damage
+        verified_ns = self.verifications.last_ns
         return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, damage, failure, verified_ns)
 
     @property
@@ -233,12 +241,14 @@ class LogShipper:
 
     async def _round(self) -> None:
         if not self._target.is_used:
-            self._complete_s, self._progress.since_s = self._now_s(), None
+            self._complete_s = self._now_s()
+            self._progress.since_s = None
             return
         applied = self._raft.applied_index
         if len(self._marks) >= _MARKS_MAX:
             del self._marks[1::2]
-        now_s, is_leader = self._now_s(), self._raft.is_ready
+        now_s = self._now_s()
+        is_leader = self._raft.is_ready
         self._led_s = math.inf if self._raft.leader is None else min(self._led_s, now_s)
         is_current = is_leader or now_s - self._led_s > _STUCK_S
         self._backed_up_at = self.backed_up_at  # Keep it, in case the synchronous backup ends.
@@ -248,7 +258,8 @@ class LogShipper:
                 if self._wanted and self._may_hide_gap:
                     # Count the log as covered only up to the newest saved state, until the later blocks are listed.
                     state_index = await self._worker.run(self._newest_state_index)
-                    self._covered, self._may_hide_gap = min(self._covered, state_index), False
+                    self._covered = min(self._covered, state_index)
+                    self._may_hide_gap = False
                 await self._do_part(applied)
         except StorageError:
             self._is_stale = True
@@ -258,7 +269,8 @@ class LogShipper:
 
     async def _do_part(self, applied: int) -> None:
         """Ship the log up to entry `applied` if it is this node's turn. Otherwise check that another node ships it."""
-        progress, place = self._progress, self._place()
+        progress = self._progress
+        place = self._place()
         # A node that cannot ship snapshots moves to the end of the order, so that another node takes over.
         if place == 0 and self._snapshot_shipper.is_failing:
             place = len(self._raft.members)
@@ -266,7 +278,8 @@ class LogShipper:
         has_gap = self._covered < progress.next - 1
         is_tight = place > 0 and self._is_lease_tight()
         if place == 0:
-            must_look, self._is_standing_in = self._is_stale or has_gap, False
+            must_look = self._is_stale or has_gap
+            self._is_standing_in = False
         elif is_tight:
             must_look = self._is_stale or has_gap
         else:
@@ -283,7 +296,8 @@ class LogShipper:
                 self._is_standing_in = True
         self._is_standing_in |= is_tight
         if place and not self._is_standing_in:
-            self._is_stale, progress.since_s = True, None
+            self._is_stale = True
+            progress.since_s = None
             return
         if progress.since_s is None:
             progress.since_s = self._now_s()
@@ -297,7 +311,8 @@ class LogShipper:
     def _retire_marks(self) -> None:
         while self._marks and self._marks[0].index <= self._covered:
             mark = self._marks.pop(0)
-            self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
+            self._complete_s = mark.time_s
+            self._has_caught_up = self._has_caught_up or mark.is_current
             if mark.is_leader and (self._backed_up_at is None or self._backed_up_at < mark.lease_time):
                 assert self.is_confirmed, "only this cluster's own log renews its lease"
                 self._backed_up_at = mark.lease_time
@@ -307,7 +322,8 @@ class LogShipper:
 
         Raises StorageError if the logs differ or the target fails.
         """
-        raft, journal = self._raft, self._target.replica.journal
+        raft = self._raft
+        journal = self._target.replica.journal
         if self._head is None:
             self._head, self._state_index = await self._worker.run(partial(self._find_head, raft.last_index))
         head = self._head
@@ -318,7 +334,9 @@ class LogShipper:
                 self._head, self.fork = None, fork_message(head.last)
                 raise StorageError(self.fork)
         self._covered = journal.first_index - 1 if head is None else head.last
-        self.is_confirmed, self.fork, self._progress.next = True, "", self._covered + 1
+        self.is_confirmed = True
+        self.fork = ""
+        self._progress.next = self._covered + 1
         if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN_LINK:
             # The target may have a gap before its last block, and a lease is renewed only for a backup without gaps. So
             # until the blocks are listed, count the log as covered only up to the newest saved state.
@@ -348,7 +366,8 @@ class LogShipper:
         self._covered = max([self._covered, *(block.last for block in contiguous_blocks(blocks, self._covered))])
         if head is None or head.last < progress.next:
             return False
-        progress.next, self._short = head.last + 1, []
+        progress.next = head.last + 1
+        self._short = []
         return True
 
     def _list(self, reach: int, next_index: int) -> tuple[list[LogBlock], int]:
@@ -367,11 +386,13 @@ class LogShipper:
 
     async def _ship(self, last: int) -> None:
         assert self.is_confirmed, "nothing is added to a log that may be another cluster's"
-        progress, journal = self._progress, self._target.replica.journal
+        progress = self._progress
+        journal = self._target.replica.journal
         while progress.next <= last:
             if progress.next < journal.first_index:
                 # The journal was compacted before these entries were shipped, so only a new snapshot can cover them.
-                progress.next, self._short = journal.first_index, []
+                progress.next = journal.first_index
+                self._short = []
                 self._snapshot_shipper.skipped(progress.next - 1)
                 continue
             entries = journal.entries(progress.next, last, bytes_max=READ_BYTES_MAX)
@@ -388,7 +409,8 @@ class LogShipper:
         self._short.append(entries)
         if len(self._short) < _SHORT_BLOCKS_MAX and sum(map(_size, self._short)) < _SHORT_BYTES_MAX:
             return
-        short, self._short = self._short, []
+        short = self._short
+        self._short = []
         if len(short) >= _SHORT_BLOCKS_MIN:
             await self._target.put(self._worker, list(chain.from_iterable(short)))
 

@@ -30,7 +30,8 @@ class BackupObjects:
     """Reads and writes the files and signed records in an object store, using the given backup keys."""
 
     def __init__(self, store: ObjectStore, keys: BackupKeys) -> None:
-        self.store, self.keys = store, keys
+        self.store = store
+        self.keys = keys
 
     def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:
         """Store a file under `name`, which must end with the file's SHA-256 in hex.
@@ -40,7 +41,8 @@ class BackupObjects:
         """
         # `earlier` collects the hashes of all pieces but the last. Each of those is stored as `name` plus its hash. The
         # last piece is stored last, as `name` itself, and lists those hashes.
-        earlier, last = b"", b""
+        earlier = b""
+        last = b""
         for piece in _pieces(_checked(parts, name[-_HEX:], f"{what} was not backed up: it")):
             if last:
                 digest = hashlib.sha256(last)

@@ -99,7 +99,8 @@ def rebuild_before(
     Raises Rejected if the backup does not cover that point, and CorruptionError if the backup is damaged.
     """
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
-        search, downloads = _PointSearch(backups, history), RealDisk(Path(folder))
+        search = _PointSearch(backups, history)
+        downloads = RealDisk(Path(folder))
         recipe = replace(search.recipe_before(transfer_id, downloads, is_lazy=lazy is not None), downloads=Path(folder))
         with rebuild_ledger(backups, recipe, scratch, sizes, on_damage=on_damage, lazy=lazy) as state:
             yield state
@@ -109,7 +110,9 @@ class _PointSearch:
     """Searches one cluster's backup for a point in time."""
 
     def __init__(self, backups: BackupRepository, history: BackupHistory) -> None:
-        self._backups, self._history, self._states = backups, history, backups.state_list(history)
+        self._backups = backups
+        self._history = history
+        self._states = backups.state_list(history)
         # The first damaged snapshot that the search has passed over. It is reported if the search then fails.
         self._damage: CorruptionError | None = None
         # The beginning of each snapshot that was looked at, or None if the snapshot or one of its files is damaged.
@@ -176,7 +179,8 @@ class _PointSearch:
 
     def _try_read_head(self, snapshot: SnapshotObject) -> tuple[Epoch, LedgerHead] | None:
         """Download only the beginning of a snapshot, and return what it says. Returns None if it is damaged."""
-        name, parts = snapshot_name(snapshot.index, snapshot.term), list[bytes]()
+        name = snapshot_name(snapshot.index, snapshot.term)
+        parts = list[bytes]()
         try:
             for part in self._download(name, snapshot.digest):
                 parts.append(part)
@@ -218,7 +222,8 @@ class _PointSearch:
             try:
                 return recipe, self._try_find(snapshot, transfer_id, downloads, is_lazy)
             except CorruptionError as error:
-                self._damage, self._heads[snapshot] = self._damage or error, None
+                self._damage = self._damage or error
+                self._heads[snapshot] = None
                 if downloads.exists(snapshot.digest):
                     downloads.remove(snapshot.digest)
         return recipe, None
@@ -235,7 +240,8 @@ class _PointSearch:
                 return row
         # A full restore needs all files before the transfer anyway, so it begins with the oldest. Mistakes are recent,
         # so a lazy one begins with the newest.
-        store, files = ParquetStore(), self._files_with(header.files, transfer_id, downloads)[:: -1 if is_lazy else 1]
+        store = ParquetStore()
+        files = self._files_with(header.files, transfer_id, downloads)[:: -1 if is_lazy else 1]
         for first in range(0, len(files), _READ_AT_ONCE):
             some = files[first : first + _READ_AT_ONCE]
             for sealed, data in zip(some, self._contents(some, downloads), strict=True):
@@ -246,7 +252,9 @@ class _PointSearch:
 
     def _files_with(self, files: list[StateFile], transfer_id: str, downloads: RealDisk) -> list[StateFile]:
         """Return a snapshot's sealed files of transfers, oldest first, except those that its summaries rule out."""
-        named, ruled_out, wanted = list(files), set[int](), [sortable(transfer_id)]
+        named = list(files)
+        ruled_out = set[int]()
+        wanted = [sortable(transfer_id)]
         describing = [file for file in files if file.name.endswith((LIST_SUFFIX, SUMMARY_SUFFIX))]
         for file, data in zip(describing, self._contents(describing, downloads), strict=True):
             if file.name.endswith(LIST_SUFFIX):

@@ -155,7 +155,10 @@ class _Replay:
         replica: StoredReplica,
         differences: dict[str, CorruptionError],
     ) -> None:
-        self._backups, self._recipe, self._replica, self._differences = backups, recipe, replica, differences
+        self._backups = backups
+        self._recipe = recipe
+        self._replica = replica
+        self._differences = differences
         # The term of the last entry that was applied, and the encoded member list that was in force then.
         self.term = 0 if recipe.snapshot is None else recipe.snapshot.term
         self.members = b"" if replica.snapshots.newest is None else replica.snapshots.newest.header.members
@@ -171,8 +174,10 @@ class _Replay:
 
         Returns the recipe that leads from the replica's newest snapshot to the entry before that one.
         """
-        recipe, mention = self._recipe, msgspec.msgpack.encode(transfer_id)
-        start, has_stopped = recipe.snapshot, False
+        recipe = self._recipe
+        mention = msgspec.msgpack.encode(transfer_id)
+        start = recipe.snapshot
+        has_stopped = False
         for entry in self._backups.entries(recipe):
             # The first entry with the id nearly always makes the transfer. A snapshot before it saves a second replay.
             if not has_stopped and mention in entry.payload:
@@ -188,14 +193,16 @@ class _Replay:
         raise Rejected(message)
 
     def _note_applied(self, entry: Entry) -> None:
-        self.term, self.members = entry.term, entry.payload[1:] if entry.payload[:1] == MEMBERS else self.members
+        self.term = entry.term
+        self.members = entry.payload[1:] if entry.payload[:1] == MEMBERS else self.members
         _seal(self._replica)
         _compare(self._replica, self._recipe, entry.index, self._differences)
 
 
 def save_snapshot(replica: StoredReplica, cluster_id: str, index: int, term: int, members: bytes) -> SnapshotObject:
     """Write a snapshot of a replica that does not run. It has applied the entry with this index and term."""
-    snapshot, written = replica.machine.snapshot(), SnapshotResult()
+    snapshot = replica.machine.snapshot()
+    written = SnapshotResult()
     header = SnapshotHeader(cluster_hash(cluster_id), index, term, members, [])
     run_steps(write_snapshot(replica.snapshots, header, snapshot, written))
     snapshot.release()
@@ -220,7 +227,8 @@ class _MissingFiles:
     """
 
     def __init__(self, read: ReadFile, files: Iterable[StateFile], say: Callable[[str], None]) -> None:
-        self._read, self._say = read, say
+        self._read = read
+        self._say = say
         self._files = sorted(files, key=lambda file: file.name)
         self._asked: set[StateFile] = set()
         self._ahead: dict[StateFile, bytes] = {}

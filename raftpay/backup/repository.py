@@ -95,7 +95,9 @@ class BackupRepository:
     def __init__(
         self, store: ObjectStore, keys: BackupKeys | None = None, *, clock_ns: Callable[[], int] = time.time_ns
     ) -> None:
-        self.store, self.objects, self.clock_ns = store, BackupObjects(store, keys or BackupKeys()), clock_ns
+        self.store = store
+        self.objects = BackupObjects(store, keys or BackupKeys())
+        self.clock_ns = clock_ns
         # An error message for each damaged record that had to be skipped, keyed by object name.
         self.damage: dict[str, str] = {}
         # The snapshot whose table files were read last, with their object names by digest.
@@ -175,7 +177,8 @@ class BackupRepository:
 
         A gap is the first and last index of a range of entries that is missing after the oldest snapshot.
         """
-        key, tail = (history.cluster_id, history.bootstrap_id), [block for block in history.blocks if block.is_in_tail]
+        key = (history.cluster_id, history.bootstrap_id)
+        tail = [block for block in history.blocks if block.is_in_tail]
         size_bytes = sum(self.snapshot_sizes(*key).values()) + sum(size for _, size in self._state_sizes(*key))
         size_bytes += sum(self.tables(*key).sizes().values())
         size_bytes += sum(state_bytes(state) for state in history.states if state.version == 1)
@@ -229,7 +232,10 @@ class BackupRepository:
         first entry.
         """
         data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
-        first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link_after(before, entries)
+        first = entries[0].index
+        last = entries[-1].index
+        time_ns = self.clock_ns()
+        after = link_after(before, entries)
         prefix = self.log(cluster_id, bootstrap_id).prefix(
             first, last, time_ns, before=before, after=after, is_tail=is_tail
         )
@@ -238,9 +244,11 @@ class BackupRepository:
 
     def entries(self, recipe: RestoreRecipe) -> Iterator[Entry]:
         """Yield the log entries that the recipe applies. Raises CorruptionError for damage or a forked log."""
-        index, known = recipe.first - 1, UNKNOWN_LINK
+        index = recipe.first - 1
+        known = UNKNOWN_LINK
         for block, entries in self._read_along(recipe):
-            start, stop = index + 1 - block.first, recipe.index + 1 - block.first
+            start = index + 1 - block.first
+            stop = recipe.index + 1 - block.first
             if not links_agree(known, link_after(block.before, entries[:start])):
                 raise _forked(index, block.name)
             for at, entry in enumerate(entries[start:stop], start):
@@ -248,12 +256,15 @@ class BackupRepository:
                 if state is not None and not links_agree(state.link, link_after(block.before, entries[:at])):
                     raise _forked(state.index, state.name)
                 yield entry
-            index, known = block.last, link_after(block.before, entries)
+            index = block.last
+            known = link_after(block.before, entries)
         assert index >= recipe.index, (index, recipe.index)
 
     def _read_along(self, recipe: RestoreRecipe) -> Iterator[tuple[LogBlock, list[Entry]]]:
         """Yield each log block that a restore needs, with its entries. Overlapping blocks replace a damaged one."""
-        index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
+        index = recipe.first - 1
+        blocks = iter(recipe.blocks)
+        spares = recipe.spares
         # Blocks are read in parallel. There may be one block per second for days, and fetching a block from a remote
         # store takes longer than applying it.
         while index < recipe.index:
@@ -299,7 +310,8 @@ class BackupRepository:
 
     def verified_ns(self, cluster_id: str, bootstrap_id: int) -> int:
         """Return when this cluster's backup was last verified, or 0 for never. Times far in the future are ignored."""
-        folder, now_ns = _verified(cluster_id, bootstrap_id), self.clock_ns()
+        folder = _verified(cluster_id, bootstrap_id)
+        now_ns = self.clock_ns()
         # The names sort by time, and pile up. So look at the recent ones first.
         for after in (*(f"{max(0, now_ns - age_ns):020d}" for age_ns in _VERIFIED_AGES_NS), ""):
             times = (int(name[1]) for name in map(_VERIFIED.fullmatch, self.store.list(folder, after=after)) if name)

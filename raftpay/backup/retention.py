@@ -148,8 +148,10 @@ def _log_before(backups: BackupRepository, history: BackupHistory, base: int) ->
     oldest = min(state.start for state in history.states)
     for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages(oldest):
         needed = contiguous_blocks(blocks, end)
-        lasts, names = [block.last for block in needed], {block.name for block in needed}
-        start, end = end, max([end, *lasts])
+        lasts = [block.last for block in needed]
+        names = {block.name for block in needed}
+        start = end
+        end = max([end, *lasts])
         for block in blocks:
             # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have
             # been written to replace a damaged block. The duplicate of a block on an earlier page stays too.

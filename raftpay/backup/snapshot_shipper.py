@@ -65,7 +65,10 @@ class SnapshotShipper:
     """Ships snapshots, checks and repairs the backup, and expires old backups. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, name: str, progress: LogShipperProgress) -> None:
-        self._target, self._name, self._progress, self._replica = target, name, progress, target.replica
+        self._target = target
+        self._name = name
+        self._progress = progress
+        self._replica = target.replica
         self._now_s = asyncio.get_running_loop().time
         self._worker, self._expiry, self._preflight = (
             StoreWorker(target.replica, target.environment.threads) for _ in range(3)
@@ -168,14 +171,17 @@ class SnapshotShipper:
 
     async def _ship_state(self) -> None:
         """Ship the newest snapshot, and then a `SavedState` with the ledger's digest, against which restores check."""
-        target, raft, snapshot = self._target, self._replica.raft, self._replica.snapshots.newest
+        target = self._target
+        raft = self._replica.raft
+        snapshot = self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = self._state_due_s = 0
         with self._replica.snapshots.holding(snapshot):
             if self._state is None and not await self._worker.run(self._has_state):
                 self._note_broken()
             usage_record, files = await self._worker.run(partial(self._put_files, snapshot))
-        index, link = raft.applied_index, link_at(self._replica.journal, raft.applied_index)
+        index = raft.applied_index
+        link = link_at(self._replica.journal, raft.applied_index)
         digest = await self._digest()
         while self._progress.next <= index:
             await pause(target.config.interval_s)
@@ -197,16 +203,20 @@ class SnapshotShipper:
             lease_s=target.config.lease_s or 0.0,
         )
         await self._worker.run(lambda: target.open_to_write().add(state))
-        self._state, self._files, self._usage_record = state, files, usage_record
+        self._state = state
+        self._files = files
+        self._usage_record = usage_record
         if self._skipped <= start:
-            self.broken_s, self._state_due_s = math.inf, self._now_s() + _STATE_INTERVAL_S
+            self.broken_s = math.inf
+            self._state_due_s = self._now_s() + _STATE_INTERVAL_S
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
 
     def _has_state(self) -> bool:
         return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, 1))
 
     def _put_files(self, snapshot: SnapshotInfo | None) -> tuple[str, Mapping[str, StateFile]]:
-        backups, disk = self._target.open_to_write(), self._replica.disk
+        backups = self._target.open_to_write()
+        disk = self._replica.disk
         backups.bind_key()
         if snapshot is None:
             return "", {}
@@ -290,7 +300,8 @@ class SnapshotShipper:
                         self.damage = f"{damage}. Remove it, and this node ships it again: {error}"
                         raise StorageError(self.damage) from error
                 return name
-            self._read_back, self._read_excess_bytes, self.damage = name, self._read_excess_bytes + sizes[name], ""
+            self._read_back, self._read_excess_bytes = name, self._read_excess_bytes + sizes[name]
+            self.damage = ""
         return ""
 
     def _is_unfetched(self, name: str) -> bool:
@@ -302,7 +313,8 @@ class SnapshotShipper:
         Returns None if the journal no longer has a missing entry. Entries before `start` are checked too if no earlier
         call has checked them, because a standby needs every entry even if a snapshot covers it.
         """
-        journal, last = self._replica.journal, self._progress.next - 1
+        journal = self._replica.journal
+        last = self._progress.next - 1
         begin = min(start, max(self._checked or start, journal.first_index - 1))
         found = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
         self._damaged &= {block.name for block in found}
@@ -336,7 +348,8 @@ class SnapshotShipper:
 
     async def _run_preflight(self) -> None:
         """Test that this node could write to the target, and record there which CAs it trusts, for standbys to read."""
-        target, tls = self._target, self._replica.raft.options.tls
+        target = self._target
+        tls = self._replica.raft.options.tls
         if not target.is_used:
             if target.config.key is not None and not self._replica.machine.epoch.is_copy:
                 await self._preflight.run(partial(BackupKeys.load, target.config.key))
@@ -348,7 +361,8 @@ class SnapshotShipper:
             self._noted_cas = cas
 
     async def _expire(self) -> None:
-        target, days = self._target, self._target.config.keep_days
+        target = self._target
+        days = self._target.config.keep_days
         if days is None or not self.is_proven or self._now_s() < self._expire_due_s:
             return
         # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it.

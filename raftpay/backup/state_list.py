@@ -16,7 +16,8 @@ class StateList:
     def __init__(
         self, names: Iterator[str], read: Callable[[Sequence[str]], list[SavedState]], old: Sequence[SavedState]
     ) -> None:
-        self._unlisted, self._read = names, read
+        self._unlisted = names
+        self._read = read
         self._old = sorted(old, key=lambda state: state.index, reverse=True)
         self._names: list[str] = []
         self._known: dict[str, list[SavedState]] = {}
@@ -42,11 +43,16 @@ class StateList:
             return (state := self.at(place)) is None or is_old_enough(state)
 
         # The place `low` fails the test or is -1, and the place `high` passes it.
-        low, high, step = near - 1, near, 1
+        low = near - 1
+        high = near
+        step = 1
         while not passes(high):
-            low, high, step = high, high + step, 2 * step
+            low = high
+            high = high + step
+            step = 2 * step
         while low >= 0 and passes(low):
-            low, high, step = max(-1, low - step), low, 2 * step
+            low, high = max(-1, low - step), low
+            step = 2 * step
         while high - low > 1:
             middle = (low + high) // 2
             low, high = (low, middle) if passes(middle) else (middle, high)

@@ -43,7 +43,9 @@ class TableObjects:
     """The replaceable table files in the backup of one bootstrapped cluster. Digests are in hex."""
 
     def __init__(self, objects: BackupObjects, cluster_id: str, bootstrap_id: int) -> None:
-        self._objects, self._store, self.folder = objects, objects.store, f"tables-{cluster_id}-{bootstrap_id:x}"
+        self._objects = objects
+        self._store = objects.store
+        self.folder = f"tables-{cluster_id}-{bootstrap_id:x}"
 
     def used_by(self, snapshot: SnapshotObject) -> dict[str, str]:
         """Return the object name of each file of the snapshot, by digest. Raises CorruptionError for a bad record."""

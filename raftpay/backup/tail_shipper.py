@@ -69,7 +69,9 @@ class TailShipper:
 
     def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
         self._shipping = shipping
-        self._target, self._replica, self._raft = target, target.replica, target.replica.raft
+        self._target = target
+        self._replica = target.replica
+        self._raft = target.replica.raft
         self._now_s = asyncio.get_running_loop().time
         self._workers = [target.new_worker() for _ in range(BLOCKS_IN_FLIGHT_MAX)]
         self._idle = list(self._workers)
@@ -91,7 +93,8 @@ class TailShipper:
         return _ROUND_TRIPS * self._target.round_trip_s
 
     async def stop(self) -> None:
-        self._retry_s, self._session = float("inf"), None
+        self._retry_s = float("inf")
+        self._session = None
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -110,7 +113,8 @@ class TailShipper:
 
     def ship(self) -> None:
         """Start a task that uploads the committed entries. The Raft engine calls this method, so it must not block."""
-        raft, session = self._raft, self._session
+        raft = self._raft
+        session = self._session
         if not self._idle or raft.role != "leader":
             return
         if session is not None and self._is_current(session):
@@ -145,7 +149,8 @@ class TailShipper:
             self.problem = str(error)
             self.has_found_fork = isinstance(error, _ForkError)
             if session is self._session:
-                self._session, self._retry_s = None, self._now_s() + _RETRY_S
+                self._session = None
+                self._retry_s = self._now_s() + _RETRY_S
             if isinstance(error, _NoSnapshotError):
                 # This node must ship the snapshot. Other nodes step in only when entries that they have applied are
                 # missing from the target, and no entry is applied until the target has a snapshot.
@@ -205,7 +210,8 @@ class TailShipper:
 
     def _list(self) -> tuple[int, list[LogBlock]]:
         """Return the index of the newest saved state, and the blocks from there on."""
-        start, log = self._newest_state_index(), self._target.log()
+        start = self._newest_state_index()
+        log = self._target.log()
         return start, log.with_tail(log.since(start, is_chained=True), start)
 
     def _newest_state_index(self) -> int:

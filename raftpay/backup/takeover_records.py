@@ -69,7 +69,8 @@ class SuccessorRecord:
     """Reads and writes one cluster's successor and leases in the backup target. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
-        self._store, self.folder = store, f"end-{cluster_id}-{bootstrap_id:x}"
+        self._store = store
+        self.folder = f"end-{cluster_id}-{bootstrap_id:x}"
 
     def claim(self, successor: int) -> None:
         """Record the cluster with this bootstrap id as the successor, unless a successor is recorded already."""
@@ -187,7 +188,8 @@ class TrustRecord:
     """Reads and writes the fingerprint of the CAs that one cluster trusts. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
-        self._store, self.folder = store, f"trust-{cluster_id}-{bootstrap_id:x}"
+        self._store = store
+        self.folder = f"trust-{cluster_id}-{bootstrap_id:x}"
 
     def note(self, fingerprint: str) -> None:
         number, last = self._last()

@@ -34,11 +34,15 @@ class BackupTarget:
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
-        self.replica, self.cluster_id, self.config, self.environment = replica, cluster_id, config, environment
+        self.replica = replica
+        self.cluster_id = cluster_id
+        self.config = config
+        self.environment = environment
         self.clocks = Clocks(environment.lease_clock())
         self._backups: BackupRepository | None = None
         self._may_write = False
-        self._identity, self._noting = "", threading.Lock()
+        self._identity = ""
+        self._noting = threading.Lock()
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
         self.payment_calls = CallTimes()
 
@@ -57,7 +61,8 @@ class BackupTarget:
     @property
     def is_used(self) -> bool:
         """Return whether this node should use the target. Test copies and ledgers that were never opened must not."""
-        raft, epoch = self.replica.raft, self.replica.machine.epoch
+        raft = self.replica.raft
+        epoch = self.replica.machine.epoch
         # Exclude a node that is still fetching its data. It has applied only the first log entry, so its ledger looks
         # open although it is not yet the cluster's ledger.
         is_member = raft.is_voter or raft.is_spare
@@ -102,7 +107,9 @@ class BackupTarget:
 
     def _block_writer(self, entries: Sequence[Entry], *, is_tail: bool) -> Callable[[], LogBlock]:
         """Return a blocking function that stores these journal entries as one block. Raises StorageError."""
-        first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
+        first = entries[0].index
+        last = entries[-1].index
+        bootstrap_id = self.replica.raft.bootstrap_id
         raft = self.replica.raft
         assert len(entries) == last - first + 1, f"entries {first} to {last} have a gap"
         assert last <= (raft.commit_index if is_tail else raft.applied_index), f"entry {last} may not be shipped yet"
@@ -118,7 +125,8 @@ class BackupTarget:
 
         This detects an unmounted volume. Its empty mount point would accept backups, and would hide a takeover.
         """
-        disk, url = self.replica.disk, self.config.target
+        disk = self.replica.disk
+        url = self.config.target
         note = f"{url}\n{identity}\n".encode()
         with self._noting:
             found = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""

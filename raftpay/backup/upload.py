@@ -140,7 +140,8 @@ def snapshot_files(
 
     They include segments not fetched yet. `tables` comes from `register_tables`. Raises DamagedFileError.
     """
-    files, may_lack_segments = [], is_partial(disk)
+    files = []
+    may_lack_segments = is_partial(disk)
     for file, is_here in expand_file_lists(disk, info.header.files):
         if not is_here and not (may_lack_segments and is_segment_file(file.name)):
             raise DamagedFileError(
@@ -178,7 +179,8 @@ def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFi
     Raises HistoryMissingError if the backup lacks a file that this node has not fetched yet. The segments that it has
     are uploaded first, so that the backup becomes complete soon after the node does.
     """
-    names, may_lack_segments = incomplete_files(files, stored_pieces(backups, files)), is_partial(disk)
+    names = incomplete_files(files, stored_pieces(backups, files))
+    may_lack_segments = is_partial(disk)
     segments = [name for name in names if may_lack_segments and is_segment_file(files[name].name)]
     absent = {name: files[name].name for name in segments if not disk.exists(files[name].name)}
     for name in [name for name in segments if name not in absent] if absent else names:

@@ -68,13 +68,15 @@ class StoreWorker:
     """Runs one background job of a node, with an asyncio task and a thread for blocking calls to the object store."""
 
     def __init__(self, replica: Replica, threads: StepRunnerFactory) -> None:
-        self._replica, self._thread = replica, threads(asyncio.get_running_loop())
+        self._replica = replica
+        self._thread = threads(asyncio.get_running_loop())
         self._tasks: list[asyncio.Task[None]] = []
         # The reason why the job's last round failed, or "" if it succeeded.
         self.problem = ""
         # True once a bug has ended the job.
         self.is_broken = False
-        self._now_s, self._failed_s = asyncio.get_running_loop().time, 0.0
+        self._now_s = asyncio.get_running_loop().time
+        self._failed_s = 0.0
 
     @property
     def lasting_problem(self) -> str:

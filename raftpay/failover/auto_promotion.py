@@ -110,7 +110,8 @@ class ArmingRecord:
     """Reads and updates the arming record for one cluster id in the backup target. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str) -> None:
-        self._store, self._folder = store, arming_folder(cluster_id)
+        self._store = store
+        self._folder = arming_folder(cluster_id)
 
     def read(self) -> tuple[int, ArmingState]:
         """Return the number and the content of the current record. Raises CorruptionError if the record is damaged."""
@@ -119,7 +120,8 @@ class ArmingRecord:
 
     def try_follow(self, number: int, new: ArmingState) -> bool:
         """Write `new` as version `number + 1` of the record. Returns False if another writer was faster."""
-        name, data = self._name(number + 1), with_checksum(msgspec.json.encode(new))
+        name = self._name(number + 1)
+        data = with_checksum(msgspec.json.encode(new))
         return self._store.put_new(name, data) or self._store.get(name) == data
 
     def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
@@ -206,22 +208,31 @@ class AutoPromoter:
     def __init__(
         self, replica: Replica, cluster_id: str, following: StandbyFollower, environment: BackupEnvironment
     ) -> None:
-        self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
-        self._following, self._clock_ns = following, environment.clock_ns
+        self._replica = replica
+        self._raft = replica.raft
+        self._cluster_id = cluster_id
+        self._following = following
+        self._clock_ns = environment.clock_ns
         self._now_s = asyncio.get_running_loop().time
         # What the backup target held when last read, in Raft term `_term`: the arming record, and the primary's leases.
-        self._number, self._arming, self._leases_s, self._term = 0, ArmingState(), list[float](), 0
+        self._number = 0
+        self._arming = ArmingState()
+        self._leases_s = list[float]()
+        self._term = 0
         # `_writing` measures how long test writes to the target have succeeded. A new log entry, a pause or a change of
         # the arming record resets it. `_waits_for` says why a promotion that was decided has not finished.
-        self._writing, self._waits_for = SilenceTimer(self._now_s, environment.lease_clock().now_s), ""
+        self._writing = SilenceTimer(self._now_s, environment.lease_clock().now_s)
+        self._waits_for = ""
         # `_index` is the primary's last log entry as of the previous round. `_silent_since_s` is when the primary's
         # silence began; unlike the timers, it is not reset when the target fails.
-        self._index, self._silent_since_s = 0, math.inf
+        self._index = 0
+        self._silent_since_s = math.inf
         self._last_probe_s = -math.inf
         # The names of the primary's recent probes, as last listed.
         self._signs_of_life: set[str] = set()
         # Whether a large test write has succeeded since the primary went silent, and the error if the last one failed.
-        self._had_space, self._space_problem = False, ""
+        self._had_space = False
+        self._space_problem = ""
         self._worker = StoreWorker(replica, environment.threads)
 
     def start(self, open_ledger: OpenLedger) -> None:
@@ -261,7 +272,8 @@ class AutoPromoter:
 
         Raises Rejected if that is not allowed, and NotCommitted or OutcomeUnknown if the backup target does not answer.
         """
-        own, origin = self._raft.bootstrap_id, self._replica.machine.epoch.origin_id
+        own = self._raft.bootstrap_id
+        origin = self._replica.machine.epoch.origin_id
         wanted = ArmingState()
         if asked.silence_s is not None:
             await self._check_may_arm(asked.silence_s)
@@ -277,7 +289,8 @@ class AutoPromoter:
             raise OutcomeUnknown(f"the backup target may have stored it: {error}") from error
         if before.evidence and before.origin == origin:
             raise Rejected(f"it is too late: {before.decision}")
-        self._arming, self._term = replace(wanted, paused_until_ns=before.paused_until_ns), 0
+        self._arming = replace(wanted, paused_until_ns=before.paused_until_ns)
+        self._term = 0
 
     async def _check_may_arm(self, silence_s: float) -> None:
         if silence_s < SILENCE_S_MIN and not self._replica.machine.origin_synchronous_term:
@@ -381,16 +394,20 @@ class AutoPromoter:
             self._writing.end()
             self._silent_since_s = math.inf
             return
-        began_s, self._term = self._now_s(), self._raft.term
+        began_s = self._now_s()
+        self._term = self._raft.term
         try:
             number, self._arming, self._leases_s = await self._worker.run(self._read)
-            arming, index = self._arming, self._replica.machine.epoch.index
+            arming = self._arming
+            index = self._replica.machine.epoch.index
             is_counting = self._is_named(arming) and not arming.evidence and not self._pause()
             has_new_entries = index != self._index
             if not is_counting or number != self._number or has_new_entries:
                 self._writing.end()
-                self._silent_since_s, self._space_problem = math.inf, ""
-            self._number, self._index = number, index
+                self._silent_since_s = math.inf
+                self._space_problem = ""
+            self._number = number
+            self._index = index
             if is_counting:
                 self._silent_since_s = min(self._silent_since_s, began_s)
                 if not has_new_entries or began_s >= self._last_probe_s + _BUSY_PROBE_INTERVAL_S:
@@ -514,7 +531,8 @@ class AutoPromoter:
 
         Reading is not enough: if the target is full or read-only, even a healthy primary stops writing to it.
         """
-        store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.bootstrap_id:x}")
+        store = self._following.backups.store
+        name = part_name(self._clock_ns(), f"{self._raft.bootstrap_id:x}")
         # Random bytes need their full size even where the target compresses or deduplicates.
         store.put_new(name, os.urandom(size_bytes))
         # If this node may not remove objects, the test object stays until backup expiry removes it.

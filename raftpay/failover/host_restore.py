@@ -93,7 +93,9 @@ class HostRestore:
     def __init__(
         self, config: ClusterConfig, name: str, joined: RestoreTicket | None, *, is_copy: bool, point: str
     ) -> None:
-        self.node, self.joined, self._config = config.node(name), joined, config
+        self.node = config.node(name)
+        self.joined = joined
+        self._config = config
         self._options = f"{config.cluster_id} {is_copy} {config.standby is not None and not is_copy} {point}"
         own = sorted(config.nodes).index(name)
         self._place = own if joined is None else joined.place

@@ -23,7 +23,8 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
     and both clusters would take payments. To prevent that, the node records `lease-0` ("no lease") there, and retries
     until the target answers. Returns the worker that does this, which must be stopped with the node.
     """
-    worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
+    worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
+    is_done = False
 
     def withdraw() -> None:
         store = REAL_ENVIRONMENT.open_store(url)

@@ -409,7 +409,8 @@ def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
 
 
 def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory) -> tuple[BackupReach, str]:
-    end, best = history.end, found.best
+    end = history.end
+    best = found.best
     if history.successor:
         return BackupReach.REPLACED, _replaced(history.successor)
     if end > best.last_index:

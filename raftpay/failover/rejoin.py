@@ -63,10 +63,14 @@ class NodeRejoin:
     """
 
     def __init__(self, replica: Replica, config: ClusterConfig, name: str) -> None:
-        self._raft, self._machine, self._config, self._node = replica.raft, replica.machine, config, config.node(name)
+        self._raft = replica.raft
+        self._machine = replica.machine
+        self._config = config
+        self._node = config.node(name)
         self._target = "" if config.backup is None else config.backup.target
         self._source = self._target if config.standby is None else config.standby.source
-        self._disk, self._swap = RealDisk(self._node.data), DirectorySwap(self._node.data)
+        self._disk = RealDisk(self._node.data)
+        self._swap = DirectorySwap(self._node.data)
         self._worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
         self._running: tuple[Rejoin, asyncio.Task[RejoinState | Exception]] | None = None
         self._has_changed = False
@@ -119,7 +123,8 @@ class NodeRejoin:
             return error
 
     def _step(self, asked: Rejoin) -> RejoinState:
-        own, live = self._raft.bootstrap_id, self._live(open_backups(self._source, None))
+        own = self._raft.bootstrap_id
+        live = self._live(open_backups(self._source, None))
         is_standby = self._machine.epoch.origin_id == live.bootstrap_id
         is_following = is_standby and self._has_source()
         if asked.step != "look" and asked.live != live.bootstrap_id:
@@ -149,7 +154,9 @@ class NodeRejoin:
 
     def _live(self, backups: BackupRepository) -> BackupHistory:
         """Return the backup history of the live ledger. Raises Rejected if this node may belong to the live cluster."""
-        cluster_id, own, epoch = self._config.cluster_id, self._raft.bootstrap_id, self._machine.epoch
+        cluster_id = self._config.cluster_id
+        own = self._raft.bootstrap_id
+        epoch = self._machine.epoch
         if epoch.is_copy:
             raise Rejected("this is a test copy, which never follows or replaces the original")
         if is_empty := self._raft.last_index <= BOOTSTRAP_INDEX:
@@ -177,7 +184,9 @@ class NodeRejoin:
         return backups.history(cluster_id, live, is_whole=False)
 
     def _prepare(self, asked: Rejoin) -> None:
-        cluster_id, name, members = self._config.cluster_id, self._node.name, decode_members(asked.members)
+        cluster_id = self._config.cluster_id
+        name = self._node.name
+        members = decode_members(asked.members)
         if name not in members:
             raise Rejected(f"members: found {', '.join(members)}, expected {name} among them")
         key = asked.identity or self._noted_key(self._disk)

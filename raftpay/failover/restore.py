@@ -113,7 +113,8 @@ def fill_disks(
         # sent the snapshot, and would not learn that the ledger was restored.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
     new_id = bootstrap_id(encode_members(members))
-    machine, end = state.replica.machine, state.replica.ledger.changes.end
+    machine = state.replica.machine
+    end = state.replica.ledger.changes.end
     machine.epoch = machine.epoch.restored(
         state.bootstrap_id,
         # The lineage id changes whenever payments may have been lost. A standby has lost none, so it keeps the id.
@@ -156,7 +157,8 @@ def _fill(disk: Disk, incarnation: int, new_id: int, state: RebuiltLedger, snaps
 
 
 def summarize(state: RebuiltLedger, now_ns: int) -> RestoreSummary:
-    ledger, missing = state.replica.ledger, len(state.replica.archive.sealed.missing)
+    ledger = state.replica.ledger
+    missing = len(state.replica.archive.sealed.missing)
     return RestoreSummary(
         state.index, state.complete_until, ledger.account_count, ledger.transfer_count, ledger.due(now_ns), missing
     )

@@ -61,7 +61,8 @@ class SilenceTimer:
     """
 
     def __init__(self, monotonic_s: Callable[[], float], lease_now_s: Callable[[], float]) -> None:
-        self._monotonic_s, self._lease_now_s = monotonic_s, lease_now_s
+        self._monotonic_s = monotonic_s
+        self._lease_now_s = lease_now_s
         self._counted_s = self._counted_until_s = 0.0
         # The time at which the latest check ended, by the lease clock.
         self._checked_s = -math.inf
@@ -80,14 +81,17 @@ class SilenceTimer:
 
     def extend(self, *, began_s: float) -> None:
         """Record that a check has just succeeded. `began_s` is when the check began, by the monotonic clock."""
-        gap_s, now_s = self._gap_s(), self._monotonic_s()
+        gap_s = self._gap_s()
+        now_s = self._monotonic_s()
         if gap_s < self._gap_limit_s:
             self._counted_s += min(GAP_S, began_s - self._counted_until_s)
             self._counted_until_s = began_s
         else:
-            self._counted_s, self._counted_until_s = 0.0, now_s
+            self._counted_s = 0.0
+            self._counted_until_s = now_s
         self._gap_limit_s = min(SLOW_GAP_S, max(self._gap_limit_s, 2 * gap_s)) if gap_s < SLOW_GAP_S else _USUAL_GAP_S
-        self._checked_s, self._was_too_slow = self._lease_now_s(), now_s - began_s >= SLOW_GAP_S
+        self._checked_s = self._lease_now_s()
+        self._was_too_slow = now_s - began_s >= SLOW_GAP_S
 
     def end(self) -> None:
         self._checked_s = -math.inf
@@ -127,11 +131,16 @@ class StandbyFollower:
     def __init__(
         self, replica: Replica, cluster_id: str, config: StandbyConfig, environment: BackupEnvironment
     ) -> None:
-        self._replica, self._cluster_id, self._config, self._environment = replica, cluster_id, config, environment
+        self._replica = replica
+        self._cluster_id = cluster_id
+        self._config = config
+        self._environment = environment
         self._now_s = asyncio.get_running_loop().time
         # `_time_ns` is when the newest applied block was backed up, or 0 if unknown. `_problem` says why following is
         # stuck, or is "". At the time `_complete_s`, this ledger had everything that was in the backup.
-        self._time_ns, self._problem, self._complete_s = 0, "", 0.0
+        self._time_ns = 0
+        self._problem = ""
+        self._complete_s = 0.0
         # The names of the log blocks that could not be read.
         self._damaged: set[str] = set()
         # The index of the last primary entry that this node has copied, and the primary log's chain hash after it.
@@ -139,14 +148,16 @@ class StandbyFollower:
         # The time since which this node has known that its cluster is the primary's successor, or None.
         self._claimed_s: float | None = None
         # The primary's leases and synchronous-backup markers as last read, and the hash of the target's location.
-        self._promises, self._place = Promises([], []), ""
+        self._promises = Promises([], [])
+        self._place = ""
         self._backups: BackupRepository | None = None
         self._worker = StoreWorker(replica, environment.threads)
         self._surveying = StoreWorker(replica, environment.threads)
         self._has_stopped = self._is_orphaned = self._has_other_cas = False
         # `_round_s` is when the last attempt to catch up began. `silence` measures how long this node has led and read
         # the backup without finding a new entry.
-        self._round_s, self.silence = self._now_s(), SilenceTimer(self._now_s, environment.lease_clock().now_s)
+        self._round_s = self._now_s()
+        self.silence = SilenceTimer(self._now_s, environment.lease_clock().now_s)
 
     def start(self) -> None:
         self._worker.begin(self._run())
@@ -158,12 +169,14 @@ class StandbyFollower:
         """Return how far this standby has followed its primary, or None once the standby has taken over."""
         if self._has_taken_over():
             return None
-        problem, age_s = self.problem, self._age_s()
+        problem = self.problem
+        age_s = self._age_s()
         if not problem and self._time_ns and age_s > _SILENCE_S_MAX:
             problem = f"nothing has been backed up for {age_s:.0f} s: is the first cluster running, and its backup?"
         if not problem and not self._time_ns and self._now_s() - self._round_s > _SILENCE_S_MAX:
             problem = "the source does not answer"
-        index, problem = self._replica.machine.epoch.index, problem or self._surveying.lasting_problem
+        index = self._replica.machine.epoch.index
+        problem = problem or self._surveying.lasting_problem
         return FollowingInfo(self._config.source, index, self._time_ns, problem, self._is_orphaned, self._has_other_cas)
 
     @property
@@ -178,8 +191,10 @@ class StandbyFollower:
 
     async def _survey(self) -> None:
         """Check whether another cluster has replaced the primary, and whether the primary trusts different CAs."""
-        raft, origin_id = self._replica.raft, self._replica.machine.epoch.origin_id
-        own, cas = raft.bootstrap_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
+        raft = self._replica.raft
+        origin_id = self._replica.machine.epoch.origin_id
+        own = raft.bootstrap_id
+        cas = "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
 
         def look() -> tuple[bool, bool]:
             place = self._open().store, self._cluster_id, origin_id
@@ -209,7 +224,8 @@ class StandbyFollower:
         Raises NotCommitted if nothing was changed, and Rejected if the primary has another successor. Raises
         OutcomeUnknown while the takeover is in progress; call again then.
         """
-        epoch, own = self._replica.machine.epoch, self._replica.raft.bootstrap_id
+        epoch = self._replica.machine.epoch
+        own = self._replica.raft.bootstrap_id
         if self._has_taken_over():
             return False
         has_all = epoch.origin is not None and epoch.origin.successor == own
@@ -318,12 +334,14 @@ class StandbyFollower:
         try:
             if self._replica.raft.role == "leader":
                 await self._catch_up()
-            self._problem, self._complete_s = "", started_s if self._replica.raft.role == "leader" else 0.0
+            self._problem = ""
+            self._complete_s = started_s if self._replica.raft.role == "leader" else 0.0
         except DivergedLedgerError:
             raise
         except (NotLeaderError, LeadershipLostError):
             # This node has lost its leadership, and the next leader continues to follow the primary.
-            self._problem, self._complete_s = "", 0.0
+            self._problem = ""
+            self._complete_s = 0.0
         except StorageError as error:
             if not self._problem:
                 source = self._config.source
@@ -371,7 +389,8 @@ class StandbyFollower:
 
         If there is nothing to apply, the newest block is returned, because its time tells how old this ledger is.
         """
-        epoch, backups = self._replica.machine.epoch, self._open()
+        epoch = self._replica.machine.epoch
+        backups = self._open()
         if epoch.origin is None:
             raise StorageError("this ledger began empty, and follows no other: a standby begins with `raftpay restore`")
         log = backups.log(self._cluster_id, epoch.origin_id)
@@ -413,7 +432,8 @@ class StandbyFollower:
 
     async def _log(self, entries: list[Entry]) -> None:
         """Propose the primary's entries to this cluster's log, and wait until they are applied."""
-        raft, proposed = self._replica.raft, []
+        raft = self._replica.raft
+        proposed = []
         try:
             for entry in entries:
                 self._check_acceptable(entry)
@@ -427,7 +447,8 @@ class StandbyFollower:
 
     def _check_acceptable(self, entry: Entry) -> None:
         """Raise StorageError if a log entry of the primary is too new or too large for this standby's nodes."""
-        raft, what = self._replica.raft, f"log entry {entry.index:,} of the cluster that is followed"
+        raft = self._replica.raft
+        what = f"log entry {entry.index:,} of the cluster that is followed"
         if entry.payload[:1] == REGULAR and not is_known(entry.payload[1:], raft.command_version):
             cure = "run `raftpay upgrade finish` here" if raft.upgrade_holders else "upgrade all nodes of this standby"
             raise StorageError(f"{what} was written by a newer release: {cure}")

@@ -38,7 +38,9 @@ class Takeover:
     """Claims a ledger for this restored cluster when an operator runs `raftpay open`. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget) -> None:
-        self._target, self._raft, self._machine = target, target.replica.raft, target.replica.machine
+        self._target = target
+        self._raft = target.replica.raft
+        self._machine = target.replica.machine
         self._now_s = asyncio.get_running_loop().time
         # The timestamp of the old cluster's latest backup, and the monotonic time at which this node first saw it.
         self._seen = -1, 0.0
@@ -89,7 +91,9 @@ class Takeover:
 
     def _has_whole_log(self) -> bool:
         """Return whether nothing was lost: the old cluster's backup was synchronous, and was restored to its end."""
-        backups, cluster_id, epoch = self._target.open(), self._target.cluster_id, self._machine.epoch
+        backups = self._target.open()
+        cluster_id = self._target.cluster_id
+        epoch = self._machine.epoch
         record = SuccessorRecord(backups.store, cluster_id, epoch.origin_id)
         place = record.successor_place(self._target.config.target)
         if not record.promises().is_synchronous(self._machine.origin_synchronous_term, place):
@@ -114,7 +118,9 @@ class Takeover:
 
     def _read(self) -> tuple[list[int], Predecessor]:
         """Return the ids of the backed-up cluster and its successors, and the cluster that this one replaces."""
-        backups, cluster_id, own = self._target.open(), self._target.cluster_id, self._raft.bootstrap_id
+        backups = self._target.open()
+        cluster_id = self._target.cluster_id
+        own = self._raft.bootstrap_id
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
         last = line[line.index(own) - 1] if own in line else line[-1]
         states = backups.newest_states(cluster_id, last)
@@ -167,7 +173,8 @@ class Takeover:
 
     def _claim(self, predecessor: int, own: int) -> tuple[list[int], float]:
         """Record the bootstrap id `own` as successor. Return the chain of successors, and the lease to wait out."""
-        backups, cluster_id = self._target.open(), self._target.cluster_id
+        backups = self._target.open()
+        cluster_id = self._target.cluster_id
         # A cluster of an earlier release has marked no folder.
         backups.mark_ends(cluster_id, predecessor, own)
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)

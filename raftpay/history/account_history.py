@@ -36,16 +36,19 @@ class AccountPager:
     """
 
     def __init__(self, archive: Archive, movements: Callable[[int, Sequence[int]], list[LedgerRow]]) -> None:
-        self._archive, self._movements = archive, movements
+        self._archive = archive
+        self._movements = movements
 
     def rows(self, account: int, query: RowQuery, looked_at_max: int, numbers: Iterable[int]) -> AccountRows:
         """Return the account's rows that match the query, from the segments with these `numbers`, in that order.
 
         At most `looked_at_max` rows are examined. The result says where to continue if rows remain.
         """
-        rows, looked_at = list[AccountRow](), 0
+        rows = list[AccountRow]()
+        looked_at = 0
         for number in numbers:
-            lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
+            lookup = self._archive.lookup(number)
+            first = self._archive.sealed.firsts[number]
             entries = lookup.entries_between(lookup.entries(account), query.first - first, query.last - first)
             entries = entries[:: -1 if query.newest_first else 1][: looked_at_max - looked_at + 1]
             places = lookup.entry_places(entries) if entries else []
@@ -54,7 +57,8 @@ class AccountPager:
                     side = "debit" if row.ledger_row.debit == account else "credit"
                     if query.direction in ("", side) and query.is_met_by(row.ledger_row, ()):
                         rows.append(row)
-                places, looked_at = places[count:], looked_at + count
+                places = places[count:]
+                looked_at = looked_at + count
             if places:
                 return AccountRows(rows, looked_at, first + places[0])
         return AccountRows(rows, looked_at, None)
@@ -65,7 +69,8 @@ class AccountPager:
         Only the segments `numbers` are searched, which must be given newest first.
         """
         for number in numbers:
-            lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
+            lookup = self._archive.lookup(number)
+            first = self._archive.sealed.firsts[number]
             place = _last_until(lookup, lookup.entries_between(lookup.entries(account), 0, last - first), time)
             if place is not None:
                 return self._with_balances(account, number, [place])[0]
@@ -131,17 +136,23 @@ class AccountHistory:
     """Answers queries for an account's rows on disk, in slices that are short enough for the event loop."""
 
     def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
-        self._sealed, self._index, self._read, self._pager = archive.sealed, archive.by_account, read, pager
+        self._sealed = archive.sealed
+        self._index = archive.by_account
+        self._read = read
+        self._pager = pager
         self._floors = TimeFloors(archive.sealed)
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
-        rows, looked_at = list[AccountRow](), 0
+        rows = list[AccountRow]()
+        looked_at = 0
         numbers = self._segments(account, query.first, query.last)[:: -1 if query.newest_first else 1]
         while numbers:
             scan = partial(self._pager.rows, account, query, min(looked_at_max - looked_at, _ROWS_PER_SLICE))
             found, numbers = yield from self._slice(account, numbers, scan, _has_next_row)
             rows += found.rows
-            looked_at, limit, row = looked_at + found.looked_at, query.limit - len(found.rows), found.next_row
+            looked_at = looked_at + found.looked_at
+            limit = query.limit - len(found.rows)
+            row = found.next_row
             if row is not None:
                 if not limit or looked_at == looked_at_max:
                     return AccountRows(rows, looked_at, row)
@@ -154,7 +165,8 @@ class AccountHistory:
         return AccountRows(rows, looked_at, None)
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        found, numbers = None, self._segments(account, 0, last)
+        found = None
+        numbers = self._segments(account, 0, last)
         numbers = range(numbers.start, min(numbers.stop, self._floors.end_until(time)))[::-1]
         while numbers:
             scan = partial(self._pager.last_row, account, last, min(time, TIME_MAX))

@@ -159,7 +159,8 @@ class Archive:
     def summarised_files(self) -> list[StateFile]:
         """The `state_files`, and then the summary files that cover their segments, unless one is not written yet."""
         # Read the lists before the segments, because another thread may be adding to both.
-        lists, segments = self._groups.lists, self.segments
+        lists = self._groups.lists
+        segments = self.segments
         rest = self.sealed.headers[len(lists) * self.list_segments : segments]
         return [*lists, *(file for header in rest for file in header.files), *self.summaries.covering(segments)]
 
@@ -224,7 +225,8 @@ class Archive:
 
     def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
         """Write the segment's lookup file and summary, add it to the key index, and then make it visible to readers."""
-        number, summary = manifest.number, summary_of(segment, manifest)
+        number = manifest.number
+        summary = summary_of(segment, manifest)
         is_missing = number in self.sealed.missing
         if is_missing and summary != self.summaries.encoded[number]:
             raise StorageError(
@@ -290,7 +292,8 @@ class Archive:
         """
         try:
             manifests = self._deriver.fetched(arrived, self.segments, self._previous(self.segments))
-            hasher, is_row_major = self.index.hasher, self.writes_row_major
+            hasher = self.index.hasher
+            is_row_major = self.writes_row_major
             yield from self._take_all(
                 self._deriver.ready(manifests, hasher, waits=not arrived, is_row_major=is_row_major)
             )
@@ -349,7 +352,8 @@ class Archive:
             if self.disk.exists(error.name):
                 self.disk.remove(error.name)
             raise
-        first, missing = self.segments, self.sealed.missing
+        first = self.segments
+        missing = self.sealed.missing
         if (both := min(first, len(known))) and known[both - 1].summary.manifest.digest != self._previous(both):
             raise CorruptionError(f"segment {both - 1} of the snapshot differs from the one on this disk")
         self.summaries.take([segment.encoded for segment in known])
@@ -457,7 +461,8 @@ class Archive:
         Raises CorruptionError if the segment from which it is built is corrupt too.
         """
         self.read_cache.before_waiting()
-        name, header = damaged.name, self._header_of(damaged.name)
+        name = damaged.name
+        header = self._header_of(damaged.name)
         if header is None:
             raise damaged
         parts = self._encode_lookup(*self._segment(header.manifest.number), header.files)

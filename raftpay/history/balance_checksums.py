@@ -52,7 +52,8 @@ class BalanceChecksums:
         Raises CorruptBalanceError. If `sealing` fails, the call can be repeated.
         """
         if rows.number != self._segment:
-            self._checksums, self._segment = (yield from _checksums_at_start(rows)), rows.number
+            self._checksums = yield from _checksums_at_start(rows)
+            self._segment = rows.number
         count = rows.accounts.first + len(rows.accounts.ids)
         if count > len(self._checksums):
             self._checksums = np.append(self._checksums, np.zeros(count + count // 8 - len(self._checksums), np.uint16))
@@ -87,7 +88,8 @@ def _checksums_at_start(rows: SegmentRows) -> Generator[None, None, _Checksums]:
     """Return the checksums of all accounts at the segment's start. Raises CorruptBalanceError unless they balance."""
     count = rows.accounts.first
     # The totals may wrap around, which hides no flipped bit.
-    checksums, totals = np.zeros(count, np.uint16), np.zeros(4, np.int64)
+    checksums = np.zeros(count, np.uint16)
+    totals = np.zeros(4, np.int64)
     for first in range(0, count, _ACCOUNTS_PER_STEP):
         last = min(first + _ACCOUNTS_PER_STEP, count)
         balances = rows.opening.balances(range(first, last))

@@ -52,7 +52,8 @@ class ChainReader:
     """Lists and reads the segments in a data directory, using `store` to decode their files."""
 
     def __init__(self, disk: Disk, store: TableStore) -> None:
-        self._disk, self._store = disk, store
+        self._disk = disk
+        self._store = store
 
     def manifests(self, cluster_id: str) -> list[Manifest]:
         """Return the manifests of all segments, from the first one up to the first gap."""
@@ -69,7 +70,8 @@ class ChainReader:
         """Like `manifests_after`, but for a caller that knows which files there are."""
         while (manifest := self._next(on_disk.get(number, _NO_FILES), number, previous)) is not None:
             yield manifest
-            number, previous = number + 1, manifest.digest
+            number = number + 1
+            previous = manifest.digest
 
     def _next(self, found: dict[str, list[str]], number: int, previous: bytes) -> Manifest | None:
         """Return the manifest of segment `number`, or None if a file is missing or it does not follow `previous`.

@@ -259,7 +259,8 @@ def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
     # Each sort key has the account in its upper 32 bits and the entry in its lower 32 bits.
     keys = np.arange(2 * count, dtype="<u8")
     entries, accounts = keys.view("<u4").reshape(-1, 2).T
-    accounts[::2], accounts[1::2] = debits, credits
+    accounts[::2] = debits
+    accounts[1::2] = credits
     keys.sort()
     starts = np.flatnonzero(np.append(count > 0, accounts[1:] != accounts[:-1]))
     return AccountMoves(accounts[starts], entries.copy(), np.append(starts, 2 * count))
@@ -277,8 +278,10 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
         native.sealing.replay(moves.entries, moves.starts, flags, amounts, target_amounts, balances, after)
         return dict(zip(BALANCES, after, strict=True))
     pending, posted = _changes(flags, amounts, target_amounts)
-    rows, is_credit = moves.entries >> 1, (moves.entries & 1).astype(np.bool_)
-    firsts, ends = moves.starts[:-1], moves.starts[1:]
+    rows = moves.entries >> 1
+    is_credit = (moves.entries & 1).astype(np.bool_)
+    firsts = moves.starts[:-1]
+    ends = moves.starts[1:]
     sides = ((pending, False), (posted, False), (pending, True), (posted, True))
     for place, (change, is_of_credit) in enumerate(sides):
         # Compute all accounts' running balances with one cumulative sum, from which each account subtracts the part
@@ -295,7 +298,8 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
 def _changes(flags: Numbers, amounts: Ints, target_amounts: Ints) -> tuple[Ints, Ints]:
     """Return what each row adds to the pending and posted balances, as `balance_change` does for one row."""
     bits = flags.astype(np.int64)
-    is_pending, is_ending = (bits & PENDING) != 0, (bits & (POST | VOID | EXPIRY)) != 0
+    is_pending = (bits & PENDING) != 0
+    is_ending = (bits & (POST | VOID | EXPIRY)) != 0
     pending = np.where(is_pending, amounts, 0) - np.where(is_ending, target_amounts, 0)
     posted = np.where((bits & (PENDING | VOID | EXPIRY)) != 0, 0, amounts)
     return pending, posted

@@ -42,7 +42,8 @@ class BackgroundDeriver:
     """
 
     def __init__(self, disk: Disk, chain_reader: ChainReader) -> None:
-        self._disk, self._chain_reader = disk, chain_reader
+        self._disk = disk
+        self._chain_reader = chain_reader
         self._threads: ThreadPoolExecutor | None = None
         self._waiting: deque[tuple[Manifest, Future[None]]] = deque()
         # The segments' files on disk, or None until the folder is listed. Listing it for each would be quadratic.
@@ -60,7 +61,8 @@ class BackgroundDeriver:
                 known = self._names.setdefault(at, {})
                 known[digest] = sorted({*known.get(digest, ()), arrived})
         if self._waiting:
-            number, previous = self._waiting[-1][0].number + 1, self._waiting[-1][0].digest
+            number = self._waiting[-1][0].number + 1
+            previous = self._waiting[-1][0].digest
         return list(self._chain_reader.manifests_among(self._names, number, previous))
 
     def ready(

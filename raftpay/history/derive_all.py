@@ -24,7 +24,8 @@ def derive_all(root: Path, cluster_id: str, *, is_row_major: bool = False) -> No
     `is_row_major` chooses the layout of the lookup files. Raises CorruptionError if a segment differs from what was
     sealed.
     """
-    disk, store = RealDisk(root), ParquetStore()
+    disk = RealDisk(root)
+    store = ParquetStore()
     chain_reader = ChainReader(disk, store)
     manifests = chain_reader.manifests(cluster_id)
     if len(manifests) < _PARALLEL_SEGMENTS_MIN:

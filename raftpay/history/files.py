@@ -21,7 +21,8 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     """
     parts = list(parts)
     yield from write_file(disk, name, parts)
-    file, offset = disk.open(name), 0
+    file = disk.open(name)
+    offset = 0
     try:
         for part in parts:
             if file.pread(len(part), offset) != part:

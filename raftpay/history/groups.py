@@ -18,7 +18,9 @@ class GroupFiles:
     """The lists and catalogs of one archive, in which a group has `size` segments."""
 
     def __init__(self, disk: Disk, sealed: SealedSegments, size: int) -> None:
-        self._disk, self._sealed, self._size = disk, sealed, size
+        self._disk = disk
+        self._sealed = sealed
+        self._size = size
         # The lists of the first groups. It is replaced and never changed, because other threads read it.
         self.lists: tuple[StateFile, ...] = ()
 
@@ -48,7 +50,8 @@ class GroupFiles:
         while (end := (len(self.lists) + 1) * self._size) <= len(sealed):
             part = slice(end - self._size, end)
             group = sealed.headers[part]
-            data, last = encode_list([file for header in group for file in header.files]), group[-1].manifest
+            data = encode_list([file for header in group for file in header.files])
+            last = group[-1].manifest
             file = StateFile(list_name(last), len(data), sha256(data))
             if not is_intact(self._disk, file):
                 yield from publish(self._disk, file.name, [data])

@@ -84,14 +84,16 @@ def known_segments(disk: Disk, named: Sequence[StateFile], genesis: bytes) -> li
         for one in decode_list(file.name, _read(disk, file.name)) if file.name.endswith(LIST_SUFFIX) else [file]:
             if is_segment_file(one.name):
                 files.setdefault(number_in(one.name), []).append(one)
-    found, previous = list[KnownSegment](), genesis
+    found = list[KnownSegment]()
+    previous = genesis
     for name in (file.name for file in named if file.name.endswith(SUMMARY_SUFFIX)):
         try:
             summaries = decode_summary_file(name, _read(disk, name))
         except CorruptionError as error:
             raise DamagedFileError(name, error.found, advice=error.advice) from error
         for encoded in summaries:
-            summary, own = decode_summary(encoded), files.pop(len(found), [])
+            summary = decode_summary(encoded)
+            own = files.pop(len(found), [])
             manifest = summary.manifest
             is_next = (manifest.number, manifest.previous) == (len(found), previous)
             if not is_next or manifest.file_names != sorted(file.name for file in own):
@@ -164,7 +166,8 @@ class MissingSegments:
         """Return the newest few missing segments within `numbers` that may post, void, expire or reverse the rows."""
         if self._flags.find(1, numbers.start, numbers.stop) < 0:
             return []
-        part, wanted = slice(numbers.start, numbers.stop), np.sort(np.asarray(rows, np.int64))
+        part = slice(numbers.start, numbers.stop)
+        wanted = np.sort(np.asarray(rows, np.int64))
         firsts, ends = wanted.searchsorted(self._targets[:, part])
         places = np.flatnonzero((firsts < ends) & np.frombuffer(self._flags[part], np.bool_))
         return [numbers.start + int(place) for place in places[::-1][:ASKED_MAX]]

@@ -75,7 +75,8 @@ class TargetSums:
     """
 
     def __init__(self, archive: Archive, read: Callable[[Callable[[], _Cells]], Slices[_Cells]]) -> None:
-        self._archive, self._read = archive, read
+        self._archive = archive
+        self._read = read
         # Maps a transfer's row number to (position in the history up to which rows were added, their total).
         self._sums: OrderedDict[int, tuple[int, TargetTotals]] = OrderedDict()
 
@@ -84,7 +85,8 @@ class TargetSums:
 
         The result has no key for a row that nothing refers to.
         """
-        sealed, found = self._archive.sealed, dict[int, TargetTotals]()
+        sealed = self._archive.sealed
+        found = dict[int, TargetTotals]()
         if not rows or min(rows) >= (end := min(end, sealed.end)):
             return found
         if sealed.missing:
@@ -116,8 +118,10 @@ class TargetSums:
     def _sum_of(self, row: int, among: range) -> Slices[TargetTotals]:
         first, total = self._sums.get(row, (among.start, _NONE))
         if first > among.stop:
-            first, total = among.start, _NONE
-        found, key = {row: total}, PackedKeys.of_rows((row,))
+            first = among.start
+            total = _NONE
+        found = {row: total}
+        key = PackedKeys.of_rows((row,))
         while first < among.stop:
             yield
             hits = yield from self._archive.index.find(KeyKind.TARGET, key, range(first, among.stop), _SINGLE_ROWS)
@@ -248,10 +252,12 @@ class SealedFiles:
         return [*dict.fromkeys(unknown + (yield from self._archive.index.suspects(ids, segments=segments)))]
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
-        sealed, found = self._archive.sealed, dict[str, LedgerRow | FailedId]()
+        sealed = self._archive.sealed
+        found = dict[str, LedgerRow | FailedId]()
         while sealed.missing:
             # An id occurs only once, so one that the index finds needs no missing segment.
-            missing, count = sealed.missing, len(sealed.missing)
+            missing = sealed.missing
+            count = len(sealed.missing)
             found |= yield from self._find_indexed(ids)
             ids = [id_ for id_ in ids if id_ not in found]
             numbers = missing.with_ids(ids)
@@ -354,7 +360,8 @@ class SealedFiles:
             place = bisect_left(range(len(lookup)), time, key=partial(lookup.number, "timestamp"))
             return place, place
         is_before = lookup.columns(range(len(lookup)), ("timestamp",))["timestamp"] < time
-        later, earlier = np.flatnonzero(~is_before), np.flatnonzero(is_before)
+        later = np.flatnonzero(~is_before)
+        earlier = np.flatnonzero(is_before)
         return int(later[0]) if len(later) else len(lookup), int(earlier[-1]) + 1 if len(earlier) else 0
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
@@ -380,14 +387,17 @@ class SealedFiles:
         return found
 
     def _search(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
-        sealed, found = self._archive.sealed, list[LedgerRow]()
-        first, last = max(query.first, sealed.firsts[0] if sealed else 0), min(query.last, sealed.end)
+        sealed = self._archive.sealed
+        found = list[LedgerRow]()
+        first = max(query.first, sealed.firsts[0] if sealed else 0)
+        last = min(query.last, sealed.end)
         if first >= last:
             return found
         if sealed.missing and query.limit:
             yield from wait_for_segments(self._archive, partial(_searched, query, sealed.segments_of_rows(first, last)))
         kind, key = key_of(query)
-        asked, (known, few) = (kind, key, len(sealed), len(sealed.missing)), self._prefetched
+        asked = (kind, key, len(sealed), len(sealed.missing))
+        (known, few) = self._prefetched
         if asked != known:
             few = yield from self._archive.read_cache.do(partial(self._try_few, kind, key, 0))
         self._prefetched = (None if query.limit else asked), few
@@ -439,7 +449,8 @@ class SealedFiles:
         return self._movements(number, np.asarray(places)[are_wanted].tolist()[: query.limit])
 
     def moves(self, first: int, last: int) -> Slices[list[Moves]]:
-        types, found = {column.name: column.type for column in COLUMNS}, list[Moves]()
+        types = {column.name: column.type for column in COLUMNS}
+        found = list[Moves]()
 
         def read(number: int, places: range) -> Moves:
             columns = self._archive.lookup(number).columns(places, MOVES)
@@ -461,7 +472,8 @@ class SealedFiles:
         sealed = self._archive.sealed
         if query.first >= min(query.last, sealed.end):
             return
-        first, last = sealed.segment_of_row(query.first), sealed.segment_of_row(min(query.last, sealed.end) - 1)
+        first = sealed.segment_of_row(query.first)
+        last = sealed.segment_of_row(min(query.last, sealed.end) - 1)
         numbers = range(first, last + 1)
         for number in reversed(numbers) if query.newest_first else numbers:
             start = sealed.firsts[number]
@@ -494,7 +506,8 @@ class SealedFiles:
         self, number: int, places: Sequence[int], numbers: Sequence[str], ids: Sequence[str] | None = None
     ) -> dict[str, Any]:
         """Read the rows at `places` of a segment as columns: all text columns, and the named number columns."""
-        lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
+        lookup = self._archive.lookup(number)
+        first = self._archive.sealed.firsts[number]
         if len(places) > _FEW:
             cells = {name: column.tolist() for name, column in lookup.columns(places, numbers).items()}
         else:

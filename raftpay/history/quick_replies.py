@@ -45,8 +45,10 @@ class CompiledReplies:
     """Implements `QuickReplies` (server/queries/ledger_queries.py). It needs compiled code, and the event loop."""
 
     def __init__(self, ledger: Ledger, archive: Archive) -> None:
-        self._ledger, self._declined = ledger, (native.paging.NotAtOnce, CorruptionError)
-        end_until, directory_bytes = TimeFloors(archive.sealed).end_until, archive.read_cache.directory_bytes_max
+        self._ledger = ledger
+        self._declined = (native.paging.NotAtOnce, CorruptionError)
+        end_until = TimeFloors(archive.sealed).end_until
+        directory_bytes = archive.read_cache.directory_bytes_max
         self._replier = native.paging.Replier(reply_encoding(), archive, end_until, directory_bytes)
         self._lock = archive.read_cache.lock
         # The number of misses for which queries are waiting.
@@ -148,7 +150,8 @@ class CompiledReplies:
         return BalanceRecord(created_at, 0, 0, 0, 0) if found is None else Raw(found)
 
     def _account_page(self, query: AccountQuery, *, with_balances: bool) -> Page[Raw] | None:
-        tables, cursor = self._ledger.tables, check_account_query(query)
+        tables = self._ledger.tables
+        cursor = check_account_query(query)
         if (account := tables.accounts.rows.get(query.account_id)) is None:
             return None
         row = -1 if cursor is None else min(cursor, TIME_MAX)

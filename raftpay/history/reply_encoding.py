@@ -84,7 +84,8 @@ def _encode_date(day: int) -> bytes:
 
 def _form_of(record: Struct, cells: Sequence[str]) -> RecordForm:
     """Return the template for records like this one. A field that is not among `cells` keeps its value."""
-    rest, form = msgpack.encode(record), RecordForm([], [])
+    rest = msgpack.encode(record)
+    form = RecordForm([], [])
     for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
         if (cell := _RENAMED.get(name, name)) in cells:
             before, key, rest = rest.partition(msgpack.encode(name))

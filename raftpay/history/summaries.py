@@ -52,7 +52,8 @@ _decode_summaries: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 def summary_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
     """Return the encoded `SegmentSummary` of a segment."""
     numbers = segment.transfers.numbers
-    times, targets = numbers["timestamp"], numbers["link"][numbers["flags"] & TARGETED != 0]
+    times = numbers["timestamp"]
+    targets = numbers["link"][numbers["flags"] & TARGETED != 0]
     summary = SegmentSummary(
         manifest,
         *((int(times.min()), int(times.max())) if len(times) else (1, 0)),
@@ -70,7 +71,8 @@ def encode_summary_file(summaries: list[bytes]) -> bytes:
 
 def decode_summary_file(name: str, data: bytes) -> list[bytes]:
     """Return the encoded summaries in a summary file. Raises CorruptionError if it is damaged or has another name."""
-    crc, body = data[len(_START) : len(_START) + _CRC_BYTES], data[len(_START) + _CRC_BYTES :]
+    crc = data[len(_START) : len(_START) + _CRC_BYTES]
+    body = data[len(_START) + _CRC_BYTES :]
     if not data.startswith(_START) or crc32c(body).to_bytes(_CRC_BYTES, "little") != crc:
         raise CorruptionError(f"{name}: not a summary of segments, or its crc is wrong", files=[name])
     with suppress(msgspec.DecodeError):
@@ -92,7 +94,10 @@ class SummaryFiles:
         manifest_of: Callable[[int], Manifest],
         read: Callable[[int], tuple[SegmentColumns, Manifest]],
     ) -> None:
-        self._disk, self._group_segments, self._manifest_of, self._read = disk, group_segments, manifest_of, read
+        self._disk = disk
+        self._group_segments = group_segments
+        self._manifest_of = manifest_of
+        self._read = read
         # The encoded summary of each segment by its number, as far as it is known.
         self.encoded: dict[int, bytes] = {}
         # The segments whose summary file has yet to be written.

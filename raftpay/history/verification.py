@@ -50,7 +50,8 @@ from raftpay.storage.snapshots import LIST_SUFFIX, SUMMARY_SUFFIX, OpenFile, Sta
 
 def check_file(known: StateFile, open_file: OpenFile) -> Steps:
     """Check a segment's file. Raises CorruptionError if its bytes have changed, StorageError if it is missing."""
-    file, digest = open_file(known.name), hashlib.sha256()
+    file = open_file(known.name)
+    digest = hashlib.sha256()
     try:
         size = file.size()
         for offset in range(0, size, STEP_BYTES):
@@ -161,8 +162,11 @@ def check_archive(
     then, `cross_check` is called for each segment. `unsealed` is called with the number of segments on disk, and
     returns the newer ones that exist only in memory.
     """
-    chain_reader, history, is_whole = ChainReader(disk, store), _EarlierRows(), True
-    number, digest = 0, genesis(cluster_id)
+    chain_reader = ChainReader(disk, store)
+    history = _EarlierRows()
+    is_whole = True
+    number = 0
+    digest = genesis(cluster_id)
     for manifest in chain_reader.manifests(cluster_id):
         problems = list(_file_problems(disk, chain_reader, manifest))
         try:
@@ -175,7 +179,8 @@ def check_archive(
             if is_whole:
                 problems += _problems(history, segment)
                 problems += cross_check(manifest, [column[: history.account_count] for column in history.balances])
-        number, digest = manifest.number + 1, manifest.digest
+        number = manifest.number + 1
+        digest = manifest.digest
         yield SegmentFinding(manifest, problems)
     for segment in unsealed(number) if is_whole else ():
         manifest = manifest_of(segment, digest)
@@ -205,7 +210,8 @@ def _summary_problems(disk: Disk, segment: SegmentColumns, manifest: Manifest) -
 
 
 def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
-    transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
+    transfers = segment.transfers
+    accounts = segment.tables[ACCOUNTS.name]
     if accounts.first != history.account_count:
         yield f"the accounts start at number {accounts.first}, expected {history.account_count}"
     _add_accounts(history, accounts.texts["currency"])
@@ -234,7 +240,8 @@ def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
 
 
 def _add_accounts(history: _EarlierRows, currencies: Sequence[str]) -> None:
-    first, numbers = history.account_count, history.currency_numbers
+    first = history.account_count
+    numbers = history.currency_numbers
     history.account_count = count = first + len(currencies)
     if count > len(history.currencies):
         more = np.zeros(count + count // 4 - len(history.currencies), np.int64)
@@ -260,7 +267,8 @@ def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator
         return
     targets -= history.first_row
     is_reversal = (flags[rows] & REVERSAL) != 0
-    debits, credits = _picked(history, history.debits, targets), _picked(history, history.credits, targets)
+    debits = _picked(history, history.debits, targets)
+    credits = _picked(history, history.credits, targets)
     wrong = _picked(history, history.amounts, targets) != transfers.numbers["target_amount"][rows]
     wrong |= np.where(is_reversal, credits, debits) != transfers.numbers["debit"][rows]
     wrong |= np.where(is_reversal, debits, credits) != transfers.numbers["credit"][rows]
@@ -272,7 +280,9 @@ def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator
 
 def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
     """Check that each adjustment or partial capture of a hold is directly followed by a new hold of the remainder."""
-    flags, amounts, totals = numbers["flags"], numbers["amount"], numbers["hold_total"]
+    flags = numbers["flags"]
+    amounts = numbers["amount"]
+    totals = numbers["hold_total"]
     is_part = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
     ends = np.flatnonzero(is_part | (flags & (ADJUST | VOID) == ADJUST | VOID))
     if not np.array_equal(ends + 1, np.flatnonzero(flags & SUCCESSOR == SUCCESSOR)):
@@ -293,7 +303,8 @@ def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
 
     A transaction never spans two segments.
     """
-    ids, named = transfers.texts["id"], list(transfers.texts.get("transaction_id", ()))
+    ids = transfers.texts["id"]
+    named = list(transfers.texts.get("transaction_id", ()))
     expected = [""] * len(named)
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
         first = int(transfers.numbers["link"][place]) - transfers.first
@@ -332,7 +343,8 @@ def _picked(history: _EarlierRows, parts: Sequence[Numbers], rows: Ints) -> Ints
 
 
 def _balance_problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
-    numbers, moves = segment.transfers.numbers, segment.moves
+    numbers = segment.transfers.numbers
+    moves = segment.moves
     balances = balances_of(moves.accounts, history.balances)
     right = replay(numbers, moves, balances)
     for column, closing in zip(history.balances, balances, strict=True):

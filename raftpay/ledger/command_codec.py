@@ -66,7 +66,9 @@ class EncodedAccounts(Sequence[Account]):
     """
 
     def __init__(self, encoded: bytes, count: int, flags: int) -> None:
-        self.encoded, self._count, self.flags = encoded, count, flags
+        self.encoded = encoded
+        self._count = count
+        self.flags = flags
 
     @cached_property
     def _decoded(self) -> list[Account]:

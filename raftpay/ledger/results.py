@@ -26,7 +26,9 @@ class ResultClass(Enum):
     """It depended on the state at that moment. A transfer's id is spent: use a new one to try again."""
 
 
-OK, DEFINITE, STATE = ResultClass.OK, ResultClass.DEFINITE, ResultClass.STATE
+OK = ResultClass.OK
+DEFINITE = ResultClass.DEFINITE
+STATE = ResultClass.STATE
 # These ISO 20022 codes must not appear in a status report. NOOR and ARDT are return and cancellation reasons, and the
 # status reason RF01 means something else: a reference that is not unique.
 _NO_STATUS_REASONS = ("NOOR", "ARDT", "RF01")

@@ -227,7 +227,8 @@ def join_columns(parts: Sequence[RowColumns]) -> RowColumns:
 
 def _joined_numbers(parts: Sequence["array[int]"]) -> "array[int]":
     # Allocate the whole column at once, because a growing array is copied again and again.
-    column, end = array(parts[0].typecode, [0]) * sum(map(len, parts)), 0
+    column = array(parts[0].typecode, [0]) * sum(map(len, parts))
+    end = 0
     for part in parts:
         column[end : end + len(part)] = part
         end += len(part)
@@ -355,7 +356,8 @@ class RowBlock(RowColumns):
 
         Call this only between commands, because the map is cached and a rollback would not update it.
         """
-        first, self.endings_known = self.endings_known, len(self.flags)
+        first = self.endings_known
+        self.endings_known = len(self.flags)
         if first < self.endings_known and not self.is_plain:
             offsets = compress(count(first), map((POST | VOID | EXPIRY).__and__, self.flags[first:]))
             self._endings.update((self.links[offset], offset) for offset in offsets)
@@ -363,7 +365,8 @@ class RowBlock(RowColumns):
 
     def reversals(self) -> dict[int, list[int]]:
         """Map the row number of each reversed transfer to the offsets of its reversals. Call only between commands."""
-        first, self.reversals_known = self.reversals_known, len(self.flags)
+        first = self.reversals_known
+        self.reversals_known = len(self.flags)
         if first < self.reversals_known and not self.is_plain:
             for offset in compress(count(first), map(REVERSAL.__and__, self.flags[first:])):
                 self._reversals.setdefault(self.links[offset], []).append(offset)
@@ -371,7 +374,8 @@ class RowBlock(RowColumns):
 
     def dated(self) -> dict[int, "array[int]"]:
         """Map each value date to the offsets of the rows that move money on that date. Call only between commands."""
-        first, self._dated_known = self._dated_known, len(self.flags)
+        first = self._dated_known
+        self._dated_known = len(self.flags)
         if (days := self.value_dates[first:]).tobytes() != bytes(days.itemsize * len(days)):
             for offset in compress(count(first), days):
                 if not self.flags[offset] & MOVES_NOTHING:

@@ -168,7 +168,8 @@ class BalancedColumns:
         return self if (start, stop) == (0, len(self)) else BalancedColumns([cells[start:stop] for cells in self.all])
 
     def rows(self) -> list[BalancedRow]:
-        debits, credits = zip(*self.all[-8:-4], strict=True), zip(*self.all[-4:], strict=True)
+        debits = zip(*self.all[-8:-4], strict=True)
+        credits = zip(*self.all[-4:], strict=True)
         return list(map(BalancedRow, map(LedgerRow, *self.all[:-8]), debits, credits))
 
 

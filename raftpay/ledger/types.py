@@ -68,7 +68,8 @@ if TYPE_CHECKING:
     QueryTime = int | Any
     UnsignedQueryTime = int | Any
 else:
-    QueryTime, UnsignedQueryTime = int, Unsigned
+    QueryTime = int
+    UnsignedQueryTime = Unsigned
 # The rights that can be withheld from a payer's token. The first two concern only payers limited to an account prefix.
 # - "capture": ending holds that are in the payer's favour.
 # - "metadata": changing the metadata of the payer's accounts.

@@ -102,7 +102,8 @@ class LocalCluster:
         self.directory = Path(directory).absolute()
         self._environment = environment or {}
         self._is_new = is_new
-        self._wanted_nodes, self._wanted_spares = nodes, spares
+        self._wanted_nodes = nodes
+        self._wanted_spares = spares
         self._wanted_zones = zones or {}
         self._wanted_leader_zone = leader_zone
         self._wanted_base_port = base_port
@@ -506,7 +507,9 @@ class LocalCluster:
             time.sleep(_POLL_S)
 
     def _load_or_make(self) -> ClusterConfig:
-        nodes, spares, base_port = self._wanted_nodes, self._wanted_spares, self._wanted_base_port
+        nodes = self._wanted_nodes
+        spares = self._wanted_spares
+        base_port = self._wanted_base_port
         if not self.config_path.exists():
             draft = self.config_path.with_suffix(".new")
             write_new_config(

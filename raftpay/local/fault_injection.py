@@ -68,7 +68,8 @@ class _FaultInjector:
             self._apply(msgspec.json.decode(lines[-1], type=Symptoms))
 
     def _apply(self, symptoms: Symptoms) -> None:
-        before, self._symptoms = self._symptoms, symptoms
+        before = self._symptoms
+        self._symptoms = symptoms
         self._transport.cut(to=symptoms.cut_to, senders=symptoms.cut_from)
         for name, sync in _SYNCS.items():
             setattr(_SYNCING, name, _slowed(sync, symptoms.disk_s) if symptoms.disk_s else sync)
@@ -84,7 +85,8 @@ class _FaultInjector:
         """Wrap each connection that should be slow in a `_SlowTransport`, and unwrap those that are healthy again."""
         is_any_sick = bool(self._symptoms.links)
         for peer, connection in self._transport.outgoing().items():
-            link, line = self._symptoms.links.get(peer), connection.transport
+            link = self._symptoms.links.get(peer)
+            line = connection.transport
             if isinstance(line, _SlowTransport):
                 line.link = link or Link()
                 if link is None and not line.under_way:
@@ -116,7 +118,8 @@ class _SlowTransport:
     """Wraps a connection's transport, and forwards each write after a delay, in the original order."""
 
     def __init__(self, below: asyncio.Transport, link: Link) -> None:
-        self.below, self.link = below, link
+        self.below = below
+        self.link = link
         # The writes that have not been forwarded yet, each with the time at which it is due.
         self.under_way: deque[tuple[float, bytes]] = deque()
         self._loop = asyncio.get_running_loop()

@@ -30,7 +30,8 @@ def write_new_config(
     settings: str,
 ) -> None:
     """Write a cluster file with a new cluster id and free ports. Raises ConfigError if the result is invalid."""
-    cluster_id, count = f"local-{secrets.token_hex(4)}", nodes + spares
+    cluster_id = f"local-{secrets.token_hex(4)}"
+    count = nodes + spares
     ports = free_pairs(count) if base_port is None else fixed_ports(base_port, count)
     # Metrics use any free ports. Ports counted from `base_port` could collide with those of another local cluster.
     metrics_ports = [port for port in free_ports(3 * count) if all(port not in pair for pair in ports)]

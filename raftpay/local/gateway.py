@@ -22,7 +22,9 @@ class LocalGateway:
     """Serves HTTP for a local cluster. If `port` is None, it uses the port of the last start, or else a free port."""
 
     def __init__(self, cluster: LocalCluster, *, port: int | None, lineage: int) -> None:
-        self._cluster, self._port, self._lineage = cluster, port, lineage
+        self._cluster = cluster
+        self._port = port
+        self._lineage = lineage
         self._stop = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 

@@ -38,7 +38,9 @@ class LocalRelay:
     """
 
     def __init__(self, cluster: LocalCluster, url: str | None, *, say: Callable[[str], None]) -> None:
-        self._cluster, self._url, self._say = cluster, url, say
+        self._cluster = cluster
+        self._url = url
+        self._say = say
         self._task: asyncio.Task[None] | None = None
         if url is not None:
             check_url("--webhook", url)

@@ -85,7 +85,8 @@ def cut_links(names: Sequence[str], others: Sequence[str], one_way: str | None) 
 
 
 def describe_cut(names: Sequence[str], others: Sequence[str], one_way: str | None) -> str:
-    group, rest = ", ".join(names), ", ".join(others)
+    group = ", ".join(names)
+    rest = ", ".join(others)
     if one_way is None:
         return f"{group} cut off: no messages to or from {rest}"
     return f"{group} cut one way: no messages {'from' if one_way == 'in' else 'to'} {rest}"

@@ -103,7 +103,8 @@ class TimelineReader:
 
     def __init__(self, directory: Path, names: Iterable[str], *, is_raw: bool = False) -> None:
         self._logs = {name: log_path(directory, name) for name in names}
-        self._actions, self._is_raw = directory / ACTIONS_NAME, is_raw
+        self._actions = directory / ACTIONS_NAME
+        self._is_raw = is_raw
         # For each file, the offset of the first line that has not been read yet.
         self._offsets: dict[Path, int] = {}
 
@@ -122,7 +123,8 @@ class TimelineReader:
     def _new_lines(self, path: Path) -> list[str]:
         try:
             with path.open("rb") as file:
-                size, offset = file.seek(0, os.SEEK_END), self._offsets.get(path, 0)
+                size = file.seek(0, os.SEEK_END)
+                offset = self._offsets.get(path, 0)
                 # If the file is now shorter than our offset, it was emptied or replaced, so read it from the start.
                 offset = offset if offset <= size else 0
                 start = file.seek(max(offset, size - READ_BYTES_MAX))

@@ -85,7 +85,8 @@ def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
     match = _PLAIN.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
     if match is None:
         raise AmountError(f"{_shown(text)} is not an amount in {currency}: {_hint(text)}{_expected(places)}")
-    whole, decimals = match[1], match[2] or ""
+    whole = match[1]
+    decimals = match[2] or ""
     if len(decimals) > places:
         allowed = "none" if places == 0 else f"at most {places}"
         raise AmountError(f"{text!r} has {len(decimals)} decimal(s), {currency} has {allowed}: {_expected(places)}")

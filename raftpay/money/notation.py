@@ -93,7 +93,8 @@ def split_amount(text: str) -> WrittenAmount | None:
     found = _AMOUNT.fullmatch(text[1:-1].strip() if is_bracketed else text)
     if found is None or (found["before"] and found["after"]):
         return None
-    number, unit = found["number"], found["before"] or found["after"] or ""
+    number = found["number"]
+    unit = found["before"] or found["after"] or ""
     # An unknown currency symbol makes the text invalid. That includes "EUR." in "EUR.50", which could mean 50 or 0.50.
     if unit and not currencies_of(unit):
         return None

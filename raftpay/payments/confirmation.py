@@ -104,7 +104,9 @@ async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient,
 
     Spreadsheets turn the id 000101 into 101 or 101.0. The ledger would take that for a new id and pay the line again.
     """
-    sample, step, count = list[tuple[int, Transfer]](), 1, 0
+    sample = list[tuple[int, Transfer]]()
+    step = 1
+    count = 0
     first = list[tuple[int, Transfer]]()
     for batch in batches:
         for line, payment in zip(batch.lines, batch.events, strict=True):
@@ -114,7 +116,8 @@ async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient,
                 elif count % step == 0:
                     sample.append((line, payment))
                 if len(sample) > _LINES_MAX:
-                    sample, step = sample[::2], 2 * step
+                    sample = sample[::2]
+                    step = 2 * step
                 count += 1
     others = [
         (line, payment, other)

@@ -88,7 +88,8 @@ def line_columns(period: Period) -> tuple[str, ...]:
 
 
 def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[object, ...]:
-    transfer, currency = line.transfer, line.transfer.currency
+    transfer = line.transfer
+    currency = line.transfer.currency
     amount, change, balance = (
         money.format(minor, currency, exponent=decimals) for minor in (transfer.amount, line.change, line.balance)
     )

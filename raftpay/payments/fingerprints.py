@@ -66,14 +66,17 @@ class OriginalFile:
 
     def numbers(self) -> Iterator[int]:
         """Yield the line number that each payment had in the original file."""
-        line, seen = _FIRST_LINE, 0
+        line = _FIRST_LINE
+        seen = 0
         for before, following in zip(self.jumps[::2], self.jumps[1::2], strict=True):
             yield from range(line, line + before - seen)
-            line, seen = following, before
+            line = following
+            seen = before
         yield from range(line, self.lines + 1)
 
 
-_KEY_BYTES, _TAG_BYTES = 4, 2
+_KEY_BYTES = 4
+_TAG_BYTES = 2
 # Long lists of checksums are compared in parts of at least this many, as a set takes 20 times an array's memory.
 _PART_KEYS_MIN: Final = 150_000
 _PARTS_MAX: Final = 8
@@ -100,7 +103,8 @@ class Sketch:
 
     def shared_with(self, others: Iterable["Sketch"]) -> set[int]:
         """Return the checksums of payer, payee and amount (`keys`) that also occur in one of the `others`."""
-        shared, theirs = set[int](), [other.keys for other in others]
+        shared = set[int]()
+        theirs = [other.keys for other in others]
         step = max(_PART_KEYS_MIN, len(self.keys) // _PARTS_MAX + 1)
         for start in range(0, len(self.keys) if theirs else 0, step):
             shared.update(*map(set(self.keys[start : start + step]).intersection, theirs))

@@ -174,7 +174,8 @@ class PaymentForm:
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer:
         invalid = CreateTransferResult
-        debit_account, credit_account = fields["debit_account"].strip(), fields["credit_account"].strip()
+        debit_account = fields["debit_account"].strip()
+        credit_account = fields["credit_account"].strip()
         given_id = fields.get("id")
         if self.make_id and given_id is not None and not given_id.strip():
             given_id = None

@@ -123,6 +123,8 @@ class LegacyIds:
 
     def _resize(self, keys: int) -> None:
         """Resize the hash table to take `keys` keys in total, at which point it is two thirds full."""
-        old, self._seen, self._free_slots = self._seen, array("Q", [0]) * (keys * 3 // 2 + 1), keys
+        old = self._seen
+        self._seen = array("Q", [0]) * (keys * 3 // 2 + 1)
+        self._free_slots = keys
         for key in filter(None, old):
             self._is_new(key)

@@ -143,7 +143,9 @@ async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None
     If given, `see` is called with each batch of payments before the batch is stored, and may change the payments' ids.
     """
     options = source.options
-    checked, malformed, seen = CheckedBatches(options.noun, options.report_path.parent), Summary(), SeenIds()
+    checked = CheckedBatches(options.noun, options.report_path.parent)
+    malformed = Summary()
+    seen = SeenIds()
     try:
         for batch in source.batches(form):
             if see is not None:
@@ -167,7 +169,8 @@ async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None
     except BaseException:
         checked.close()
         raise
-    checked.malformed, checked.made_ids = malformed.rejected, form.made_ids
+    checked.malformed = malformed.rejected
+    checked.made_ids = form.made_ids
     return checked
 
 
@@ -211,7 +214,8 @@ class _PaymentIntake:
         self._use_register(source.content)
 
     def _use_register(self, content: str) -> None:
-        source, as_bytes = self._given, "" if self._original else self._given.copy.content
+        source = self._given
+        as_bytes = "" if self._original else self._given.copy.content
         self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=as_bytes)
         self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
 
@@ -234,7 +238,8 @@ class _PaymentIntake:
         That is needed after taking over an old release's work, after finding that the file is a copy of a known one,
         and after losing a race with another command.
         """
-        self._history, self._paid = await self._register.runs(), {}
+        self._history = await self._register.runs()
+        self._paid = {}
         found = choose_run(self._history, self._version, run_name=self._run_name)
         if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
             return None
@@ -244,7 +249,8 @@ class _PaymentIntake:
         choice = found if is_resumed else await self._begin(found)
         if choice is None:
             return None
-        run, earlier = choice.run, choice.earlier
+        run = choice.run
+        earlier = choice.earlier
         if run.is_over and not self._options.is_lenient:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
         if is_resumed or earlier or run.listed:
@@ -276,7 +282,8 @@ class _PaymentIntake:
         if choice.run.has_ids:
             return await self._begin_with_ids(choice, difference, is_original=is_original)
         like = await self._register.runs_like([*self._marks, *self._older.marks()])
-        run, other = choice.run, choose_run(like, self._version, run_name=self._run_name)
+        run = choice.run
+        other = choose_run(like, self._version, run_name=self._run_name)
         if other.run.begun_at:
             # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
             return None
@@ -291,7 +298,9 @@ class _PaymentIntake:
     async def _begin_with_ids(
         self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
     ) -> RunChoice | None:
-        run, earlier, checked = choice.run, choice.earlier, self._checked[-1]
+        run = choice.run
+        earlier = choice.earlier
+        checked = self._checked[-1]
         if (
             earlier
             and earlier[-1].has_ids
@@ -299,7 +308,8 @@ class _PaymentIntake:
             and not (difference.is_repeated and await self._register.is_recent(earlier[-1].begun_at))
         ):
             # None of the file's ids has been paid, so these are new payments and not a version of the earlier file.
-            run, earlier = replace(run, base=run.number), ()
+            run = replace(run, base=run.number)
+            earlier = ()
         if earlier:
             self._check_answer(earlier, difference, Overlap())
         else:
@@ -317,23 +327,27 @@ class _PaymentIntake:
 
         If another file begins in the meantime, the comparison is repeated.
         """
-        run, earlier = choice.run, choice.earlier
+        run = choice.run
+        earlier = choice.earlier
         since = earlier[-1].replaced_at if earlier else 0
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         comparison = OverlapSearch(recent, self._checked[-1], choice, self._options)
-        turn, notes = None, None
+        turn = None
+        notes = None
         while True:
             await recent.read()
             runs = (file.run for file in recent.files.values())
             if recent.turn == turn or any(one.history == run.history and one.number >= run.number for one in runs):
                 return None
-            turn, overlap = recent.turn, await comparison.overlap()
+            turn = recent.turn
+            overlap = await comparison.overlap()
             await self._ask(choice, difference, overlap, repeats=repeats)
             if overlap.unfinished:
                 await comparison.take_over(overlap.unfinished)
                 for name in (other.file for other in overlap.unfinished if not other.replaced_at):
                     self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")
-                before, overlap = overlap, await comparison.overlap()
+                before = overlap
+                overlap = await comparison.overlap()
                 if (overlap.paid, overlap.altered) != (before.paid, before.altered):
                     await self._ask(choice, difference, overlap, repeats=repeats)
             notes = notes or await self._notes(run, is_original=is_original)
@@ -371,7 +385,8 @@ class _PaymentIntake:
         known = {original.content, *(run.content for run in self._history)}
         if self._original or self._version.content in known or self._options.is_lenient:
             return False
-        self._original, self._given = original, self._source
+        self._original = original
+        self._given = self._source
         self._version = replace(self._version, content=original.content, lines=original.lines)
         self._use_register(original.content)
         return True
@@ -449,7 +464,8 @@ class _PaymentIntake:
 
     async def _lines(self, run: FileRun) -> CheckedBatches:
         make_id = self._older.make_id(run)
-        self._fingerprint, shift = FileFingerprint(), self._source.shift
+        self._fingerprint = FileFingerprint()
+        shift = self._source.shift
         numbers = self._original.numbers() if self._original else None
         number = (lambda _: next(numbers)) if numbers else shift.__add__
         checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
@@ -457,7 +473,8 @@ class _PaymentIntake:
         return checked
 
     def _see(self, batch: LineBatch) -> None:
-        payments, encode = cast("list[Transfer]", batch.events), msgspec.msgpack.encode
+        payments = cast("list[Transfer]", batch.events)
+        encode = msgspec.msgpack.encode
         contents = contents_of(payments)
         if self._version.has_ids:
             contents = [content + encode(each.id) for content, each in zip(contents, payments, strict=True)]

@@ -89,8 +89,11 @@ class LegacyAdoption:
     """Finds out what release a4edf80 has paid of one file, and registers a run that continues with the same ids."""
 
     def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
-        self._options, self._client, self._register = source.options, client, register
-        self._has_ids, self._line_count = source.has_ids, source.lines
+        self._options = source.options
+        self._client = client
+        self._register = register
+        self._has_ids = source.has_ids
+        self._line_count = source.lines
         name = source.options.run_name.encode(errors="backslashreplace").decode()
         # The old ids depend on the name's exact characters. Try both Unicode forms, since macOS splits up accents.
         self._names = list(
@@ -170,7 +173,8 @@ class LegacyAdoption:
                 await self._register.finish(begun, has_refused=has_refused, has_pending=progress.has_pending)
 
     async def _measure_progress(self, read: ReadBatches, name: str) -> LegacyProgress:
-        progress, before = LegacyProgress(name), (0, True)
+        progress = LegacyProgress(name)
+        before = (0, True)
         async for lines, found in self._look_up(self._lines(read, name)):
             unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
             for line, record in zip(lines, found, strict=True):
@@ -229,8 +233,12 @@ class OlderReleases:
         register: FileRegister,
         on_notice: Callable[[str], None],
     ) -> None:
-        self._given, self._form, self._options = given, form, given.options
-        self._client, self._register, self._on_notice = client, register, on_notice
+        self._given = given
+        self._form = form
+        self._options = given.options
+        self._client = client
+        self._register = register
+        self._on_notice = on_notice
         self._adoption = LegacyAdoption(given, client, register)
         # Set if a line of the file is in the ledger with the id and content that releases up to 0.2.0 parsed from it.
         self._was_paid_as_before = False
@@ -249,7 +257,8 @@ class OlderReleases:
 
     async def reading(self, choice: RunChoice) -> LineSource:
         """Return the parser to use for the file. If an older release began to pay the file, that release's is used."""
-        given, before = self._given, self._given.legacy_reading()
+        given = self._given
+        before = self._given.legacy_reading()
         if before is None:
             return given
         if choice.run.begun_at:
@@ -267,10 +276,12 @@ class OlderReleases:
         The current parser and that of release 0.2.0 can read different ids from a line. A file may have been paid
         partly with each, before and after an upgrade. Call this after `source` has been read.
         """
-        given, before = self._given, self._given.legacy_reading()
+        given = self._given
+        before = self._given.legacy_reading()
         if not (before and given.has_ids and (given.is_read_differently or source is not given)):
             return {}
-        ids, changed = dict[str, str](), self._changed(before)
+        ids = dict[str, str]()
+        changed = self._changed(before)
         while some := list(islice(changed, ITEMS_PER_REQUEST // 2)):
             found = await lookup_payments(
                 self._client, [one.id for pair in some for one in pair], self._options.patience_s
@@ -284,7 +295,9 @@ class OlderReleases:
 
     def _changed(self, before: LineSource) -> Iterator[tuple[Transfer, Transfer]]:
         """Yield (old, new) transfers for each line whose id or content differs between the old and new parser."""
-        number, now, today = 0, None, self._given.read(self._form)
+        number = 0
+        now = None
+        today = self._given.read(self._form)
         for line, then in before.read(self._form):
             while number < line:
                 number, now = next(today, (line, None))
@@ -321,7 +334,8 @@ class OlderReleases:
 
         Raises ConfigError if the user must confirm that first. `checked` is None if malformed lines were found.
         """
-        has_ids, is_lenient = self._given.has_ids, self._options.is_lenient
+        has_ids = self._given.has_ids
+        is_lenient = self._options.is_lenient
         # Release a4edf80 generated ids only for lines without one, so skip the search if every line has an id. An empty
         # id counts as malformed today, but that release may have paid the line.
         if not (has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient):

@@ -120,7 +120,9 @@ class RecentFiles:
     """
 
     def __init__(self, client: AsyncClient, register: FileRegister, *, deadline_s: float, since: int = 0) -> None:
-        self.client, self.register, self.deadline_s = client, register, deadline_s
+        self.client = client
+        self.register = register
+        self.deadline_s = deadline_s
         # The files are keyed by `FileRun.family`, which all versions of a file share.
         self.files: dict[tuple[str, int], RecentFile] = {}
         self._today = register.today
@@ -153,7 +155,9 @@ class RecentFiles:
 
         Return the runs that began or ended, and a map from each new sketch's digest to the pieces of its text.
         """
-        begun, ended, sketches = dict[tuple[str, int], FileRun](), set[tuple[str, int]](), dict[tuple[str, int], str]()
+        begun = dict[tuple[str, int], FileRun]()
+        ended = set[tuple[str, int]]()
+        sketches = dict[tuple[str, int], str]()
         parts = defaultdict[str, list[str]](list)
         query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
         with before_payments():
@@ -184,7 +188,8 @@ class RecentFiles:
         """
         if sketch := await self.register.sketch(run):
             return sketch
-        sketch, versions = Sketch(), await self.versions(run)
+        sketch = Sketch()
+        versions = await self.versions(run)
         async for payments in self.payments(versions):
             sketch.add(payments)
         if versions[-1].done_at:
@@ -276,8 +281,11 @@ class OverlapSearch:
     """
 
     def __init__(self, recent: RecentFiles, checked: CheckedBatches, choice: RunChoice, options: PayOptions) -> None:
-        self._recent, self._checked, self._options = recent, checked, options
-        self._run, self._last = choice.run, choice.earlier[-1] if choice.earlier else None
+        self._recent = recent
+        self._checked = checked
+        self._options = options
+        self._run = choice.run
+        self._last = choice.earlier[-1] if choice.earlier else None
         self._own_prefix = f"{choice.run.prefix}:"
         # The checksums of payer, payee and amount that occur both in this file and in another.
         self._shared = set[int]()
@@ -312,7 +320,8 @@ class OverlapSearch:
         A file without an id column loses all its unpaid ids, and gets new ones if it is run again. A file with an id
         column cannot get new ids, so it loses only those of the lines that it shares with this file.
         """
-        recent, submitter = self._recent, PaymentSubmitter(self._recent.client, is_retry=True)
+        recent = self._recent
+        submitter = PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
             await recent.register.record([(last.replaced_record_id, "")])
             for run in await recent.versions(last):
@@ -333,7 +342,8 @@ class OverlapSearch:
         return other.family != self._run.family and not was_compared
 
     async def _is_for_another_day(self, other: RecentFile) -> bool:
-        own_dates, their_dates = dates_in(self._run.file), dates_in(other.run.file)
+        own_dates = dates_in(self._run.file)
+        their_dates = dates_in(other.run.file)
         # The files can be for different days only if their names have different dates, and no other file has taken over
         # this file's unpaid lines.
         if not own_dates or not their_dates or own_dates & their_dates or (self._last and self._last.replaced_at):
@@ -343,7 +353,8 @@ class OverlapSearch:
             dates = dates_in(line.payment.reference)
             if dates & their_dates or (line.key in shared and not dates & own_dates):
                 return False
-        versions, is_dated = await self._recent.versions(other.run), False
+        versions = await self._recent.versions(other.run)
+        is_dated = False
         if not (versions[-1].through_at or versions[-1].done_at):
             return False
         tags = set(self._checked.sketch.count(shared)[1])
@@ -367,9 +378,12 @@ class OverlapSearch:
             together.update(their_keys)
         is_mostly_paid = 2 * (together & keys).total() > len(own.keys)
         replaced_at = self._last.replaced_at if self._last else 0
-        related, slight = [], []
+        related = []
+        slight = []
         for file, (their_keys, their_pairs) in zip(files, counts, strict=True):
-            matches, same, size = (their_keys & keys).total(), their_pairs & pairs, len(file.sketch.keys)
+            matches = (their_keys & keys).total()
+            same = their_pairs & pairs
+            size = len(file.sketch.keys)
             smaller = min(size, len(own.keys))
             is_many = 3 * same.total() >= smaller or same.total() > max(_FEW, smaller // 100)
             is_many |= 2 * matches > smaller or matches > max(2 * _FEW, smaller // 4)
@@ -398,7 +412,9 @@ class OverlapSearch:
 
     async def _distinctive(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
         """Return the (payment, reference) checksum `pairs` whose reference has a digit or is unique in the file."""
-        tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
+        tags = {tag for _, tag in pairs}
+        uses = Counter[str]()
+        references = dict[tuple[int, int], str]()
         async for _, payment, key, tag in self._lines():
             if tag in tags and (reference := normal_reference(payment.reference)):
                 uses[reference] += 1
@@ -407,7 +423,8 @@ class OverlapSearch:
         return {pair for pair, text in references.items() if uses[text] == 1 or any(map(str.isdigit, text))}
 
     async def _lines(self) -> AsyncIterator[_Line]:
-        keys, tags = iter(self._checked.sketch.keys), iter(self._checked.sketch.tags)
+        keys = iter(self._checked.sketch.keys)
+        tags = iter(self._checked.sketch.tags)
         for batch in self._checked:
             for line in map(_Line, batch.lines, cast("list[Transfer]", batch.events), keys, tags):
                 yield line
@@ -426,7 +443,8 @@ class OverlapSearch:
 
     async def _load(self, base: sqlite3.Connection, related: _Related) -> FileRun:
         versions = await self._recent.versions(related.file.run)
-        name, exponents = versions[-1].file, self._options.exponents
+        name = versions[-1].file
+        exponents = self._options.exponents
         async for payments in self._recent.payments(versions):
             rows = [
                 (each.id, *_values(each), describe_payment(each, "", exponents), name, related.is_copied)

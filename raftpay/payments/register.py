@@ -344,7 +344,8 @@ class FileRegister:
 
     async def paid(self, run: FileRun) -> dict[str, str]:
         """Read back what `record_paid` stored: a map from a line's id to the id with which another file has paid it."""
-        paid, own = dict[str, str](), _line_ids(run)
+        paid = dict[str, str]()
+        own = _line_ids(run)
         async for some in self._list(run.ids_prefix):
             paid |= {its: listed for listed, its in zip(some, own, strict=False) if listed != its}
         if next(own, None):
@@ -355,7 +356,8 @@ class FileRegister:
 
     async def record_sketch(self, run: FileRun, sketch: Sketch) -> tuple[str, str]:
         """Store the checksums of the run's payments. Return the (id, text) record that links them to the run."""
-        text, step = sketch.encode(), REFERENCE_LENGTH_MAX
+        text = sketch.encode()
+        step = REFERENCE_LENGTH_MAX
         name = digest(text)
         await self._record_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
         return f"file:{run.prefix}:sketch", name

@@ -59,7 +59,9 @@ def check_file(options: PayOptions) -> Summary:
     or the report's location is unusable, or if an id is repeated.
     """
     options.check()
-    summary, form, seen = Summary(), form_of(options), SeenIds()
+    summary = Summary()
+    form = form_of(options)
+    seen = SeenIds()
     with copy_of(options) as copy:
         report = RejectionReport(options.report) if options.report else None
         source = source_of(copy, options)
@@ -108,7 +110,8 @@ def _interrupts_deferred() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before, came = signal.getsignal(signal.SIGINT), False
+    before = signal.getsignal(signal.SIGINT)
+    came = False
 
     def note(_number: int, _frame: FrameType | None) -> None:
         nonlocal came
@@ -206,7 +209,8 @@ class PayRun:
         units, clock = await try_units_and_clock(self._options) or (None, None)
         self._options = replace(self._options, clock=clock)
         if units is not None:
-            self._options, self._knows_units = self._options.with_units(units), True
+            self._options = self._options.with_units(units)
+            self._knows_units = True
             for code, places in self._options.exponents.items():
                 if places and code not in units and code not in FIXED:
                     self._on_notice(
@@ -266,11 +270,16 @@ class PayRun:
                 self._report.close()
 
     async def _pay(self, opened: PreparedFile, client: AsyncClient) -> None:
-        summary, run = self.summary, opened.run
-        summary.made_ids, is_lenient = opened.batches.made_ids, self._options.is_lenient
+        summary = self.summary
+        run = opened.run
+        summary.made_ids = opened.batches.made_ids
+        is_lenient = self._options.is_lenient
         if run is not None:
-            summary.file, summary.has_ids, summary.is_adopted = run.file, run.has_ids, bool(run.adopted)
-            summary.begun_at, summary.done_at = run.begun_at, run.done_at
+            summary.file = run.file
+            summary.has_ids = run.has_ids
+            summary.is_adopted = bool(run.adopted)
+            summary.begun_at = run.begun_at
+            summary.done_at = run.done_at
             if run.is_over and not is_lenient:
                 summary.ending = "done_before"
                 # Remove any old report, because the lines that it lists may have been paid from another machine since.
@@ -296,7 +305,8 @@ class PayRun:
 
     async def _end_message(self, message: MessageSource, client: AsyncClient) -> None:
         summary = self.summary
-        summary.file, summary.is_message = f"MsgId {message.message.id}", True
+        summary.file = f"MsgId {message.message.id}"
+        summary.is_message = True
         summary.begun_at, summary.done_at, _ = message.record
         summary.is_repeat = summary.done_at > 0 and not summary.created
         if summary.ending == "done":
@@ -309,7 +319,8 @@ class PayRun:
 
         They may be gone if the ledger was restored from a backup, which a worker that started afterwards cannot notice.
         """
-        count, confirmed = 0, self.summary.created + self.summary.exists
+        count = 0
+        confirmed = self.summary.created + self.summary.exists
         try:
             for batch in opened.batches:
                 found = await client.lookup_accounts([event.id for event in batch.events])
@@ -323,7 +334,8 @@ class PayRun:
             raise data_loss_error(f"{confirmed - count:,} accounts are gone")
 
     async def _work(self, opened: PreparedFile) -> None:
-        options, summary = self._options, self.summary
+        options = self._options
+        summary = self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
         may_differ = bool(opened.run and opened.run.listed)
@@ -341,7 +353,8 @@ class PayRun:
         try:
             ending = await self._pool.run()
         except asyncio.CancelledError:
-            summary.ending, summary.may_have_happened = PoolEnding.STOPPED.name.lower(), True
+            summary.ending = PoolEnding.STOPPED.name.lower()
+            summary.may_have_happened = True
             raise
         finally:
             summary.seconds = loop.time() - self._started_at
@@ -368,15 +381,18 @@ class PayRun:
 
     def _answered(self, batch: LineBatch, results: bytes) -> None:
         now = asyncio.get_running_loop().time()
-        summary, form = self.summary, self._form
-        created, exists = results.count(form.created), results.count(form.exists)
+        summary = self.summary
+        form = self._form
+        created = results.count(form.created)
+        exists = results.count(form.exists)
         summary.created += created
         summary.exists += exists
         rejections = batch.rejections
         paid = batch.events
         if created + exists < len(results):
             pairs = list(zip(batch.events, batch.lines, results, strict=True))
-            in_ledger, why = (form.created, form.exists), status.rejection_reason if self._message else form.why
+            in_ledger = (form.created, form.exists)
+            why = status.rejection_reason if self._message else form.why
             paid = [event for event, _, number in pairs if number in in_ledger]
             refused = [
                 self._report.explain(Rejection(line, event.id, *why(number)))

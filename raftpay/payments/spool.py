@@ -82,7 +82,10 @@ def copy_file(path: Path, folder: Path) -> FileCopy:
     with _open_file(path) as source, contextlib.ExitStack() as unless_whole:
         before = os.fstat(source.fileno())
         is_pipe = not stat.S_ISREG(before.st_mode)
-        digest, lines, size, last = blake2b(digest_size=_DIGEST_BYTES), 0, 0, b"\n"
+        digest = blake2b(digest_size=_DIGEST_BYTES)
+        lines = 0
+        size = 0
+        last = b"\n"
         copy = _temporary(folder)
         unless_whole.callback(_close, copy)
         try:

@@ -104,7 +104,8 @@ class PaymentSubmitter:
         self, payments: Sequence[Transfer], answers: list[int], deadline_s: float
     ) -> tuple[list[int], list[str]]:
         """Follow each id that was refused before to its latest retry, and return the final results and ids."""
-        numbers, ids = [_CREATED] * len(payments), [payment.id for payment in payments]
+        numbers = [_CREATED] * len(payments)
+        ids = [payment.id for payment in payments]
         # The payments without a final result, by index. Each value is the transfer or `id_probe` last sent for it.
         open_ = {} if answers == numbers else dict(enumerate(payments))
         asked: set[int] = set()
@@ -119,7 +120,8 @@ class PaymentSubmitter:
                     asked.remove(place)
                     following[place] = replace(payments[place], id=sent.id)
                     continue
-                numbers[place], ids[place] = number, sent.id
+                numbers[place] = number
+                ids[place] = sent.id
                 if number in _SPENT:
                     later = next_id(sent.id)
                     if not self._is_retry:

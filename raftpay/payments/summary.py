@@ -123,6 +123,7 @@ class Summary:
 
     def count_totals(self, form: Form, events: Sequence[Transfer | Account]) -> None:
         for currency, group in groupby(sorted(events, key=_currency_of), _currency_of):
-            paid, own = self.totals.setdefault(currency, CurrencyTotal()), list(group)
+            paid = self.totals.setdefault(currency, CurrencyTotal())
+            own = list(group)
             paid.lines += len(own)
             paid.amount_minor += form.total_minor(own)

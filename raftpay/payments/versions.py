@@ -123,7 +123,8 @@ class MinHashes:
 
     def see(self, contents: Iterable[bytes]) -> None:
         """Add payments, each encoded by `content_of`."""
-        marks, new_hasher = self._smallest, self._empty.copy
+        marks = self._smallest
+        new_hasher = self._empty.copy
         limit = marks[-1] if len(marks) == MIN_HASHES_MAX else b"\xff" * _MIN_HASH_BYTES
         for content in contents:
             hasher = new_hasher()
@@ -176,7 +177,8 @@ class EarlierPayments:
         for run in runs:
             since = 0 if run.listed else runs[0].since
             spends_ids = is_final and not run.has_ids
-            submitter, line = PaymentSubmitter(client, is_retry=spends_ids), 2
+            submitter = PaymentSubmitter(client, is_retry=spends_ids)
+            line = 2
             async for ids in register.ids(run):
                 asked = [
                     register_record(each, "replaced by a later version") if spends_ids else id_probe(each)
@@ -211,7 +213,8 @@ class EarlierPayments:
         Call this after `take` was called for every line. Return False if one of the ids has been paid since `read`, in
         which case the comparison must be repeated.
         """
-        submitter, ids = PaymentSubmitter(client, is_retry=True), self._database.execute("SELECT given FROM unpaid")
+        submitter = PaymentSubmitter(client, is_retry=True)
+        ids = self._database.execute("SELECT given FROM unpaid")
         while some := ids.fetchmany(ITEMS_PER_REQUEST):
             notes = [register_record(given, "replaced by a later version") for (given,) in some]
             with before_payments():
@@ -270,7 +273,8 @@ class EarlierPayments:
         difference = self._difference
         (difference.gone,) = self._database.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
         query = "SELECT text FROM payment WHERE rowid = ? AND taken = 0"
-        altered, unpaid = [], self._unpaid
+        altered = []
+        unpaid = self._unpaid
         for rowid, (line, text) in self._altered.items():
             paid = self._database.execute(query, (rowid,)).fetchone()
             if paid:

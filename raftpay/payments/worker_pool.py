@@ -333,7 +333,8 @@ class WorkerPool:
     def _next_batch(self) -> LineBatch | None:
         if self._retry_queue:
             return heapq.heappop(self._retry_queue)[1]
-        batch, self._ready = self._ready or self._read_batch(), None
+        batch = self._ready or self._read_batch()
+        self._ready = None
         return batch
 
     def _read_batch(self) -> LineBatch | None:

@@ -101,9 +101,13 @@ class Engine:
     ) -> None:
         rng = rng or random.Random()
         self.now = now
-        self.options, self.log, self.snapshots = options, log, snapshots
-        self._transmit, self._on_role = send, on_role
-        self._on_members, self._on_hello_changed = on_members, on_hello_changed
+        self.options = options
+        self.log = log
+        self.snapshots = snapshots
+        self._transmit = send
+        self._on_role = on_role
+        self._on_members = on_members
+        self._on_hello_changed = on_hello_changed
         self.state = RaftState(options, log, now, self._role_changed)
         self.membership = Membership(options, log, now)
         self.timeouts = self.membership.timeouts
@@ -271,7 +275,8 @@ class Engine:
             self.applier.advance()
         self._advance_reads()
         self._invariants.check_state()  # Check now, so that a broken state is never saved in a snapshot.
-        divergence, snapshots = self.cross_checks.divergence, self.snapshots
+        divergence = self.cross_checks.divergence
+        snapshots = self.snapshots
         # Snapshot a possibly diverged ledger only if it is the last copy, and a gap in the log would prevent a restart.
         # That is safe, because a snapshot is validated when it is loaded.
         if snapshots is not None and (

@@ -42,10 +42,12 @@ class RaftEventLog:
     """Writes the log lines of one node's Raft events, at a limited rate."""
 
     def __init__(self, state: RaftState, journal: Journal) -> None:
-        self._state, self._journal = state, journal
+        self._state = state
+        self._journal = journal
         self._now = state.now
         # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_counted_s`.
-        self._allowance, self._counted_s = 0.0, float("-inf")
+        self._allowance = 0.0
+        self._counted_s = float("-inf")
         self._left_out = 0
         # The lines that `note_once` has logged since this node last got a leader.
         self._noted: set[str] = set()
@@ -68,7 +70,8 @@ class RaftEventLog:
             return
         self._allowance -= 1
         if self._left_out:
-            text, self._left_out = f"{text} ({self._left_out:,} earlier events were not logged)", 0
+            text = f"{text} ({self._left_out:,} earlier events were not logged)"
+            self._left_out = 0
         log_line(
             logger,
             logging.INFO,

@@ -119,9 +119,12 @@ class Handover:
         health: HealthMonitor,
         step_aside_policy: StepAsidePolicy,
     ) -> None:
-        self._engine, self._until, self._successors = engine, until, successors
+        self._engine = engine
+        self._until = until
+        self._successors = successors
         self._now = engine.now
-        self._health, self._step_aside_policy = health, step_aside_policy
+        self._health = health
+        self._step_aside_policy = step_aside_policy
         # Each of these is called when this node asks another node to take over because this one is unhealthy.
         self.on_step_aside: list[Callable[[], None]] = []
         # The members that should not lead, according to the latest health check in this term.
@@ -134,7 +137,8 @@ class Handover:
         self._healthy_since_s = self._now()
         self._task: asyncio.Task[None] | None = None
         # The node that was last asked to take over, and the earliest time for the next request.
-        self._asked, self._next_s = "", float("-inf")
+        self._asked = ""
+        self._next_s = float("-inf")
         self._pending_until_s = self._partial_next_s = float("-inf")
         # The node with all history that this one last handed over to, and the term and time at which it did.
         self._handed_to = "", 0, float("-inf")
@@ -153,7 +157,8 @@ class Handover:
 
     async def to_another(self, timeout_s: float) -> bool:
         """Hand over to an up-to-date follower, trying healthy and preferred ones first. Return whether it worked."""
-        others, preferred = self._engine.membership.other_voters, self._engine.membership.preferred_leaders
+        others = self._engine.membership.other_voters
+        preferred = self._engine.membership.preferred_leaders
         lacks_history = self._engine.membership.history.is_known_partial
         ranked = sorted(others, key=lambda name: (lacks_history(name), name in self._unfit, name not in preferred))
         return await self.to_one_of(ranked, timeout_s)
@@ -182,7 +187,8 @@ class Handover:
 
         `may_go` is awaited once that node has caught up. If it returns False, the handover is cancelled.
         """
-        engine, term = self._engine, self._engine.term
+        engine = self._engine
+        term = self._engine.term
         if engine.role != LEADER:
             return False
 
@@ -232,7 +238,8 @@ class Handover:
 
         Why an entry waits does not matter. It may need a damaged file, a disk that hangs, or memory that is not freed.
         """
-        engine, peers = self._engine, self._health.peers
+        engine = self._engine
+        peers = self._health.peers
         has_applied = engine.applied_index != self._applied_index
         self._applied_index = engine.applied_index
         if self._health.own.has_lost_files:
@@ -259,7 +266,8 @@ class Handover:
             self._clock_right_s = self._undisputed_s = self._now()
             self._healthy_since_s = self._now()
             self._step_aside_policy.begin_term(self._clock_right_s)
-            self._unfit, self._engine.timeouts.distance_us = [], 0
+            self._unfit = []
+            self._engine.timeouts.distance_us = 0
         self._hand_over_if_clock_wrong()
         self._hand_over_if_disputed()
         self.hand_over_if_not_preferred()
@@ -268,7 +276,8 @@ class Handover:
 
     def _hand_over_if_partial(self) -> None:
         """Hand over to a voter that has all history if this node lacks some, and so must refuse some requests."""
-        engine, membership = self._engine, self._engine.membership
+        engine = self._engine
+        membership = self._engine.membership
         if not membership.history.is_partial or self.is_pending or self._now() < self._partial_next_s:
             return
         near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
@@ -305,7 +314,8 @@ class Handover:
 
     def _hand_over_if_clock_wrong(self) -> None:
         """Hand over to a node whose clock is right, if this node's clock is wrong."""
-        clocks, options = self._engine.cross_checks.clocks, self._engine.options
+        clocks = self._engine.cross_checks.clocks
+        options = self._engine.options
         if not self._engine.is_ready or not clocks.is_off(options.name):
             self._clock_right_s = self._now()
             return
@@ -331,7 +341,9 @@ class Handover:
 
     def step_aside_if_sick(self) -> None:
         """Hand over if this leader performs clearly worse than a healthy node. Called once a second."""
-        engine, name, own = self._engine, self._engine.options.name, self._health.own
+        engine = self._engine
+        name = self._engine.options.name
+        own = self._health.own
         if not self._is_leading or not engine.is_ready:
             return
         survey = HealthSurvey(self._health.peers | {name: own}, voters(engine.membership.members))
@@ -379,7 +391,8 @@ class Handover:
 
     async def _quiet_round_trip_s(self) -> float:
         """Measure the round trip to a majority once no entries are in flight. Return 0 if leadership was lost."""
-        engine, errors = self._engine, list[Exception | None]()
+        engine = self._engine
+        errors = list[Exception | None]()
         connected = engine.replication.connected()
         await self._until(lambda: all(engine.match_index(peer) == engine.last_index for peer in connected))
         begun_s = self._now()
@@ -389,7 +402,8 @@ class Handover:
 
     def hand_over_if_unreached(self) -> None:
         """Hand over if clients reach followers, but none reaches this leader. Called once a second."""
-        engine, policy = self._engine, self._step_aside_policy
+        engine = self._engine
+        policy = self._step_aside_policy
         reached = self._health.clients.end_second(self._health.peers, is_leading=self._is_leading)
         if not reached or not engine.options.steps_aside or not policy.may_step_aside(self._now()):
             return
@@ -403,7 +417,8 @@ class Handover:
 
     def hand_over_if_not_preferred(self) -> None:
         """Hand over to a preferred leader once it has been fit for a while."""
-        health, preferred = self._health, self._engine.membership.preferred_leaders
+        health = self._health
+        preferred = self._engine.membership.preferred_leaders
         if not preferred or self._engine.options.name in preferred:
             return
         if self._now() < max(health.returned_at_s, health.peer_returned_at_s) + _PREFERRED_EVERY_S:
@@ -418,7 +433,8 @@ class Handover:
 
     def _fit_successors(self) -> list[str]:
         """Return the healthy voters that have all history, and whose pings a majority with right clocks answers."""
-        engine, membership = self._engine, self._engine.membership
+        engine = self._engine
+        membership = self._engine.membership
         if not engine.may_answer or self.is_pending:
             return []
         peers = self._health.peers

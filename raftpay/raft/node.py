@@ -89,7 +89,8 @@ class RaftNode:
         snapshots: SnapshotParts | None = None,
     ) -> None:
         assert snapshots is not None or journal.first_index == 1
-        self.options, self._journal = options, journal
+        self.options = options
+        self._journal = journal
         self._parts = parts or RaftParts()
         self._now = self._parts.now
         # Each of these is called on the event loop with the new role: "leader", "follower" or "candidate".
@@ -322,7 +323,8 @@ class RaftNode:
         return self._engine.membership.addresses(self._engine.commit_index)
 
     def peers(self) -> list[PeerStatus]:
-        engine, membership = self._engine, self._engine.membership
+        engine = self._engine
+        membership = self._engine.membership
         return [
             PeerStatus(name, name in membership.other_voters, name in engine.state.reached, engine.match_index(name))
             for name in membership.others
@@ -454,7 +456,8 @@ class RaftNode:
     @property
     def waits_for(self) -> str:
         """Return a message for the operator on why this node cannot take part in the cluster, or "" if it can."""
-        why, refusal = self._engine.bootstrapper.waits_for, self._transport.refusal()
+        why = self._engine.bootstrapper.waits_for
+        refusal = self._transport.refusal()
         mismatch = version_problem(refusal)
         return (mismatch or refusal or why) if why else (self.dispute or mismatch)
 

@@ -79,8 +79,12 @@ class HealthMonitor:
         history: HistoryCopies,
     ) -> None:
         self._now = now
-        self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
-        self._pinged, self._send, self._asides = pinged, send, asides
+        self._tick_s = tick_s
+        self._cpu_s = cpu_s
+        self._sent_bytes = sent_bytes
+        self._pinged = pinged
+        self._send = send
+        self._asides = asides
         self.history = history
         self.clients = ClientTraffic()
         # When this node, and when any of its peers, last asked a preferred leader to take over.
@@ -91,7 +95,9 @@ class HealthMonitor:
         # Each of these is called once a second, after the statistics and timings have been updated.
         self.on_second: list[Callable[[], None]] = []
         # The durations of fsyncs, commits and timer delays. A commit runs from its oldest request to its result.
-        self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
+        self.fsyncs = Timings()
+        self.commits = Timings()
+        self.loop_delays = Timings()
         # The round trips of pings and heartbeats to each peer, including the time spent in both processes.
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
         # By peer: the latest health report in `_reported`, recent ping round trips in `_answers`, with arrival times.
@@ -103,7 +109,8 @@ class HealthMonitor:
 
     def start(self, host: RaftHost) -> None:
         self._host = host
-        self._ticked_s, self._used_s = self._now(), self._cpu_s()
+        self._ticked_s = self._now()
+        self._used_s = self._cpu_s()
         self._ping_due_s = self._ticked_s + PING_EVERY_S
         self._begin_second()
 
@@ -124,12 +131,14 @@ class HealthMonitor:
         return [peer for peer in self._pinged() if peer not in known]
 
     def tick(self) -> None:
-        now_s, used_s = self._now(), self._cpu_s()
+        now_s = self._now()
+        used_s = self._cpu_s()
         late_s = max(0.0, now_s - self._ticked_s - self._tick_s)
         self.loop_delays.add(late_s)
         if late_s > TIMER_S:
             self._stalled_s += max(0.0, late_s - TIMER_S - (used_s - self._used_s))
-        self._ticked_s, self._used_s = now_s, used_s
+        self._ticked_s = now_s
+        self._used_s = used_s
         if now_s < self._ping_due_s:
             return
         self._ping_due_s = max(self._ping_due_s + PING_EVERY_S, now_s + PING_EVERY_S / 2)
@@ -281,15 +290,18 @@ class HealthSurvey:
         if not ends:
             return inf
         late_s = self.health[one].late_s + self.health[other].late_s
-        shortest_s, answer_s = min(link.round_trip_s for link in ends), min(link.answer_s for link in ends)
+        shortest_s = min(link.round_trip_s for link in ends)
+        answer_s = min(link.answer_s for link in ends)
         return max(0.0, shortest_s - late_s, answer_s - 3 * late_s - JITTER_S)
 
     def _is_starved(self, name: str, *, beside: str) -> bool:
-        own, other = self.health[name], self.health[beside]
+        own = self.health[name]
+        other = self.health[beside]
         return own.stalled >= max(STALLED_MIN, STALLED_TIMES_BUSY * own.busy, STALLED_TIMES_PEER * other.stalled)
 
     def _has_slower_disk(self, name: str, *, beside: str) -> bool:
-        own, other = self.health[name], self.health[beside]
+        own = self.health[name]
+        other = self.health[beside]
         is_comparable = other.fsync_s > 0 and own.sent_bytes_s < BULK_BYTES_S
         return is_comparable and own.fsync_s - own.late_s >= max(FSYNC_MIN_S, FSYNC_TIMES_PEER * other.fsync_s)
 
@@ -301,7 +313,8 @@ class StepAsidePolicy:
     """
 
     def __init__(self, name: str, sick_s: float) -> None:
-        self._name, self._sick_s = name, sick_s
+        self._name = name
+        self._sick_s = sick_s
         # For each recent second of this term, the members that were clearly healthier than this node.
         self._better: deque[list[str]] = deque(maxlen=max(1, ceil(sick_s)))
         self._own_asides_s: list[float] = []
@@ -318,7 +331,9 @@ class StepAsidePolicy:
     def begin_term(self, now_s: float) -> None:
         """Forget the health observations of earlier terms, because this node has just become the leader."""
         self._better.clear()
-        self._led_since_s, self._well_s, self._has_asked = now_s, 0, False
+        self._led_since_s = now_s
+        self._well_s = 0
+        self._has_asked = False
 
     def successors(self, survey: HealthSurvey, now_s: float) -> list[str]:
         """Return the members to which this leader should hand over now, best first. Call it once a second."""
@@ -352,7 +367,8 @@ class StepAsidePolicy:
         """Record that this node has asked another to take over. It then avoids leading for a while."""
         self._rests_until_s = now_s + self._grown_s(REST, now_s)
         self._own_asides_s = [*self._remembered(now_s), now_s]
-        self._latest_aside_s, self._has_asked = now_s, True
+        self._latest_aside_s = now_s
+        self._has_asked = True
 
     def was_busy(self, now_s: float) -> None:
         """Postpone the next attempt to step aside, because this node's own traffic had made its links look slow."""

@@ -27,8 +27,11 @@ class ProgressWatch:
         replication: Replication,
         snapshots: Snapshotter | None,
     ) -> None:
-        self._events, self._state, self._membership = events, state, membership
-        self._replication, self._snapshots = replication, snapshots
+        self._events = events
+        self._state = state
+        self._membership = membership
+        self._replication = replication
+        self._snapshots = snapshots
         self._now = state.now
         self._looked_s = float("-inf")
         # For each peer: (whether it is connected, the time at which that last changed).
@@ -37,7 +40,8 @@ class ProgressWatch:
         self._unconnected: set[str] = set()
         self._silent: set[str] = set()
         # To measure lag, note the leader's commit index and the time. Both are renewed once that index is applied here.
-        self._goal, self._goal_s = 0, 0.0
+        self._goal = 0
+        self._goal_s = 0.0
         # When the current catch-up began, or None if this node is not catching up.
         self._catch_up_s: float | None = None
         self._progress_due_s = 0.0
@@ -58,14 +62,17 @@ class ProgressWatch:
         """Start logging a catch-up at a leader's first heartbeat, because `tick` could miss a short one."""
         if not self._events.is_on:
             return
-        self._goal, self._goal_s = commit_index, self._now()
+        self._goal = commit_index
+        self._goal_s = self._now()
         if commit_index > last_index and self._catch_up_s is None:
             self._catch_up_s = self._goal_s
             self._log_progress(commit_index, self._goal_s)
 
     def _look_at_peers(self, now_s: float) -> None:
-        others, timeout_s = self._membership.others, self._membership.timeouts.election_timeout_max_s
-        before, self._connections = self._connections, {}
+        others = self._membership.others
+        timeout_s = self._membership.timeouts.election_timeout_max_s
+        before = self._connections
+        self._connections = {}
         self._unconnected.intersection_update(others)
         self._silent.intersection_update(self._replication.followers)
         for peer in others:
@@ -96,7 +103,8 @@ class ProgressWatch:
             if self._catch_up_s is not None and is_current:
                 self._events.note("caught_up", f"has caught up after {now_s - self._catch_up_s:.2f} s")
                 self._catch_up_s = self._logged_index = None
-            self._goal, self._goal_s = commit_index, now_s
+            self._goal = commit_index
+            self._goal_s = now_s
         elif self._catch_up_s is None and now_s - self._goal_s > _BEHIND_S:
             self._catch_up_s = self._progress_due_s = now_s
         if self._catch_up_s is not None and now_s >= self._progress_due_s:

@@ -173,7 +173,8 @@ def shared_until(old: Ledger, new: LedgerReader) -> int:
     A transfer with the same id and timestamp in both ledgers was made before the recovery, and so was everything before
     it. Imported transfers prove nothing, because their senders choose the timestamps.
     """
-    low, high = 0, old.time + 1
+    low = 0
+    high = old.time + 1
     while low < high:
         middle = (low + high) // 2
         asked = (TransferQuery(time_from=middle, time_to=high - 1, limit=limit) for limit in (_PROBED, QUERY_LIMIT_MAX))
@@ -204,8 +205,11 @@ class LedgerComparison:
     """Classifies the transfers that differ between the old and the new ledger, one page at a time."""
 
     def __init__(self, old: Ledger, new: LedgerReader, certain_until: int, now_ns: int, *, trusts_ids: bool) -> None:
-        self._old, self._new, self._trusts_ids = old, new, trusts_ids
-        self._certain_until, self._now_ns = certain_until, now_ns
+        self._old = old
+        self._new = new
+        self._trusts_ids = trusts_ids
+        self._certain_until = certain_until
+        self._now_ns = now_ns
         # The payments of the new ledger that the old ledger does not have.
         self._payments_since = _PaymentFilter(lambda one: (one.debit_account, one.credit_account, one.amount))
         # The pairs of accounts, in either direction, with a payment or hold that the old ledger does not have.
@@ -309,7 +313,8 @@ class LedgerComparison:
         taken = self._transactions_among([record.id for record in missing if self._has_transactions])
         self._replaced |= self._replaced_runs(records)
         for then in records:
-            follows_link, self._is_linked = self._is_linked, bool(then.flags & _LINKED) and then.debit_account != FILES
+            follows_link = self._is_linked
+            self._is_linked = bool(then.flags & _LINKED) and then.debit_account != FILES
             now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
             if now is not None and _is_shared(then, now):
                 continue
@@ -377,7 +382,8 @@ class LedgerComparison:
 
     def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> TransferFinding:
         """Classify a lost transfer. `target` is the new ledger's transfer that it posts, voids or reverses."""
-        flags, target_status = then.flags, "" if target is None else self.pending_status(target)
+        flags = then.flags
+        target_status = "" if target is None else self.pending_status(target)
         if is_conclusion(then):
             return TransferFinding(TransferFate.NOTHING, then, why="`raftpay pay` records it again by itself")
         if flags & PENDING and self._is_released(then.id):
@@ -515,7 +521,8 @@ def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
     Two differences that `--apply` can cause are ignored: a missing link to the hold, and a value date on only one side.
     """
     if then.flags & (POST | VOID) and not now.target_id:
-        flags, amount = then.flags & ~(POST | VOID | KEEP_REST | ADJUST), 0 if then.flags & VOID else then.amount
+        flags = then.flags & ~(POST | VOID | KEEP_REST | ADJUST)
+        amount = 0 if then.flags & VOID else then.amount
         then = replace(then, flags=flags, target_id="", amount=amount, timeout_s=0, hold_total=0)
     if then.value_date and now.value_date and then.value_date != now.value_date:
         return False

@@ -39,7 +39,8 @@ class ComparedLoss:
 
     @classmethod
     def of(cls, old: RebuiltLedger, new: Ancestry) -> "ComparedLoss":
-        losses, is_bypassed = new.losses or [], new.bypassed_successor(old) != 0
+        losses = new.losses or []
+        is_bypassed = new.bypassed_successor(old) != 0
         place = next((at for at, one in enumerate(losses) if one.bootstrap_id == old.bootstrap_id), len(losses))
         loss = losses[place] if place < len(losses) else None
         # A ledger that was closed for its successor acknowledged nothing after its closing entry.

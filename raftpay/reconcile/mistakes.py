@@ -35,7 +35,8 @@ class MistakeFilter:
         self, mistakes: Collection[str], unaffected: Collection[str] = (), *, known: Collection[str] = ()
     ) -> None:
         self.is_named = bool(mistakes)
-        self._ids, self._unaffected = {*mistakes, *known}, set(unaffected)
+        self._ids = {*mistakes, *known}
+        self._unaffected = set(unaffected)
         self._prefixes = [name.removesuffix("*") for name in mistakes if name.endswith("*")]
         self._unseen = dict.fromkeys(mistakes)
         # These map each withheld transfer, and each account that it funded or drained, to the mistake that caused it.
@@ -112,7 +113,8 @@ class MistakeFilter:
         return next(filter(None, causes), "")
 
     def _follow(self, then: TransferRecord, cause: str) -> None:
-        funded, drained = then.credit_account, then.debit_account
+        funded = then.credit_account
+        drained = then.debit_account
         if then.flags & TransferFlag.VOID_PENDING:
             funded, drained = drained, funded
         # Withholding a refund of a mistake leaves the account no poorer, so its later payments need not be withheld.

@@ -141,13 +141,17 @@ class _Planner(LedgerComparison):
             # The plan reads the change feed, which is complete only from command version 4. An empty command upgrades
             # an older ledger to that version.
             old.apply(Command(old.time + 1, []))
-        self._live, self._choices, self._mistake_filter = new, choices, choices.mistake_filter()
+        self._live = new
+        self._choices = choices
+        self._mistake_filter = choices.mistake_filter()
         self._since = max(0, shared_until(old, new) - 1)
         # The verdict for each transfer id, and each ("account", id), that will not be replayed.
         self._absent: dict[str | tuple[str, str], PlanVerdict] = {}
         # `_differs_from` is the first value date on which the two ledgers' totals will differ. `_expired` has, for each
         # expired hold on the current page, the id of the last request that placed or changed it.
-        self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
+        self._calendar = Calendar.of(old.settings)
+        self._differs_from = DAY_MAX
+        self._expired = set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
         # Maps each lost capture of the current page to its hold, if that hold has ended in the new ledger.
         self._ended_holds: dict[str, TransferRecord] = {}
@@ -227,7 +231,8 @@ class _Planner(LedgerComparison):
 
     def _moves_to_today(self, record: TransferRecord) -> bool:
         """Return whether to redate the transfer to today: its day is closed, or precedes the payment it reverses."""
-        day, earliest = self._counted_on(record), 0
+        day = self._counted_on(record)
+        earliest = 0
         if day >= self._today:
             return False
         if record.flags & REVERSAL and (target := self._old.lookup_transfers([record.target_id])[0]):
@@ -241,7 +246,8 @@ class _Planner(LedgerComparison):
         return max(map(day_number, map(date.fromisoformat, days)), default=0)
 
     def _of_period(self, item: PlanItem, change: SetSetting) -> PlanItem:
-        is_lock, number = item.kind == CLOSINGS, int(change.value)
+        is_lock = item.kind == CLOSINGS
+        number = int(change.value)
         if is_lock and number <= self._closed:
             return item.with_verdict(PlanVerdict.OMITTED, "That day is closed in the new ledger already")
         if not is_lock and self._closed:
@@ -305,12 +311,16 @@ class _Planner(LedgerComparison):
     def _change(
         self, unit: list[Change], now: AccountRecord | None, subjects: dict[int, AuditSubject]
     ) -> Iterator[PlanItem]:
-        event, act, affected = unit[0], unit[-1].act, affected_by(unit[0], subjects)
+        event = unit[0]
+        act = unit[-1].act
+        affected = affected_by(unit[0], subjects)
         times = self._decided.get(affected, set())
         if event.time in times or (not event.by and now is not None and _is_in_force(event, now)):
             return
-        change, name = effect_of(event, subjects, self._old), affected.name
-        ids, kind = [name, *([audit_id(event.time)] if act else [])], "account changes" if event.account_id else "acts"
+        change = effect_of(event, subjects, self._old)
+        name = affected.name
+        ids = [name, *([audit_id(event.time)] if act else [])]
+        kind = "account changes" if event.account_id else "acts"
         kind = CLOSINGS if affected.kind == SubjectKind.PERIOD_LOCK else kind
         item = PlanItem(kind, ids, self._step(unit, change), what=act or describe(event))
         if change is None:
@@ -397,14 +407,17 @@ class _Planner(LedgerComparison):
                 why = f"{REPEATED_TOO_LATE}. Refund what was not owed, then add --skip"
                 yield PlanItem(_REPEATS, ids, None, PlanVerdict.LEFT, why, records)
             return
-        kind, day = _kind_of(records, whole), min(map(self._counted_on, records))
+        kind = _kind_of(records, whole)
+        day = min(map(self._counted_on, records))
         if moved := [record.id for record in records if self._moves_to_today(record)]:
             self._new_days.update(dict.fromkeys(ids if whole else moved, self._today))
-            kind, self._differs_from = REDATED, min(self._differs_from, day)
+            kind = REDATED
+            self._differs_from = min(self._differs_from, day)
         item = PlanItem(kind, ids, self._made_again(records, whole), records=records)
         verdict, why = self._obstacle(legs, revised)
         if verdict is PlanVerdict.BRING and not spent.isdisjoint(ids):
-            verdict, why = PlanVerdict.LEFT, "The new ledger has refused its id: pay it anew if it is still owed"
+            verdict = PlanVerdict.LEFT
+            why = "The new ledger has refused its id: pay it anew if it is still owed"
         yield self._unless_doubtful(item, revised) if verdict is PlanVerdict.BRING else item.with_verdict(verdict, why)
 
     def _obstacle(self, legs: list[TransferFinding], revised: list[TransferFinding]) -> tuple[PlanVerdict, str]:
@@ -445,7 +458,8 @@ class _Planner(LedgerComparison):
         for place, event in enumerate(events):
             if (hold := self._ended_holds.get(event.id)) and self.pending_status(hold) != "expired":
                 events[place] = _without_hold(event)
-        expired, by = [one.id for one in records if one.id in self._expired], records[0].by
+        expired = [one.id for one in records if one.id in self._expired]
+        by = records[0].by
         day = 0 if records[0].debit_account == FILES else self._calendar.day_of(records[0].timestamp)
         if whole is None:
             return Step(CreateTransfers(events, by), expired=expired, day=day)
@@ -463,7 +477,8 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
             "an event that is skipped here would be permanently lost"
         )
         yield from page.items
-        at, time = after, time if "@" in page.cursor else 0
+        at = after
+        time = time if "@" in page.cursor else 0
 
 
 def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
@@ -509,7 +524,8 @@ def _is_revocation(change: Effect) -> bool:
 
 
 def _as_opened(then: AccountRecord, *, is_last: bool) -> Account:
-    flags, metadata = then.flags & ~LINKED if is_last else then.flags, then.metadata or None
+    flags = then.flags & ~LINKED if is_last else then.flags
+    metadata = then.metadata or None
     return Account(
         then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit, then.created_at, metadata
     )

@@ -121,17 +121,24 @@ def replay_plan(
 
 
 def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
-    batch, events, size_bytes, is_whole = list[PlanItem](), 0, 0, True
+    batch = list[PlanItem]()
+    events = 0
+    size_bytes = 0
+    is_whole = True
     for item in items:
         is_whole = is_whole and not (item.verdict is PlanVerdict.LEFT and item.records)
         if item.step is None or (_concludes(item) and not is_whole):
             continue
-        own_bytes, weight = len(msgspec.msgpack.encode(item.step)), item.step.weight
+        own_bytes = len(msgspec.msgpack.encode(item.step))
+        weight = item.step.weight
         if batch and (events + weight > _EVENTS_MAX or size_bytes + own_bytes > _BYTES_MAX):
             yield batch
-            batch, events, size_bytes = [], 0, 0
+            batch = []
+            events = 0
+            size_bytes = 0
         batch.append(item)
-        events, size_bytes = events + weight, size_bytes + own_bytes
+        events = events + weight
+        size_bytes = size_bytes + own_bytes
     yield batch
 
 
@@ -139,14 +146,17 @@ class _Sender:
     """Sends one plan to the new ledger, batch by batch."""
 
     def __init__(self, new: LiveLedger, planned_at: int, *, keeps_going: bool) -> None:
-        self._new, self._keeps_going = new, keeps_going
+        self._new = new
+        self._keeps_going = keeps_going
         # `is_stale` becomes true if the ledger has changed so that a new plan is needed.
-        self.planned_at, self.is_stale = planned_at, False
+        self.planned_at = planned_at
+        self.is_stale = False
         self.refused: list[PlanItem] = []
 
     def send(self, batch: list[PlanItem]) -> bool:
         """Send one batch of plan items, and return whether to continue with the next batch."""
-        waiting, size = deque(batch), len(batch)
+        waiting = deque(batch)
+        size = len(batch)
         while waiting:
             batch = [waiting.popleft() for _ in range(min(size, len(waiting)))]
             batch = [item for item in batch if not (self.refused and (_concludes(item) or item.kind == CLOSINGS))]

@@ -130,7 +130,8 @@ def reconcile(
     `mistake_filter` is None if the loss was accidental. `compare_transfers` explains the other arguments. Raises
     ConfigError if a named mistake is not among the differences.
     """
-    summary, order = ReconcileSummary(), _DecisionOrder(old)
+    summary = ReconcileSummary()
+    order = _DecisionOrder(old)
     if files is not None:
         files.units |= units_in(old.settings)
     for account in compare_accounts(old, new):
@@ -186,7 +187,8 @@ class _DecisionOrder:
 
     def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
         """Leave a lost transfer or transaction to the operator too, if it depends on an earlier undecided payment."""
-        fate, records = legs[0].fate, [leg.record for leg in legs]
+        fate = legs[0].fate
+        records = [leg.record for leg in legs]
         # Transfers that were withheld because of a mistake delay nothing here. mistakes.py tracks what depends on them,
         # and lets the operator overrule that with --unaffected.
         if fate not in (TransferFate.LOST, TransferFate.DECIDE) or (
@@ -251,7 +253,8 @@ class ReportFiles:
             table.close(is_complete=error is None)
 
     def add_account(self, found: AccountFinding) -> None:
-        then, now = found.then, found.now
+        then = found.then
+        now = found.now
         if now is not None and identity_of(now) != identity_of(then):
             self._decide("It had another currency, code, reference or flags", [], then.id)
         if now is not None and now.metadata != then.metadata:
@@ -355,7 +358,9 @@ class _OutputFile:
     def __init__(self, path: Path, columns: Sequence[str], units: Units = NO_UNITS) -> None:
         if path.exists():
             raise ConfigError(f"{path} exists and is not replaced: move it away, or name another file")
-        self.path, self._columns, self._units = path, columns, units
+        self.path = path
+        self._columns = columns
+        self._units = units
         self._partial = path.with_name(f"{path.name}.partial")
         self._file: TextIO | None = None
         self.count = 0

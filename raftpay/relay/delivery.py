@@ -37,20 +37,28 @@ class Delivery:
     """Queues the events for one webhook or NATS endpoint, sends them, and advances its cursor as they are confirmed."""
 
     def __init__(self, sender: Sender, position: EndpointPosition) -> None:
-        self.sender, self._position, self._name = sender, position, position.path.name
+        self.sender = sender
+        self._position = position
+        self._name = position.path.name
         self.confirmed = self.failures = 0
         # The earliest monotonic time for the next request. The receiver's Retry-After header sets it.
         self.not_before = -math.inf
-        self._in_flight, self._is_draining = 0, False
+        self._in_flight = 0
+        self._is_draining = False
         # The queue of events, starting with the oldest event that is not confirmed.
         self._waiting: deque[RelayEvent] = deque()
         self._waiting_bytes = 0
         self._failing: dict[str, int] = {}
-        self._added, self._removed = asyncio.Event(), asyncio.Event()
+        self._added = asyncio.Event()
+        self._removed = asyncio.Event()
 
     def reset(self) -> None:
-        self._waiting, self._waiting_bytes, self._failing, self._is_draining = deque(), 0, {}, False
-        self._position.progress.event, self._position.progress.is_stopped = "", False
+        self._waiting = deque()
+        self._waiting_bytes = 0
+        self._failing = {}
+        self._is_draining = False
+        self._position.progress.event = ""
+        self._position.progress.is_stopped = False
 
     async def drain(self) -> None:
         """Stop starting new requests, and wait for the requests in flight to finish."""
@@ -63,7 +71,8 @@ class Delivery:
 
         An error from `pages` is raised inside an ExceptionGroup.
         """
-        slots, latest = asyncio.Semaphore(self.sender.concurrency), dict[str, asyncio.Task[None]]()
+        slots = asyncio.Semaphore(self.sender.concurrency)
+        latest = dict[str, asyncio.Task[None]]()
         tasks = set[asyncio.Task[None]]()
 
         async def send_after(earlier: list[asyncio.Task[None]], event: RelayEvent) -> None:
@@ -102,7 +111,8 @@ class Delivery:
             await self._removed.wait()
 
     def _advance(self) -> None:
-        waiting, progress = self._waiting, self._position.progress
+        waiting = self._waiting
+        progress = self._position.progress
         while waiting and waiting[0].is_done:
             event = waiting.popleft()
             progress.cursor = event.cursor
@@ -119,12 +129,14 @@ class Delivery:
 
     async def deliver(self, events: Sequence[RelayEvent]) -> None:
         """Send the events, with retries, until at least the first event is confirmed."""
-        first, pause_s = events[0], PAUSE_S_FIRST
+        first = events[0]
+        pause_s = PAUSE_S_FIRST
         while not first.is_done:
             try:
                 await self._attempt(events[: self.sender.events_max])
             except DeliveryError as error:
-                wait_s, pause_s = pause_s * random.uniform(0.5, 1), min(2 * pause_s, PAUSE_S_MAX)
+                wait_s = pause_s * random.uniform(0.5, 1)
+                pause_s = min(2 * pause_s, PAUSE_S_MAX)
                 self.not_before = max(self.not_before, time.monotonic() + error.pause_s)
                 self.fail(first, str(error), retry_s=max(wait_s, error.pause_s))
                 await asyncio.sleep(wait_s)

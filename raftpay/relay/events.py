@@ -59,7 +59,8 @@ class RelayEvent(Struct, gc=False):
         """
         if len(self.body) <= max(size_bytes_max, SHORT_BYTES_MAX):
             return self.body
-        whole, after = msgspec.json.decode(self.body), cursor_before(self.cursor, self.kind)
+        whole = msgspec.json.decode(self.body)
+        after = cursor_before(self.cursor, self.kind)
         short = {key: whole[key] for key in _KEPT_IN_SHORT if key in whole}
         return msgspec.json.encode(
             short | {"is_truncated": True, "after": after, "fetch": f"/v1/changes?after={after}&limit=1&rewinds=true"}

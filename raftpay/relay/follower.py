@@ -48,7 +48,9 @@ class EventSource:
     """Reads the ledger's events for all endpoints. It refuses a test copy of a ledger, unless `allows_copy`."""
 
     def __init__(self, client: AsyncClient, *, allows_copy: bool) -> None:
-        self.client, self.encoder, self.allows_copy = client, ChangeEncoder(), allows_copy
+        self.client = client
+        self.encoder = ChangeEncoder()
+        self.allows_copy = allows_copy
 
     def check_real(self, *, is_copy: bool) -> None:
         if is_copy and not self.allows_copy:
@@ -74,8 +76,12 @@ class EndpointFollower:
     """Renews the lease that lets this relay serve one endpoint, and feeds the ledger's events to its delivery queue."""
 
     def __init__(self, source: EventSource, endpoint: Endpoint, sender: Sender, position: EndpointPosition) -> None:
-        self._source, self._endpoint, self._takes = source, endpoint, cache(endpoint.takes)
-        self.name, self.position, self.delivery = position.path.name, position, Delivery(sender, position)
+        self._source = source
+        self._endpoint = endpoint
+        self._takes = cache(endpoint.takes)
+        self.name = position.path.name
+        self.position = position
+        self.delivery = Delivery(sender, position)
         # The error that says why the endpoint's cursor cannot be used, or None if it can.
         self.lost: Rejected | None = None
         # `Relay.reload` puts a sender with new secrets here, and `_step` then replaces the current sender with it.
@@ -92,7 +98,8 @@ class EndpointFollower:
 
     async def run(self) -> None:
         """Follow the ledger until cancelled. Then wait for the requests in flight, and release the endpoint's lease."""
-        position, task = self.position, asyncio.current_task()
+        position = self.position
+        task = asyncio.current_task()
         assert task is not None
         try:
             # Test for cancellation explicitly, because the NATS library can swallow a CancelledError.
@@ -115,17 +122,20 @@ class EndpointFollower:
         if self.next_sender is not None:
             await self._halt()
             await self.delivery.sender.aclose()
-            self.delivery.sender, self.next_sender = self.next_sender, None
+            self.delivery.sender = self.next_sender
+            self.next_sender = None
             if self.resumes_with_next_sender:
                 self.resumes_with_next_sender = False
                 self._end_stop()
         if self.position.is_due:
             await self._report()
         if self._sending is None and self.position.is_held:
-            self.lost, self._sending = None, asyncio.create_task(self._send())
+            self.lost = None
+            self._sending = asyncio.create_task(self._send())
 
     async def _report(self) -> None:
-        position, lineage = self.position, self.position.reply.lineage
+        position = self.position
+        lineage = self.position.reply.lineage
         try:
             await position.report(self._source.client)
         except (NotCommitted, OutcomeUnknown) as error:
@@ -135,7 +145,8 @@ class EndpointFollower:
         orders = record.orders if record else self._orders
         if not position.is_mine or orders != self._orders or position.reply.lineage != lineage:
             await self._halt()
-            self._orders, self.delivery.not_before = orders, -math.inf
+            self._orders = orders
+            self.delivery.not_before = -math.inf
         if position.is_mine and position.progress.cursor:
             alone = (
                 "following; the cluster cannot keep this position, so run only one relay. It needs a token that was "
@@ -176,7 +187,9 @@ class EndpointFollower:
 
     async def _begin(self) -> None:
         """Choose the starting position for an endpoint that has no stored position yet."""
-        position, after, namesake = self.position, self._endpoint.after, self.position.reply.namesake
+        position = self.position
+        after = self._endpoint.after
+        namesake = self.position.reply.namesake
         page = await self._source.page(after)
         position.progress.cursor = page.cursor if after == "end" else after
         position.progress.lineage = _lineage_of(page)
@@ -217,7 +230,8 @@ class EndpointFollower:
 
         A replay never moves the cursor forward, unless the current cursor does not exist in this ledger.
         """
-        progress, orders = self.position.progress, self._orders
+        progress = self.position.progress
+        orders = self._orders
         if orders.replay_time <= progress.replayed:
             return
         page = await self._source.page(f"@{orders.replay_from}")
@@ -229,13 +243,15 @@ class EndpointFollower:
             cursor = min(progress.cursor, cursor, key=order_of)
         except CursorLost as lost:
             cursor = min(lost.rewind_to or cursor, cursor, key=order_of)
-        progress.cursor, progress.replayed = cursor, orders.replay_time
+        progress.cursor = cursor
+        progress.replayed = orders.replay_time
         log_line(_log, logging.INFO, "replaying", endpoint=self.name, after=cursor)
 
     async def _rewind(self) -> None:
         """Send `ledger.rewound` for each data loss that is new to the receiver. Raises CursorLost if it cannot."""
         progress = self.position.progress
-        cursor, announced = progress.cursor, progress.lineage
+        cursor = progress.cursor
+        announced = progress.lineage
         try:
             page = await self._source.page(cursor)
         except CursorLost as lost:
@@ -243,14 +259,17 @@ class EndpointFollower:
                 raise
             cursor, announced = lost.rewind_to, announced or lineage_of(cursor)
             page = await self._source.page(cursor)
-        cursor, announced = page.cursor if cursor == "end" else cursor, announced or _lineage_of(page)
+        cursor = page.cursor if cursor == "end" else cursor
+        announced = announced or _lineage_of(page)
         names = [loss.lineage for loss in page.losses]
         for loss in page.losses[names.index(announced) + 1 if announced in names else 0 :]:
             await self._announce(
                 RelayEvent.rewound(loss), loss.sequence, cursor := min(cursor, loss.rewind_to, key=order_of)
             )
-            progress.cursor, progress.lineage = cursor, loss.lineage
-        progress.cursor, progress.lineage = cursor, _lineage_of(page)
+            progress.cursor = cursor
+            progress.lineage = loss.lineage
+        progress.cursor = cursor
+        progress.lineage = _lineage_of(page)
 
     async def _announce(self, event: RelayEvent, sequence: int, after: str) -> None:
         """Send a `ledger.rewound` event, or stop the endpoint if its receiver cannot handle that event.
@@ -278,7 +297,9 @@ class EndpointFollower:
 
     async def _pages(self) -> AsyncIterator[list[RelayEvent]]:
         """Yield pages of events to send. End when a recovery loses events, so that the caller can announce that."""
-        source, cursor, skips = self._source, self.position.progress.cursor, set(self._orders.skips)
+        source = self._source
+        cursor = self.position.progress.cursor
+        skips = set(self._orders.skips)
         with contextlib.suppress(CursorLost):
             while True:
                 page = await source.page(cursor, limit=PAGE_EVENTS, wait_s=_WAIT_S)

@@ -99,7 +99,9 @@ class NatsConnection:
         if endpoint.ca_file or endpoint.certificate_file or endpoint.key_file or "tls://" in endpoint.url:
             # Passing a TLS context makes the NATS library refuse a server without TLS, before it sends credentials.
             self._options["tls"] = endpoint.tls(folder)
-        self._endpoint, self._subjects, self._on_closed = endpoint, subjects, on_closed
+        self._endpoint = endpoint
+        self._subjects = subjects
+        self._on_closed = on_closed
         self.client: Client | None = None
         # The last error that the NATS library reported, or "".
         self.error = ""
@@ -119,7 +121,9 @@ class NatsConnection:
         for _ in range(len(self._ways)):
             await self.aclose()
             self._ways.rotate(-1)
-            self.client, self.error, self._checks = Client(), "", {}
+            self.client = Client()
+            self.error = ""
+            self._checks = {}
             try:
                 await self.client.connect(error_cb=note, closed_cb=closed, **once, **self._ways[-1], **self._options)
             except (nats.errors.Error, OSError) as error:
@@ -131,7 +135,9 @@ class NatsConnection:
         raise DeliveryError(f"no connection: {self.error or 'no answer'}")
 
     async def _create_stream(self, client: Client) -> None:
-        name, replicas, streams = self._endpoint.stream, self._endpoint.replicas or 1, client.jetstream()
+        name = self._endpoint.stream
+        replicas = self._endpoint.replicas or 1
+        streams = client.jetstream()
         if name is None:
             return
         try:
@@ -153,14 +159,17 @@ class NatsConnection:
         if last is not None and time.monotonic() < last.time + last.valid_s:
             return not last.obstacle
         try:
-            obstacle, valid_s = await self._find_obstacle(stream), _CHECK_AGAIN_S
+            obstacle = await self._find_obstacle(stream)
+            valid_s = _CHECK_AGAIN_S
         except nats.errors.Error:
             # Without permission the request just times out. The real reason arrives through the error callback.
             if "permissions violation" in self.error.lower():
-                obstacle, valid_s = "the relay may not read the stream's description", math.inf
+                obstacle = "the relay may not read the stream's description"
+                valid_s = math.inf
             else:
                 pause_s = 2 * last.valid_s if last is not None and last.obstacle == _NO_ANSWER else _ASK_AGAIN_S_FIRST
-                obstacle, valid_s = _NO_ANSWER, min(pause_s, _CHECK_AGAIN_S)
+                obstacle = _NO_ANSWER
+                valid_s = min(pause_s, _CHECK_AGAIN_S)
             self.error = ""
         self._checks[stream] = _Check(obstacle, time.monotonic(), valid_s)
         if obstacle != (last.obstacle if last else ""):
@@ -186,7 +195,8 @@ class NatsConnection:
         return ""
 
     async def aclose(self) -> None:
-        client, self.client = self.client, None
+        client = self.client
+        self.client = None
         if client is not None:
             # Errors are ignored, because the library fails in many ways when it closes a half-open connection.
             with contextlib.suppress(Exception):
@@ -238,10 +248,12 @@ class JetStreamSender:
     concurrency = 1
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str]) -> None:
-        self._endpoint, self._answered = endpoint, asyncio.Event()
+        self._endpoint = endpoint
+        self._answered = asyncio.Event()
         self._connection = NatsConnection(endpoint, folder, subjects, self._answered.set)
         self.events_max = self._in_flight = endpoint.in_flight
-        self._inbox, self._published = "", 0
+        self._inbox = ""
+        self._published = 0
         # Maps each sent message's reply subject to its acknowledgement, or to None until that arrives.
         self._acks: dict[str, _Ack | None] = {}
         self._missing = 0
@@ -309,9 +321,11 @@ class JetStreamSender:
 
     async def _publish(self, client: Client, events: Sequence[RelayEvent], after: int | None = None) -> list[_Ack]:
         """Publish events and await the replies. `after`, if given, must be the stream's last sequence number."""
-        subject, room = self._endpoint.subject, _IN_FLIGHT_BYTES_MAX
+        subject = self._endpoint.subject
+        room = _IN_FLIGHT_BYTES_MAX
         bytes_max = min(self._endpoint.bytes_max or BYTES_MAX, client.max_payload) - _HEADER_BYTES - len(subject)
-        self._acks, self._missing = {}, 0
+        self._acks = {}
+        self._missing = 0
         for event in events:
             tried = self._attempts.get(event.cursor, _FIRST)
             body = event.within(0 if tried.is_too_large else bytes_max)
@@ -363,7 +377,8 @@ class JetStreamSender:
                 is_fixed = tried.is_refused or time.monotonic() > self._doubted_at + ANSWER_S_MAX
                 tried.spent_ids += is_fixed
             elif problem.err_code == _TOO_LARGE and len(event.body) > SHORT_BYTES_MAX:
-                is_fixed, tried.is_too_large = not tried.is_too_large, True
+                is_fixed = not tried.is_too_large
+                tried.is_too_large = True
             tried.is_refused = problem.err_code in (_WRONG_SEQUENCE, _TOO_LARGE)
             problems.append(None if is_fixed else problem)
         if is_first and problems[0]:

@@ -63,7 +63,8 @@ class _State(Struct, frozen=True):
 
 def sending_time_s(reply: RelayReply) -> float:
     """Return for how many seconds a relay may start requests, counted from the report that `reply` answers."""
-    own_s, lease = SENDING_S_MAX if reply.is_kept else math.inf, reply.cluster_lease
+    own_s = SENDING_S_MAX if reply.is_kept else math.inf
+    lease = reply.cluster_lease
     if lease is None:
         return own_s
     # Stop early enough that the last request is answered before the lease ends and a standby can take over.
@@ -78,7 +79,9 @@ class EndpointPosition:
     """
 
     def __init__(self, path: Path, *, target: str, holder: str) -> None:
-        self.path, self._target, self._holder = path, target, holder
+        self.path = path
+        self._target = target
+        self._holder = holder
         self._state_path = path.with_name(f"{path.name}.state")
         self._written = cursor = saved_cursor(path)
         if not re.fullmatch(f"[!-~]{{0,{WORD_LENGTH_MAX}}}", cursor):
@@ -89,15 +92,19 @@ class EndpointPosition:
         self.progress = RelayProgress(cursor, lineage_of(cursor) if try_position(cursor) else None)
         # `replaces` is the hash of the endpoint's settings at the last save, or "". If the settings have changed since,
         # the cluster deletes the cursor that it stored under that hash.
-        self._time, self.replaces = 0, ""
+        self._time = 0
+        self.replaces = ""
         if state is not None:
             self.progress = RelayProgress(cursor if self.is_edited else state.cursor, state.lineage, state.replayed)
-            self._time, self.replaces = state.time, state.target
+            self._time = state.time
+            self.replaces = state.target
         self.reply = RelayReply()
         # For how long the last reply let this relay send, or 0 if it came too late for that.
         self._sending_s = SENDING_S_MAX
         self._now_s = system_lease_clock().now_s
-        self._reported, self._reported_at, self._held_until = RelayProgress(), -math.inf, -math.inf
+        self._reported = RelayProgress()
+        self._reported_at = -math.inf
+        self._held_until = -math.inf
 
     def _read_state(self) -> _State | None:
         try:
@@ -149,7 +156,8 @@ class EndpointPosition:
         if progress and self.is_mine:
             self._held_until = began + sending_time_s(self.reply)
             self._sending_s = min(sending_time_s(self.reply), SENDING_S_MAX) if self.is_held else 0.0
-            self._time, self.is_edited = self.reply.record.time if self.reply.record else self._time, False
+            self._time = self.reply.record.time if self.reply.record else self._time
+            self.is_edited = False
 
     def follow(self, record: RelayRecord) -> None:
         """Adopt the cursor stored in the cluster, unless the local one takes precedence. Do not call while sending."""
@@ -159,7 +167,9 @@ class EndpointPosition:
         if self.is_edited or (not self._time and self.progress.cursor not in ("", record.progress.cursor)):
             log_line(_log, logging.WARNING, "another relay's position replaces this file's", file=self.path)
         if record.time > self._time or self.is_edited:
-            self.progress, self._time, self.is_edited = replace(record.progress), record.time, False
+            self.progress = replace(record.progress)
+            self._time = record.time
+            self.is_edited = False
 
     async def save(self) -> None:
         """Write the position to the relay's folder if it has changed. Raises ConfigError."""
@@ -167,7 +177,8 @@ class EndpointPosition:
         state = _State(self._target, self._time, progress.cursor, progress.lineage, progress.replayed, self._written)
         # Do not save while a manual edit is pending. Saving would hide the edit before the cluster has stored it.
         if state.cursor and state != self._saved and not self.is_edited:
-            self._saved, self._written = state, state.cursor
+            self._saved = state
+            self._written = state.cursor
             await asyncio.shield(asyncio.wrap_future(_disk.submit(self._write, state)))
 
     def _write(self, state: _State) -> None:

@@ -131,7 +131,9 @@ class Relay:
     """
 
     def __init__(self, client: AsyncClient, endpoints: Endpoints, folder: Path, *, allows_copy: bool = False) -> None:
-        self._source, self._endpoints, self._folder = EventSource(client, allows_copy=allows_copy), endpoints, folder
+        self._source = EventSource(client, allows_copy=allows_copy)
+        self._endpoints = endpoints
+        self._folder = folder
         self.followers: list[EndpointFollower] = []
 
     async def run(self) -> None:

@@ -87,17 +87,20 @@ class WebhookSender:
         is_near = all(is_loopback(url.host or "") for url in (self._url, self._proxy) if url)
         if self._url.scheme == "http" and not (is_near or endpoint.allow_http):
             raise ConfigError("url: payments would cross the network in the clear. Use https, or set allow_http = true")
-        self._secrets, self._tls = _secrets_in(folder / endpoint.secret_file), endpoint.tls(folder)
+        self._secrets = _secrets_in(folder / endpoint.secret_file)
+        self._tls = endpoint.tls(folder)
         self._headers = {"Content-Type": "application/json", "User-Agent": f"raftpay/{raftpay.__version__}"}
         self._headers |= {"Authorization": login} if login else {}
         self._proxy_headers = {"Proxy-Authorization": proxy_login} if proxy_login else {}
         # Only HTTPS opens a tunnel through the proxy. With plain HTTP, each request must carry the proxy's credentials.
         if self._url.scheme == "http":
             self._headers |= self._proxy_headers
-        self.events_max, self.concurrency = endpoint.batch or 1, endpoint.concurrency
+        self.events_max = endpoint.batch or 1
+        self.concurrency = endpoint.concurrency
         self._is_batch = endpoint.batch is not None
         self._bytes_max = (endpoint.bytes_max or (BATCH_BYTES if self._is_batch else BYTES_MAX)) - _ENVELOPE_BYTES
-        self._smaller_bytes, self._smaller_until = 0, -math.inf
+        self._smaller_bytes = 0
+        self._smaller_until = -math.inf
         self._session: aiohttp.ClientSession | None = None
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
@@ -110,7 +113,8 @@ class WebhookSender:
         # Shrink the request after HTTP 413 (too large), unless a Retry-After header says that the refusal is temporary.
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and not retry_after:
             if len(bodies) > 1:
-                self._smaller_bytes, self._smaller_until = sum(map(len, bodies)) // 2, time.monotonic() + _SMALLER_S
+                self._smaller_bytes = sum(map(len, bodies)) // 2
+                self._smaller_until = time.monotonic() + _SMALLER_S
                 return 0
             if len(bodies[0]) > SHORT_BYTES_MAX:
                 status, retry_after, location = await self._post(events[:1], [events[0].within(0)])
@@ -136,15 +140,15 @@ class WebhookSender:
         return bodies
 
     def _signed(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
-        id_, kind, data = events[0].cursor, events[0].kind, bodies[0]
+        id_ = events[0].cursor
+        kind = events[0].kind
+        data = bodies[0]
         if self._is_batch:
             # Hash all cursors into the id. A retry can have more events, and must not look like a duplicate.
             cursors = " ".join(event.cursor for event in events).encode()
-            id_, kind, data = (
-                f"batch-{blake2b(cursors, digest_size=16).hexdigest()}",
-                "batch",
-                b"[%b]" % b",".join(bodies),
-            )
+            id_ = f"batch-{blake2b(cursors, digest_size=16).hexdigest()}"
+            kind = "batch"
+            data = b"[%b]" % b",".join(bodies)
         body = encode_body(kind, events[0].time, data)
         return body, self._headers | signature_headers(id_, body, self._secrets, int(time.time()))
 

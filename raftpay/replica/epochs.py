@@ -92,7 +92,8 @@ class Epoch(Struct, frozen=True, array_like=True):
         # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
         known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else bootstrap_id):x}")
         for before, epoch in pairwise(line):
-            name, fork = f"{epoch.lineage:x}", epoch.fork
+            name = f"{epoch.lineage:x}"
+            fork = epoch.fork
             if epoch.lineage == before.lineage:
                 continue
             if fork is None:
@@ -112,7 +113,8 @@ class Epoch(Struct, frozen=True, array_like=True):
 
     def lost_since(self, lineage: int) -> int | None:
         """Return the time after which payments of the earlier `lineage` may be lost. None if it is not our ancestor."""
-        epoch, times = self, list[int]()
+        epoch = self
+        times = list[int]()
         while epoch.lineage != lineage:
             if epoch.origin is None:
                 return None

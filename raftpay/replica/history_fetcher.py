@@ -101,7 +101,9 @@ class HistoryFetcher:
     """Completes a node's partial archive, and lets the next log entry wait for it. It runs on the event loop."""
 
     def __init__(self, archive: Archive, raft: RaftNode, background: BackgroundWorker) -> None:
-        self._archive, self._raft, self._background = archive, raft, background
+        self._archive = archive
+        self._raft = raft
+        self._background = background
         self._loop = asyncio.get_running_loop()
         # The sources other than the peers.
         self.sources: list[HistorySource] = []
@@ -122,10 +124,12 @@ class HistoryFetcher:
         self._rests_until_s = float("-inf")
         # For each source, when it last failed. `_problem` says why the last segment could not be fetched, or is "".
         self._failed_s: dict[str, float] = {}
-        self._problem, self._logged_s = "", float("-inf")
+        self._problem = ""
+        self._logged_s = float("-inf")
         self._source = ""
         self._is_stopped = False
-        raft.history.is_partial, raft.history.needed_index = archive.is_partial, raft.snapshot_index
+        raft.history.is_partial = archive.is_partial
+        raft.history.needed_index = raft.snapshot_index
 
     @property
     def info(self) -> HistoryInfo | None:
@@ -211,7 +215,8 @@ class HistoryFetcher:
             self._end_wait()
 
     def _end_wait(self) -> None:
-        resume, self._resume_applying = self._resume_applying, None
+        resume = self._resume_applying
+        self._resume_applying = None
         if resume is not None:
             assert self.applying_waits is not None
             self.applying_waits.is_over = True
@@ -248,7 +253,8 @@ class HistoryFetcher:
 
     async def _run(self, place: int) -> None:
         """Fetch segments until none is free. The last of the downloads takes only those that requests have needed."""
-        is_urgent, failures = place == _DOWNLOADS, 0
+        is_urgent = place == _DOWNLOADS
+        failures = 0
         try:
             while (number := next(self._urgent(), None) if is_urgent else self._next_in_order()) is not None:
                 self._in_progress.add(number)
@@ -284,7 +290,8 @@ class HistoryFetcher:
 
     async def _fetch(self, number: int, *, is_urgent: bool) -> bool:
         """Try each source in turn for a segment, and return whether the segment is here now."""
-        files, problems = self._archive.sealed.headers[number].files, list[str]()
+        files = self._archive.sealed.headers[number].files
+        problems = list[str]()
         # The files may be on disk already, if the node was killed before it had indexed them.
         if all(self._archive.disk.exists(file.name) for file in files):
             error = await self._fill(number, {}, is_urgent=is_urgent)
@@ -313,7 +320,8 @@ class HistoryFetcher:
         async with self._turn:
             if not self._is_anything_needed and (rest_s := self._rests_until_s - self._loop.time()) > 0:
                 await pause(rest_s)
-            begun_s, applied_index = self._loop.time(), self._raft.applied_index
+            begun_s = self._loop.time()
+            applied_index = self._raft.applied_index
             error = await self._background.finish(self._archive.fill(number, contents))
             if self._raft.applied_index > applied_index:
                 self._rests_until_s = self._loop.time() + min(self._loop.time() - begun_s, _REST_S_MAX)

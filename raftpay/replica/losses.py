@@ -34,9 +34,12 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
     """Return the recoveries that may have lost payments of this ledger, oldest first, without their skipped ids."""
     losses = list[LossInfo]()
     # Track the last cluster that took payments. Standbys and restores that were never opened had none to lose.
-    lost_id, lineage, was_live = 0, epoch.line[0].lineage, False
+    lost_id = 0
+    lineage = epoch.line[0].lineage
+    was_live = False
     for one in epoch.line:
-        lost_id, was_live = one.origin_id if was_live else lost_id, one.is_open or one.successor != 0
+        lost_id = one.origin_id if was_live else lost_id
+        was_live = one.is_open or one.successor != 0
         if not was_live or one.is_copy:
             continue
         if one.lineage != lineage:

@@ -149,7 +149,8 @@ def replay(
 def _apply_all(
     replica: StoredReplica, made: ReplayResult, last_index: int | None, common_index: int, released_index: int | None
 ) -> None:
-    journal, snapshots = replica.journal, replica.snapshots
+    journal = replica.journal
+    snapshots = replica.snapshots
     made.problems += [reason for _, reason in snapshots.damaged]
     made.first_index = journal.first_index
     made.snapshot_index = 0 if snapshots.newest is None else snapshots.newest.index
@@ -160,7 +161,8 @@ def _apply_all(
     safe_index = last_index if released_index is None else max(released_index, made.snapshot_index)
     for entry in entries_between(journal, journal.first_index, last_index):
         if entry.index > safe_index and replica.machine.synchronous_term:
-            made.last_term, made.is_held_back = journal.term_at(entry.index - 1), True
+            made.last_term = journal.term_at(entry.index - 1)
+            made.is_held_back = True
             break
         _take(entry, replica, made, common_index)
     made.problems += [
@@ -221,7 +223,8 @@ def _take(entry: Entry, replica: StoredReplica, made: ReplayResult, common_index
     made.prints.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))
     if entry.index <= made.snapshot_index:
         return
-    ledger, number = replica.ledger, replica.ledger.boundaries[-1].number
+    ledger = replica.ledger
+    number = replica.ledger.boundaries[-1].number
     apply_entry(entry, replica.machine)
     if ledger.boundaries[-1].number > number:
         made.made_at[number] = entry.index

@@ -43,7 +43,9 @@ class JobRunner:
     """
 
     def __init__(self, runner: StepRunner, fetcher: HistoryFetcher, on_damaged: Callable[[str], None]) -> None:
-        self._runner, self._fetcher, self._on_damaged = runner, fetcher, on_damaged
+        self._runner = runner
+        self._fetcher = fetcher
+        self._on_damaged = on_damaged
         self.count = 0
 
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
@@ -204,7 +206,8 @@ class Replica:
 
     def _history_completed(self) -> None:
         self.sealer.maintain_indexes()
-        newest, current = self.snapshots.newest, self.archive.state_files
+        newest = self.snapshots.newest
+        current = self.archive.state_files
         named = [] if newest is None else [file for file in newest.header.files if is_segment_file(file.name)]
         lists = [] if newest is None else [file for file in newest.header.files if file.name.endswith(LIST_SUFFIX)]
         if not all(map(self.archive.has, named)) or not set(lists) <= set(current):

@@ -163,7 +163,9 @@ class JournalItem:
             raise CorruptionError(f"{self.name}: corrupt: {self.damage}")
 
     async def repair(self, error: StorageError) -> PendingRepair | None:
-        journal, damage, reading = self.parts.journal, self.damage, self.reading
+        journal = self.parts.journal
+        damage = self.damage
+        reading = self.reading
         assert reading is not None
         if not damage:
             # An error without recorded damage means that the file is missing.
@@ -187,7 +189,8 @@ class JournalItem:
 
     async def _payload(self, index: int, reading: ExpectedSegment) -> bytes | None:
         """Return an intact copy of an entry's payload from memory or from a peer, or None if there is none."""
-        journal, term = self.parts.journal, reading.terms[index - reading.header.first_index]
+        journal = self.parts.journal
+        term = reading.terms[index - reading.header.first_index]
         if not self._is_as_read([index], reading):
             return None
         if (known := journal.payload_in_memory(index)) is not None:
@@ -198,7 +201,8 @@ class JournalItem:
                 f"cannot be repaired",
                 advice=REBUILD_ADVICE,
             )
-        size, but = journal.length_of(index), list[str]()
+        size = journal.length_of(index)
+        but = list[str]()
         while True:
             data = bytearray()
 
@@ -212,7 +216,8 @@ class JournalItem:
 
     def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
         """Return whether the journal still has the entries at the indexes in `run`, with the terms that we read."""
-        journal, first = self.parts.journal, reading.header.first_index
+        journal = self.parts.journal
+        first = reading.header.first_index
         return (
             self.is_current()
             and run[-1] <= journal.last_index
@@ -286,7 +291,9 @@ class TableItem:
         return check_table(self.name, self.file.size_bytes, open_file)
 
     async def repair(self, error: StorageError) -> PendingRepair | None:
-        snapshots, copy, but = self.parts.snapshots, temporary_name(self.name), list[str]()
+        snapshots = self.parts.snapshots
+        copy = temporary_name(self.name)
+        but = list[str]()
         store = snapshots.store
         store.tables.damaged.add(self.name)
         with suppress(DiskFullError):
@@ -326,7 +333,10 @@ class SealedItem:
         return check_file(self.file, open_file)
 
     async def repair(self, error: StorageError) -> PendingRepair | None:
-        archive, disk, copy, but = self.parts.archive, self.parts.disk, temporary_name(self.name), list[str]()
+        archive = self.parts.archive
+        disk = self.parts.disk
+        copy = temporary_name(self.name)
+        but = list[str]()
         while True:
             # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
             size_max = 4 * self.file.size_bytes + (1 << 20)
@@ -360,7 +370,8 @@ class DerivedItem:
         return check_derived(self.name, open_file)
 
     async def repair(self, error: StorageError) -> PendingRepair | None:
-        archive, background = self.parts.archive, self.parts.background
+        archive = self.parts.archive
+        background = self.parts.background
         problem = await background.finish(archive.rebuild_derived(self.name))
         index = archive.index_of(self.name)
         while problem is None and self.name in index.damaged:
@@ -385,7 +396,10 @@ class Scrubber:
     """Runs the scrub passes over one node's disk, and counts in `report` what it has found and repaired."""
 
     def __init__(self, config: ScrubConfig, parts: ScrubParts, clock_ns: Callable[[], int]) -> None:
-        self._config, self._parts, self._raft, self._clock_ns = config, parts, parts.raft, clock_ns
+        self._config = config
+        self._parts = parts
+        self._raft = parts.raft
+        self._clock_ns = clock_ns
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         # Check one file at a time, because two repairs of a file would write the same temporary file.
@@ -451,10 +465,14 @@ class Scrubber:
             self._raft.fail(error)
 
     async def _pass(self) -> None:
-        background, report = self._parts.background, self.report
-        begun, found = background.read_bytes, report.found
+        background = self._parts.background
+        report = self.report
+        begun = background.read_bytes
+        found = report.found
         state_due_s = await self._check_state()
-        saved, saved_s, count = read_scrub_position(self._disk), self._loop.time(), self._parts.archive.segments
+        saved = read_scrub_position(self._disk)
+        saved_s = self._loop.time()
+        count = self._parts.archive.segments
         reached = saved
         for item in history_items(self._parts, first=saved):
             if self._loop.time() >= state_due_s:
@@ -463,7 +481,8 @@ class Scrubber:
                 reached = number_in(item.name)
             if reached != saved and self._loop.time() - saved_s >= _SAVE_S:
                 await self._save_position(reached)
-                saved, saved_s = reached, self._loop.time()
+                saved = reached
+                saved_s = self._loop.time()
             async with self._lock:
                 await self._check(item)
             self._settle()

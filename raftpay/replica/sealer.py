@@ -45,7 +45,10 @@ class Sealer:
         clock: Callable[[], float],
         on_dropped: Callable[[], None],
     ) -> None:
-        self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
+        self._ledger = ledger
+        self._archive = archive
+        self._background = background
+        self._clock = clock
         self._is_busy = self._is_indexing = False
         self._checksums = BalanceChecksums()
         self._retry_at_s = 0.0
@@ -83,7 +86,8 @@ class Sealer:
         return False
 
     def _throttle(self) -> None:
-        before, self._unsealed = self._unsealed, self._ledger.segments_in_memory
+        before = self._unsealed
+        self._unsealed = self._ledger.segments_in_memory
         if self._unsealed > before:
             now_s = self._clock()
             distance_s = min(_DISTANCE_S_MAX, (self._unsealed - _UNSEALED_MAX) * _DISTANCE_S_PER_SEGMENT)
@@ -103,7 +107,8 @@ class Sealer:
 
     def _done(self, segment: Segment, outcome: str, error: StorageError | None) -> None:
         self._is_busy = False
-        resume, self._resume = self._resume, None
+        resume = self._resume
+        self._resume = None
         if resume is not None:
             resume()
         if isinstance(error, DiskFullError):

@@ -51,7 +51,10 @@ class ReplicaSnapshot:
     def __init__(self, ledger: LedgerSnapshot, epoch: Epoch, files: Sequence[StateFile] = ()) -> None:
         record = msgspec.msgpack.encode(epoch)
         head = [] if epoch == _FIRST_EPOCH else [_EPOCH_MARK + len(record).to_bytes(4, "little") + record]
-        self.files, self.release, self.note_stored, self._ledger = files, ledger.release, ledger.note_stored, ledger
+        self.files = files
+        self.release = ledger.release
+        self.note_stored = ledger.note_stored
+        self._ledger = ledger
         self.chunks: Callable[[], Iterator[bytes]] = lambda: chain(head, ledger.chunks())
 
     def write_tables(self) -> Iterator[None]:
@@ -110,7 +113,8 @@ class LedgerStateMachine:
     """
 
     def __init__(self, ledger: Ledger, archive: Archive | None = None) -> None:
-        self._ledger, self._archive = ledger, archive
+        self._ledger = ledger
+        self._archive = archive
         # The ledger's current epoch. Commands are ignored while `epoch.is_open` is false.
         self.epoch = _FIRST_EPOCH
         # Each of these is called after every command.
@@ -178,7 +182,8 @@ class LedgerStateMachine:
         FormatVersionError or CorruptionError for a payload that this release cannot read. The node must then stop,
         because skipping an entry would make its ledger diverge.
         """
-        prepared, self._next = self._next, None
+        prepared = self._next
+        self._next = None
         self.epoch, carried_out = advance(self.epoch, payload)
         if carried_out is None:
             return []
@@ -187,7 +192,8 @@ class LedgerStateMachine:
         results = self._ledger.apply(command, version=carried_out[0])
         # Take a digest after the first command in each second of ledger time. All nodes thus pick the same entries.
         if self._host is not None and self._ledger.time // _SECOND > second:
-            sample, epoch = self._ledger.sample(), self.epoch
+            sample = self._ledger.sample()
+            epoch = self.epoch
             self.samples.append((index if epoch.is_open or epoch.successor else epoch.index, sample))
             self._host.record_digest(index, sample, self._ledger.sample_turns)
         for callback in self.on_applied:
@@ -201,7 +207,8 @@ class LedgerStateMachine:
                 f"log entry {index}: the command has {found}, this release knows versions {COMMAND_VERSION_MIN} to "
                 f"{COMMAND_VERSION}; the node stops rather than skip it. Run the release that wrote it on this node"
             )
-        ahead, self._ahead = self._ahead, None
+        ahead = self._ahead
+        self._ahead = None
         if ahead is not None and ahead[0] == payload:
             return ahead[1]
         try:

@@ -95,7 +95,8 @@ class StoredReplica:
 
     def _open_archive(self, parts: StoredParts) -> Archive:
         """Open the sealed history. Missing index and lookup files are rebuilt, in memory if the disk is full."""
-        cluster_id, cache_bytes = self.options.journal.cluster_id, self.options.history.cache_bytes_max
+        cluster_id = self.options.journal.cluster_id
+        cache_bytes = self.options.history.cache_bytes_max
         # A snapshot names summaries only once the cluster cannot go back to an older release.
         newest = self.snapshots.newest
         is_upgraded = newest is not None and has_summaries(newest.header.files)

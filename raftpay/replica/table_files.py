@@ -26,7 +26,8 @@ class StoredTables:
     """Implements `TableFiles` for one data directory."""
 
     def __init__(self, folder: TableFolder, cache: ReadCache) -> None:
-        self._folder, self._cache = folder, cache
+        self._folder = folder
+        self._cache = cache
         # At most this many files stay open. A node raises it as far as its limit of open files allows.
         self.open_max = _OPEN_MIN
         # The files that `cached_blocks` has open, by digest. Only the holder of the cache's lock may use them.
@@ -76,6 +77,7 @@ class StoredTables:
             if len(self._readers) > self.open_max:
                 self._readers.popitem(last=False)[1].close()
         self._readers.move_to_end(ref.digest)
-        span, read = reader.span(number), partial(reader.block, pread=partial(self._cache.pread, reader.file))
+        span = reader.span(number)
+        read = partial(reader.block, pread=partial(self._cache.pread, reader.file))
         # The cache counts each entry as one page, so larger blocks are left to the kernel's cache.
         return self._cache.page(ref.digest, span, read) if 0 < span[1] - span[0] <= PAGE_BYTES else read(span)

@@ -58,7 +58,8 @@ def write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     temporary = temporary_name(name)
     if disk.exists(temporary):
         disk.remove(temporary)
-    file, offset = disk.create(temporary), 0
+    file = disk.create(temporary)
+    offset = 0
     try:
         for part in parts:
             file.pwrite(part, offset)

@@ -47,7 +47,10 @@ class BackgroundWorker:
     """
 
     def __init__(self, disk: Disk, runner: StepRunner, rate_bytes_s: float, guard: StepsGuard) -> None:
-        self._disk, self._runner, self.rate_bytes_s, self._guard = disk, runner, rate_bytes_s, guard
+        self._disk = disk
+        self._runner = runner
+        self.rate_bytes_s = rate_bytes_s
+        self._guard = guard
         # The total bytes read from the files that `open` returned.
         self.read_bytes = 0
 
@@ -108,15 +111,16 @@ class _CountedFile:
     """Wraps a file, and counts the bytes read from it towards the scrubbing rate limit."""
 
     def __init__(self, background: BackgroundWorker, file: DiskFile) -> None:
-        self._background, self._file = background, file
+        self._background = background
+        self._file = file
         self.name = file.name
-        self.size, self.close, self.begin_flush = file.size, file.close, file.begin_flush
-        self.pwrite, self.preallocate, self.truncate, self.fdatasync = (
-            file.pwrite,
-            file.preallocate,
-            file.truncate,
-            file.fdatasync,
-        )
+        self.size = file.size
+        self.close = file.close
+        self.begin_flush = file.begin_flush
+        self.pwrite = file.pwrite
+        self.preallocate = file.preallocate
+        self.truncate = file.truncate
+        self.fdatasync = file.fdatasync
 
     def pread(self, size: int, offset: int) -> bytes:
         # Count the bytes before reading, because a failed read takes time too.

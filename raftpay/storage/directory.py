@@ -212,7 +212,8 @@ class DirectorySwap:
     """Replaces the content of a data directory in crash-safe steps. All methods may raise StorageError."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._disk = path, RealDisk(path)
+        self._path = path
+        self._disk = RealDisk(path)
 
     @property
     def ready(self) -> int:

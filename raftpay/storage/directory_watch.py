@@ -35,8 +35,11 @@ class DirectoryWatch:
     """Detects deleted or replaced files with a few system calls per segment. Use it on the journal's thread."""
 
     def __init__(self, disk: RealDisk, journal: Journal, hard_state: HardStateFile) -> None:
-        self._disk, self._journal, self._hard_state = disk, journal, hard_state
-        self._name, self._identity = read_identity(disk.root)[1], read_whole(disk, IDENTITY_NAME)
+        self._disk = disk
+        self._journal = journal
+        self._hard_state = hard_state
+        self._name = read_identity(disk.root)[1]
+        self._identity = read_whole(disk, IDENTITY_NAME)
         # Watch the lock file too. If that file were replaced, a second process could lock the directory.
         self._lock = disk.open(LOCK_NAME)
         # To detect an old copy of the journal, each check looks for this entry, the newest as of the previous check. A

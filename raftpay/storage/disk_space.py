@@ -66,7 +66,8 @@ class SegmentAllocator:
     """Finds disk space for the journal's next segment file. The methods take that file's name and normal size."""
 
     def __init__(self, disk: Disk, reserve_bytes: int) -> None:
-        self._disk, self._reserve_bytes = disk, reserve_bytes
+        self._disk = disk
+        self._reserve_bytes = reserve_bytes
         self._preparation: Preallocation | None = None
         # This is set when space runs out, and cleared once both the reserve file and a normal segment fit again.
         self.is_full = not try_refill_reserve(disk, reserve_bytes)
@@ -114,7 +115,8 @@ class SegmentAllocator:
         return try_refill_reserve(self._disk, self._reserve_bytes) and self._disk.free_bytes() >= size
 
     def _ordinary(self, name: str, size: int) -> tuple[DiskFile, Preallocation]:
-        preparation, self._preparation = self._preparation, None
+        preparation = self._preparation
+        self._preparation = None
         if preparation is None:
             if not self._has_space(size):
                 raise DiskFullError(f"{name}: no space for its {size} bytes")

@@ -135,7 +135,8 @@ class SyncThread:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, done: Callable[[SyncJob, StorageError | None], None]) -> None:
-        self._loop, self._done = loop, done
+        self._loop = loop
+        self._done = done
         self._jobs: queue.SimpleQueue[SyncJob | None] = queue.SimpleQueue()
         # The job that compiled code is running, if any.
         self._ordered: SyncJob | None = None
@@ -143,7 +144,8 @@ class SyncThread:
         self._lock = threading.Lock()
         self._has_pipes = self._is_compiled = native.IS_COMPILED
         if self._has_pipes:
-            (self._orders_out, self._orders), (self._outcomes, self._outcomes_in) = os.pipe(), os.pipe()
+            (self._orders_out, self._orders) = os.pipe()
+            (self._outcomes, self._outcomes_in) = os.pipe()
             loop.add_reader(self._outcomes, self._report)
             # `add_reader` under uvloop makes the pipe non-blocking, but `_wait` needs to block on it.
             os.set_blocking(self._outcomes, True)
@@ -179,7 +181,8 @@ class SyncThread:
     def _take_outcome(self, job: SyncJob) -> StorageError | None:
         """Wait for compiled code to finish the job, and return its error or None."""
         step, error_number, took_ns = _OUTCOME.unpack(os.read(self._outcomes, _OUTCOME.size))
-        self._ordered, job.took_s = None, took_ns / 1e9
+        self._ordered = None
+        job.took_s = took_ns / 1e9
         return job.take_back(step, error_number)
 
     def _report(self) -> None:

@@ -162,7 +162,8 @@ class Journal:
         if first == last and (payload := self._cache.get(first)) is not None:
             return [Entry(first, self.term_at(first), payload)]
         found: list[Entry] = []
-        index, left = first, bytes_max
+        index = first
+        left = bytes_max
         while index <= last:
             segment = self._segment_of(index)
             stop = min(last, segment.last_index)
@@ -247,9 +248,11 @@ class Journal:
         """
         if self._failure is not None:
             raise self._refusal()
-        segment, last = self._segment_of(first), first + len(payloads) - 1
+        segment = self._segment_of(first)
+        last = first + len(payloads) - 1
         assert first <= last <= segment.last_index, (first, last, segment.last_index)
-        start, stop = segment.offset_of(first), segment.offset_of(last + 1)
+        start = segment.offset_of(first)
+        stop = segment.offset_of(last + 1)
         durable = min(first - 1, self.synced_index)
         data = b"".join(
             encode_record(self._superblock.now.salt, index, self.term_at(index), durable, payload)
@@ -257,7 +260,8 @@ class Journal:
         )
         assert len(data) == stop - start, (first, last, len(data), stop - start)
         if first == segment.first_index:
-            start, data = 0, self._header_of(segment).encode() + data
+            start = 0
+            data = self._header_of(segment).encode() + data
         if last == segment.last_index:
             data += bytes(min(-stop % PAGE_BYTES, segment.size - stop))
         self._write_again(segment, data, start, index=first)
@@ -315,7 +319,8 @@ class Journal:
         segment.end = start + len(record)
         segment.offsets.append(start)
         segment.terms.append(term)
-        self.last_index, self.last_term = index, term
+        self.last_index = index
+        self.last_term = term
         self._cache.add(index, payload)
         if segment.end >= self._prepare_at:
             self._prepare_next()
@@ -425,7 +430,8 @@ class Journal:
         self._prepare_at = segment.size // 2
         segment.forget_from(index)
         self.cut_count += 1
-        self.last_index, self.last_term = segment.last_index, segment.last_term
+        self.last_index = segment.last_index
+        self.last_term = segment.last_term
         self.synced_index = min(self.synced_index, self.last_index)
         for job in self._jobs:
             job.index = min(job.index, self.last_index)
@@ -439,12 +445,14 @@ class Journal:
         if self._failure is not None:
             raise self._refusal()
         # Keep the segment with the last synced entry. Otherwise a power failure could leave no segment at all.
-        last, kept = min(index, self.synced_index - 1), 0
+        last = min(index, self.synced_index - 1)
+        kept = 0
         while kept < len(self._segments) - 1 and self._segments[kept].last_index <= last:
             kept += 1
         if kept == 0:
             return
-        victims, self._segments = self._segments[:kept], self._segments[kept:]
+        victims = self._segments[:kept]
+        self._segments = self._segments[kept:]
         self.first_index = self._segments[0].first_index
         self._store(self._superblock.store_durably, first_segment=self._segments[0].number)
         self._obsolete.extend(segment.file for segment in victims)
@@ -473,7 +481,10 @@ class Journal:
                 self._failure = error
                 raise
         self._prepare_at = self._active.size // 2
-        self.first_index, self.last_index, self.last_term, self.synced_index = index + 1, index, term, index
+        self.first_index = index + 1
+        self.last_index = index
+        self.last_term = term
+        self.synced_index = index
         self._cache = PayloadCache(index + 1, self._options.cache_bytes)
         self.cut_count += 1
         for job in self._jobs:
@@ -563,7 +574,8 @@ class Journal:
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
         """Start writing to the next segment. A DiskFullError leaves the journal unchanged."""
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 1, index, self.last_term)
-        name, preparation = segment_name(header.number), None
+        name = segment_name(header.number)
+        preparation = None
         if not self._active.is_linked:
             self._link_active()
         try:
@@ -608,13 +620,15 @@ class Journal:
         """
         if any(not each.is_linked for each in self._segments):
             self._disk.fsync_folder("journal")
-        start, stop = segment.offset_of(index), segment.end
+        start = segment.offset_of(index)
+        stop = segment.end
         self._superblock.store_durably(
             truncate_segment=segment.number, truncate_offset=start, **self._marks_at(min(self.synced_index, index - 1))
         )
         self._allocator.cancel()
         place = self._segments.index(segment) + 1
-        victims, self._segments = self._segments[place:], self._segments[:place]
+        victims = self._segments[place:]
+        self._segments = self._segments[:place]
         self._remove(victims)
         self._disk.fsync_folder("journal")
         for each in self._segments:

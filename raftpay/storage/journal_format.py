@@ -125,11 +125,14 @@ class RecordRun:
 
 def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> RecordRun:
     """Scan a segment's records up to the first one whose crc, index or term is wrong."""
-    view, size, position = memoryview(data), len(data), SEGMENT_HEADER_BYTES
+    view = memoryview(data)
+    size = len(data)
+    position = SEGMENT_HEADER_BYTES
     offsets: list[int] = []
     terms: list[int] = []
     durable_max = 0
-    unpack, last_header = _RECORD.unpack_from, size - RECORD_HEADER_BYTES
+    unpack = _RECORD.unpack_from
+    last_header = size - RECORD_HEADER_BYTES
     while position <= last_header:
         record_crc, _, magic, length, index, term, durable = unpack(data, position)
         end = position + RECORD_HEADER_BYTES + length
@@ -141,7 +144,9 @@ def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> Rec
         terms.append(term)
         if durable > durable_max:
             durable_max = durable
-        position, next_index, last_term = (end + 7) & ~7, next_index + 1, term
+        position = (end + 7) & ~7
+        next_index = next_index + 1
+        last_term = term
     return RecordRun(offsets, terms, min(position, size), durable_max)
 
 

@@ -125,7 +125,8 @@ class _Scan:
 
     def erase_truncated(self) -> None:
         """Durably erase the data that the superblock records as truncated, and then clear that record."""
-        number, offset = self.superblock.now.truncate_segment, self.superblock.now.truncate_offset
+        number = self.superblock.now.truncate_segment
+        offset = self.superblock.now.truncate_offset
         if number not in self.numbers():
             raise CorruptionError(
                 f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it", advice=REBUILD_ADVICE
@@ -193,7 +194,8 @@ class _Scan:
     def continues(self, header: SegmentHeader) -> bool:
         """Return whether a segment starts where the previous one ends. If not, record a fault at that end."""
         before = self.segments[-1]
-        found, expected = (header.first_index, header.previous_term), (before.last_index + 1, before.last_term)
+        found = (header.first_index, header.previous_term)
+        expected = (before.last_index + 1, before.last_term)
         if found == expected:
             return True
         reason = (

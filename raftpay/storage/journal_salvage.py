@@ -82,7 +82,8 @@ class SalvagedJournal:
     first_index = 1
 
     def __init__(self, disk: Disk, cluster: int) -> None:
-        self._disk, self._cluster = disk, cluster
+        self._disk = disk
+        self._cluster = cluster
         self._records: dict[int, _Record] = {}
         self._segments: dict[int, bytes] = {}
         # The number of each segment with an intact header, by its first index.
@@ -120,7 +121,8 @@ class SalvagedJournal:
     def _read(self) -> None:
         with closing(self._open_superblock()) as superblock:
             now = superblock.now
-        self._salt, self._synced_index = now.salt, now.synced_index
+        self._salt = now.salt
+        self._synced_index = now.synced_index
         self.ballot = now.ballot
         self.committed_index = now.committed_index
         self.last_marked = EntryId(now.synced_index, now.synced_term)
@@ -273,7 +275,8 @@ class SalvagedJournal:
         return any(lost not in self._segments and lost < max(later, default=0) for lost in (number, number + 1))
 
     def _has_damaged_header(self, number: int, start: int) -> bool:
-        data, stop = self._segments.get(number, b""), start + RECORD_HEADER_BYTES
+        data = self._segments.get(number, b"")
+        stop = start + RECORD_HEADER_BYTES
         is_written = stop <= len(data) and not has_lost_sector(data, start, stop)
         return is_written and decode_header(data, start, self._salt) is None
 
@@ -328,7 +331,8 @@ class SalvagedJournal:
 
     def _kept(self, snapshot: EntryId) -> tuple[EntryId, int]:
         """Return the entry before the first one to keep, and the last index. Peers may need the old entries too."""
-        before, last = snapshot, snapshot.log_index
+        before = snapshot
+        last = snapshot.log_index
         if self._conflicts_with(snapshot):
             return before, last
         while self._payload_at(last + 1) is not None:

@@ -56,7 +56,9 @@ def check_segment(reading: ExpectedSegment, open_file: OpenFile, damage: Segment
     file = open_file(reading.name)
     try:
         segment = JournalSegment(file, reading.header, reading.salt, is_linked=True)
-        segment.offsets, segment.terms, segment.end = reading.offsets, reading.terms, reading.end
+        segment.offsets = reading.offsets
+        segment.terms = reading.terms
+        segment.end = reading.end
         damage.has_bad_header = not _has_header(file, reading)
         index = segment.first_index
         while index <= segment.last_index:

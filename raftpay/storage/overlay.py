@@ -35,7 +35,9 @@ class OverlayFile:
     __slots__ = ("_content", "_file", "name")
 
     def __init__(self, name: str, content: _Content, file: RealFile | None) -> None:
-        self.name, self._content, self._file = name, content, file
+        self.name = name
+        self._content = content
+        self._file = file
 
     def pread(self, size: int, offset: int) -> bytes:
         written = self._content.written
@@ -166,7 +168,8 @@ class OverlayDisk:
             data = bytearray(file.pread(file.size(), 0))
         finally:
             file.close()
-        self._contents[old], self._contents[new] = None, _Content(data)
+        self._contents[old] = None
+        self._contents[new] = _Content(data)
 
     def remove(self, name: str) -> None:
         if not self.exists(name):
@@ -212,7 +215,8 @@ class _Prepared:
     """Implements `Preallocation` for an in-memory file, which is ready at once."""
 
     def __init__(self, disk: OverlayDisk, file: OverlayFile) -> None:
-        self._disk, self._file = disk, file
+        self._disk = disk
+        self._file = file
 
     def take(self) -> OverlayFile:
         return self._file
@@ -282,7 +286,8 @@ class SpillDisk:
 
     def rename(self, old: str, new: str) -> None:
         if (file := self._files.pop(old, None)) is not None:
-            file.name, self._files[new] = new, file
+            file.name = new
+            self._files[new] = file
         else:
             self.disk.rename(old, new)
             self._files.pop(new, None)

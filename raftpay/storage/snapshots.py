@@ -82,7 +82,8 @@ def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[
     may name another node's copies of the same history, which no peer could supply.
     """
     for file in files:
-        is_here, listed = disk.exists(file.name), list[tuple[StateFile, bool]]()
+        is_here = disk.exists(file.name)
+        listed = list[tuple[StateFile, bool]]()
         if is_here and file.name.endswith(LIST_SUFFIX):
             try:
                 data = read_whole(disk, file.name)
@@ -345,12 +346,14 @@ class SnapshotStore:
         next.
         """
         if self.newest is None or info.index > self.newest.index:
-            self.previous, self.newest = self.newest, info
+            self.previous = self.newest
+            self.newest = info
         elif info.index == self.newest.index:
             self.newest = info  # A peer's snapshot at the same index has overwritten the file, so use its details.
         newest = self.newest.name
         kept = {newest, self.previous.name} if self.previous is not None else {newest}
-        self.damaged, self.is_sweep_due = [], True
+        self.damaged = []
+        self.is_sweep_due = True
         return [
             name
             for name in (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER))
@@ -402,7 +405,8 @@ class SnapshotStore:
         """Record that a snapshot is corrupt, and stop using it."""
         self.damaged.append((info.name, reason))
         if self.newest == info:
-            self.newest, self.previous = self.previous, None
+            self.newest = self.previous
+            self.previous = None
         elif self.previous == info:
             self.previous = None
 
@@ -456,7 +460,9 @@ class SnapshotStore:
         file = (open_file or self.disk.open)(name)
         try:
             header, offset = _read_header(file, name, self.cluster)
-            digest, total, start = hashlib.sha256(file.pread(offset, 0)), 0, offset
+            digest = hashlib.sha256(file.pread(offset, 0))
+            total = 0
+            start = offset
             while True:
                 yield
                 data, crc, offset = _read_block(file, name, start)
@@ -464,7 +470,8 @@ class SnapshotStore:
                 digest.update(data)
                 if not data:
                     break
-                total, start = crc32c(data, total), offset
+                total = crc32c(data, total)
+                start = offset
             if crc != total:
                 raise _damaged(name, start, "the crc of the whole file is wrong")
             if file.size() != offset:

@@ -70,7 +70,8 @@ class TableReader:
     """Reads the blocks of one open table file, and closes the file. All reads raise DamagedFileError for damage."""
 
     def __init__(self, file: DiskFile, name: str, size_bytes: int, checksum: int) -> None:
-        self.file, self._name = file, name
+        self.file = file
+        self._name = name
         footer = self._read(file.pread, _FOOTER.size, max(0, size_bytes - _FOOTER.size))
         self.count: int = _FOOTER.unpack(footer)[0]
         index_bytes = self.count * _ENTRY.size + _FOOTER.size
@@ -95,11 +96,13 @@ class TableReader:
 
     def blocks(self, first: int, last: int) -> Iterator[bytes]:
         """Yield the verified blocks [first, last). Small neighbours are read together."""
-        data, offset = b"", 0
+        data = b""
+        offset = 0
         for start, end, crc in map(self.span, range(first, last)):
             if end > offset + len(data):
                 size = max(end - start, min(_PART_BYTES, self.span(last - 1)[1] - start))
-                data, offset = self._read(self.file.pread, size, start), start
+                data = self._read(self.file.pread, size, start)
+                offset = start
             yield self._checked(data[start - offset : end - offset], start, crc)
 
     def _checked(self, data: bytes, start: int, crc: int) -> bytes:
@@ -151,18 +154,23 @@ class TableFolder:
         Raises DiskFullError, after which nothing has changed, CorruptionError if the file reads back differently, and
         StorageError.
         """
-        digest, index, size_bytes, whole_crc = hashlib.sha256(), bytearray(), 0, 0
+        digest = hashlib.sha256()
+        index = bytearray()
+        size_bytes = 0
+        whole_crc = 0
 
         def parts() -> Iterator[bytes]:
             nonlocal size_bytes, whole_crc
             for part in _with_index(blocks, index):
                 digest.update(part)
-                size_bytes, whole_crc = size_bytes + len(part), crc32c(part, whole_crc)
+                size_bytes = size_bytes + len(part)
+                whole_crc = crc32c(part, whole_crc)
                 yield part
 
         self.disk.make_folder(TABLES_FOLDER)
         yield from write_temporary(self.disk, _UNNAMED, parts())
-        name, found_crc = table_name(kind, digest.digest()), 0
+        name = table_name(kind, digest.digest())
+        found_crc = 0
         with closing(self.disk.open(temporary_name(_UNNAMED))) as file:
             for offset in range(0, file.size(), _PART_BYTES):
                 found_crc = crc32c(file.pread(_PART_BYTES, offset), found_crc)
@@ -212,13 +220,16 @@ def check_table(name: str, size_bytes: int, open_file: Callable[[str], DiskFile]
 
 def _with_index(blocks: Iterable[bytes], index: bytearray) -> Iterator[bytes]:
     """Yield the bytes of a file in parts of about _PART_BYTES, and collect its index and footer in `index`."""
-    waiting, written, end = list[bytes](), 0, 0
+    waiting = list[bytes]()
+    written = 0
+    end = 0
     for block in blocks:
         end += len(block)
         index += _ENTRY.pack(end, crc32c(block))
         waiting.append(block)
         if end - written >= _PART_BYTES:
             yield b"".join(waiting)
-            waiting, written = [], end
+            waiting = []
+            written = end
     index += _FOOTER.pack(len(index) // _ENTRY.size, _MAGIC)
     yield b"".join((*waiting, index))

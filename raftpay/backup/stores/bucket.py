@@ -62,7 +62,8 @@ class S3ReplyError(StorageError):
     def __init__(self, status: int, code: str = "", message: str = "") -> None:
         super().__init__(message or f"{status} {code}".strip())
         # `status` is the HTTP status, or 0 if no reply came. `code` is S3's error code, such as "NoSuchKey", or "".
-        self.status, self.code = status, code
+        self.status = status
+        self.code = code
         # True if the request was sent more than once, so that one attempt may have met the effect of another.
         self.is_repeated = False
 
@@ -111,7 +112,10 @@ class BucketStore:
     def __init__(
         self, requests: BucketRequests, url: str, pause: Callable[[float], None] = time.sleep, *, host: str = ""
     ) -> None:
-        self._requests, self._url, self._pause, self._host = requests, url, pause, host
+        self._requests = requests
+        self._url = url
+        self._pause = pause
+        self._host = host
         self._has_checksum = True
         # The folders that had an end marker when they were last looked at.
         self._marked: set[str] = set()

@@ -71,7 +71,8 @@ class S3Requests:
     def __init__(self, bucket: str, prefix: str) -> None:
         """Create the S3 client. Raises ConfigError if the bucket name or the AWS variables are invalid."""
         _check_settings(bucket)
-        self._bucket, self._prefix = bucket, prefix
+        self._bucket = bucket
+        self._prefix = prefix
         self._clients: dict[tuple[bool, bool], S3Store] = {}
         self._usual = self._client(is_large=False, has_checksum=True)
         self._puts = AnswerTimes()

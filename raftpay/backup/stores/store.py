@@ -96,7 +96,8 @@ class FolderStore:
     """
 
     def __init__(self, root: Path) -> None:
-        self._root, self._disk = root, RealDisk(root)
+        self._root = root
+        self._disk = RealDisk(root)
 
     def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
         with self._mapped(f"writing {name}"):
@@ -113,7 +114,8 @@ class FolderStore:
         return is_new
 
     def _create(self, name: str, data: bytes) -> bool:
-        root, part = os.stat(self._root), part_name(time.time_ns(), secrets.token_hex(8))
+        root = os.stat(self._root)
+        part = part_name(time.time_ns(), secrets.token_hex(8))
         file = self._in_folders(part, root, lambda: self._disk.create(part))
         try:
             _share(self._root / part, root)
@@ -322,7 +324,8 @@ def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple
                     raise
         if batch is None or len(found) < batch:
             return
-        done, batch = found[-1], None
+        done = found[-1]
+        batch = None
 
 
 def _is_inside(path: str, key: str) -> bool:

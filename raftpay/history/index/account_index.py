@@ -39,7 +39,8 @@ class AccountSegmentIndex(RunSet):
         self, disk: Disk, read_cache: ReadCache, sealed: SealedSegments, moved: Callable[[int], Numbers]
     ) -> None:
         super().__init__(disk, read_cache)
-        self._sealed, self._moved = sealed, moved
+        self._sealed = sealed
+        self._moved = moved
 
     def segments_with(self, account: int, numbers: range) -> Iterator[int]:
         """Yield, in the given order, the segments among `numbers` that may have rows of the account.
@@ -56,7 +57,9 @@ class AccountSegmentIndex(RunSet):
         yield from numbers
 
     def _in_run(self, run: IndexRun, account: int, numbers: range) -> Iterator[int]:
-        (low, high), step, base = sorted((numbers[0], numbers[-1])), numbers.step, account << _SEGMENT_BITS
+        (low, high) = sorted((numbers[0], numbers[-1]))
+        step = numbers.step
+        base = account << _SEGMENT_BITS
         try:
             for key, bits in run.entries(range(base + low - low % self.width, base + high + 1)[::step]):
                 first = key - base
@@ -77,7 +80,8 @@ class AccountSegmentIndex(RunSet):
         for place, number in enumerate(span):
             bits[self._moved(number)] |= np.uint32(1 << place)
             yield
-        accounts, digest = np.flatnonzero(bits), self._sealed.headers[span[-1]].manifest.digest
+        accounts = np.flatnonzero(bits)
+        digest = self._sealed.headers[span[-1]].manifest.digest
         keys = accounts.astype(np.uint64) << np.uint64(_SEGMENT_BITS) | np.uint64(span[0])
         # The header's `seed` field stores the group width, since this index hashes nothing. `base` and `end` are 0,
         # because a merge adds the difference of the bases to each value, which would corrupt the bit masks.
@@ -87,7 +91,8 @@ class AccountSegmentIndex(RunSet):
 
     def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
         """Choose the next background task. Merges come before indexing new segments, so that few files stay open."""
-        task, span = super()._next_task(fan_in), range(self.segments, self.segments + self.width)
+        task = super()._next_task(fan_in)
+        span = range(self.segments, self.segments + self.width)
         if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task
         return None if self._sealed.missing.among(span) else (span, self._add(span))

@@ -66,8 +66,10 @@ def _bits_of(fingerprint: int) -> int:
 
 def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int, int, int]) -> None:
     """Set the Bloom filter bits for `hashes` in `blocks`, a part of the filter that begins at block number `first`."""
-    id_blocks, other_blocks = np.uint64(shape[0]), np.uint64(shape[1])
-    shares, state = hashes >> 31 & 0xFFFFFFFF, hashes.copy()
+    id_blocks = np.uint64(shape[0])
+    other_blocks = np.uint64(shape[1])
+    shares = hashes >> 31 & 0xFFFFFFFF
+    state = hashes.copy()
     numbers = np.where(hashes >> 63, id_blocks + (shares * other_blocks >> 32), shares * id_blocks >> 32)
     starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
     bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
@@ -94,7 +96,8 @@ def sift(
 
     `memory` caches as many of the filter's first blocks as fit. `read` returns the blocks at given offsets of the file.
     """
-    shape, held = FilterShape(*described), bytearray() if memory is None else memory
+    shape = FilterShape(*described)
+    held = bytearray() if memory is None else memory
     numbers = [shape.block_of(hashes[place]) for place in places]
     blocks = {number: held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] for number in numbers}
     if unknown := [number for number, block in blocks.items() if not any(block[4 * WORDS :])]:

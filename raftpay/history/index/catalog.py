@@ -117,7 +117,8 @@ class SealedSegments:
 
     def _append_cells(self, header: LookupHeader | SegmentSummary) -> None:
         manifest = header.manifest
-        rows, time_end = manifest.rows, max(header.time_max, self.time_ends[-1] if self.time_ends else 0)
+        rows = manifest.rows
+        time_end = max(header.time_max, self.time_ends[-1] if self.time_ends else 0)
         base = rows.first + manifest.failed.first
         cells = (rows.first, rows.last, base, manifest.accounts.last, header.time_min, time_end)
         for column, cell in zip(self._columns, cells, strict=True):

@@ -56,7 +56,8 @@ def ranges_of(ids: PackedKeys) -> list[IdRange]:
 
 def _members(ids: PackedKeys, family: int) -> NDArray[np.uint8]:
     """Return the ids of a family as a matrix with one id in each row."""
-    ends, length = np.frombuffer(ids.ends, np.int64), family or UUID_LENGTH
+    ends = np.frombuffer(ids.ends, np.int64)
+    length = family or UUID_LENGTH
     starts = ends[np.diff(ends, prepend=0) == length] - length
     rows = sliding_window_view(np.frombuffer(ids.data, np.uint8), length)[starts]
     members: NDArray[np.uint8] = rows

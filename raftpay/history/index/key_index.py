@@ -131,7 +131,8 @@ class KeyIndex(RunSet):
     def walk(self, kind: KeyKind, key: str | PackedKeys, among: range, count: int) -> Slices[list[int]]:
         """Return the positions (ordinals) of the first `count` rows that may have the key, in the order of `among`."""
         hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
-        (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
+        (low, high) = sorted((among[0], among[-1]))
+        only = array("q", (0,))
 
         def walk(run: IndexRun) -> list[int]:
             if run.head.end <= low or run.head.base > high or not run.sift(hashes, only):
@@ -146,7 +147,9 @@ class KeyIndex(RunSet):
         Positions below `first` may be left out. Return None if there are more than `count_max`, or if a Bloom filter is
         corrupt. Call this within `ReadCache.do`. Unlike `find`, it raises PageDamagedError and starts no repair.
         """
-        hashes, found, is_whole = self.hasher.of(kind, keys), list[int](), True
+        hashes = self.hasher.of(kind, keys)
+        found = list[int]()
+        is_whole = True
         for run in self.runs:
             if run.head.end > first:
                 # Skip the Bloom filter of the oldest index file, which probably has the key, to save a read. The
@@ -167,7 +170,8 @@ class KeyIndex(RunSet):
         """
 
         def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
-            found, unread = list[Found](), list[IndexRun]()
+            found = list[Found]()
+            unread = list[IndexRun]()
             for run in self.runs:
                 try:
                     found += ask(run) if run.head.first < segments else ()
@@ -218,7 +222,8 @@ class KeyIndex(RunSet):
 
     def gaps(self, end: int) -> list[int]:
         """Return the segments below `end` that no index file covers."""
-        starts, stops = [0, *(run.segments.stop for run in self.runs)], [*(run.head.first for run in self.runs), end]
+        starts = [0, *(run.segments.stop for run in self.runs)]
+        stops = [*(run.head.first for run in self.runs), end]
         return [number for start, stop in zip(starts, stops, strict=True) for number in range(start, min(stop, end))]
 
     def add(self, segment: SegmentColumns, manifest: Manifest, *, is_fetched: bool = False) -> Steps:

@@ -103,7 +103,8 @@ def fingerprints(
     seed, factor, mark = key
     found = array("Q")
     for start, end in zip((0, *ends) if starts is None else starts, ends, strict=False):
-        state, text = seed, data[start:end]
+        state = seed
+        text = data[start:end]
         for word in (*array("Q", text + bytes(-len(text) % 8)), len(text)):
             product = (state ^ word) * factor
             state = product & MASK ^ product >> 64
@@ -113,7 +114,9 @@ def fingerprints(
 
 def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", "array[int]"]:
     """Find the key-value pairs in a column of JSON metadata, and return their starts, ends and row indexes."""
-    starts, stops, owners = array("q"), array("q"), array("q")
+    starts = array("q")
+    stops = array("q")
+    owners = array("q")
     for place, (start, end) in enumerate(pairwise((0, *ends))):
         for match in _PAIR.finditer(data, start, end):
             starts.append(match.start())
@@ -196,14 +199,16 @@ def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries
 
 
 def _other_keys(hasher: KeyHasher, segment: SegmentColumns) -> Iterable[tuple[Fingerprints, Ints]]:
-    texts, numbers = segment.transfers.texts, segment.transfers.numbers
+    texts = segment.transfers.texts
+    numbers = segment.transfers.numbers
     is_transfer = (numbers["flags"] & NOTE) == 0
     if (references := PackedKeys.of(texts["reference"])).data:
         places = np.flatnonzero(references.are_filled & is_transfer)
         yield _array(hasher.of(KeyKind.REFERENCE, references))[places], places
     if (cells := PackedKeys.of(texts.get("metadata", ()))).data:
         starts, ends, owners = (native.sealing.pairs if native.IS_COMPILED else pairs)(cells.data, cells.ends)
-        hashes, places = _array(hasher.of(KeyKind.PAIR, PackedKeys(cells.data, ends, starts))), np.asarray(owners)
+        hashes = _array(hasher.of(KeyKind.PAIR, PackedKeys(cells.data, ends, starts)))
+        places = np.asarray(owners)
         yield hashes[is_transfer[places]], places[is_transfer[places]]
     if len(places := np.flatnonzero(numbers["flags"] & TARGETED)):
         yield _array(hasher.of(KeyKind.TARGET, PackedKeys.of_rows(numbers["link"][places]))), places
@@ -244,7 +249,8 @@ def _sorted(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
     keys.sort()
     order = (keys & low).view(np.int64)
     found = IndexEntries(hashes[order], offsets[order])
-    before, after = found[:-1], found[1:]
+    before = found[:-1]
+    after = found[1:]
     if ((before.hashes > after.hashes) | ((before.hashes == after.hashes) & (before.offsets > after.offsets))).any():
         order = np.lexsort((offsets, hashes))
         return IndexEntries(hashes[order], offsets[order])

@@ -191,9 +191,11 @@ def _columnar_body(segment: SegmentColumns, uuids: bytes | None) -> _Body:
 
 
 def _row_major_body(segment: SegmentColumns, uuids: bytes | None, digest: bytes) -> _Body:
-    transfers, parts = segment.transfers, dict[str, bytes | memoryview]()
+    transfers = segment.transfers
+    parts = dict[str, bytes | memoryview]()
     numbers = {name: transfers.numbers[name] for name in transfers.table.numbers}
-    texts, totals = list[tuple[bytes, Numbers]](), np.zeros(len(transfers), np.int64)
+    texts = list[tuple[bytes, Numbers]]()
+    totals = np.zeros(len(transfers), np.int64)
     for name in transfers.table.texts:
         if name == "caller":
             names, numbers[name] = _numbered(transfers.texts[name])
@@ -256,7 +258,8 @@ def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupH
 
 def _fields_of(columns: Mapping[str, Numbers]) -> tuple[dict[str, LookupField], int]:
     """Return the position of each of these columns within a row, and the number of bytes that they take together."""
-    fields, offset = dict[str, LookupField](), 0
+    fields = dict[str, LookupField]()
+    offset = 0
     for name, values in columns.items():
         least = width = 0
         if len(values):
@@ -327,7 +330,8 @@ def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
 
     Return None unless `data` has exactly one lower-case UUID for each of the other rows.
     """
-    count, digits = int(np.count_nonzero(is_named)), data.translate(None, b"-ABCDEF")
+    count = int(np.count_nonzero(is_named))
+    digits = data.translate(None, b"-ABCDEF")
     if (len(data), len(digits)) != (_UUID_CHARACTERS * count, 2 * UUID_BYTES * count):
         return None
     if any(data[at::_UUID_CHARACTERS].strip(b"-") for at in _DASHES):

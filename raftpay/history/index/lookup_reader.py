@@ -72,7 +72,9 @@ class LookupFile(ABC):
     """
 
     def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
-        self._pages, self.header, self._start = pages, header, start
+        self._pages = pages
+        self.header = header
+        self._start = start
         # The first account of each part of the index from accounts to rows, once they have been read.
         self._heads: Sequence[int] | None = None
         # The client names read so far for the column `caller`, by the number under which the rows refer to them.
@@ -103,7 +105,8 @@ class LookupFile(ABC):
 
     def hint_reads(self, places: Sequence[int]) -> None:
         """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
-        rows, sections = len(self), self.header.sections
+        rows = len(self)
+        sections = self.header.sections
         # Prefetch only file sections where a row's offset can be guessed: those with hints, or evenly filled.
         names = [
             name
@@ -114,9 +117,11 @@ class LookupFile(ABC):
 
     def _guess(self, name: str, place: int) -> int:
         """Estimate the file offset of the row's value in the section `name`, assuming that values are evenly spread."""
-        section, marks = self.header.sections[name], memoryview(self.header.marks.get(name, bytes(4))).cast("I")
+        section = self.header.sections[name]
+        marks = memoryview(self.header.marks.get(name, bytes(4))).cast("I")
         part = max(0, bisect_right(marks, place) - 1)
-        first, end = marks[part], marks[part + 1] if part + 1 < len(marks) else len(self)
+        first = marks[part]
+        end = marks[part + 1] if part + 1 < len(marks) else len(self)
         share = (part + max(0, place - first) / max(1, end - first)) / len(marks)
         return self._start + section.start + int(section.size * share)
 
@@ -143,7 +148,8 @@ class LookupFile(ABC):
         if len(places) > _FEW:
             columns = self.columns(places, names)
             return list(zip(*(columns[name].tolist() for name in names), strict=True))
-        bits, width = [self._bits[name] for name in names], self.header.row_bytes
+        bits = [self._bits[name] for name in names]
+        width = self.header.row_bytes
         found: list[tuple[int, ...]] = []
         for place in places:
             row = int.from_bytes(self._read("rows", place * width, width), "little")
@@ -171,7 +177,8 @@ class LookupFile(ABC):
 
     def _span(self, one: int, other: int) -> bytes:
         """Return the bytes of all rows between the two positions, inclusive."""
-        first, last = min(one, other), max(one, other)
+        first = min(one, other)
+        last = max(one, other)
         width = self.header.row_bytes
         return self._read("rows", first * width, (last + 1 - first) * width)
 
@@ -218,12 +225,14 @@ class LookupFile(ABC):
             return [self._read(section, start, end - start).decode()]
         found: list[str] = []
         for run in _clusters(places):
-            first, last = min(run[0], run[-1]), max(run[0], run[-1])
+            first = min(run[0], run[-1])
+            last = max(run[0], run[-1])
             # A string starts where the previous one ends, so one more end offset is read, except at the first row.
             data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
             borders = struct.unpack(f"<{len(data) // 4}I", data)
             borders = borders if first else (0, *borders)
-            spans, base = [(borders[place - first], borders[place - first + 1]) for place in run], borders[0]
+            spans = [(borders[place - first], borders[place - first + 1]) for place in run]
+            base = borders[0]
             if borders[-1] - base > len(run) * _GAP_BYTES:
                 found += [self._read(section, start, end - start).decode() for start, end in spans]
             else:
@@ -283,8 +292,10 @@ class ColumnarLookup(LookupFile):
 
     def row(self, place: int) -> dict[str, Any]:
         # The row's pages are usually all fetched in one batch of disk reads.
-        header, start = self.header, self._start
-        sections, width = header.sections, header.row_bytes
+        header = self.header
+        start = self._start
+        sections = header.sections
+        width = header.row_bytes
         spans = [(width, start + sections["rows"].start + place * width)]
         if header.has_uuids:
             spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
@@ -295,7 +306,8 @@ class ColumnarLookup(LookupFile):
             spans.append((sections["callers"].size, start + sections["callers"].start))
         spans += [(1, self._guess(name, place)) for name in header.marks]
         pieces = iter(self._pages.pieces(spans))
-        row, cells = int.from_bytes(next(pieces), "little"), _NO_TEXTS.copy()
+        row = int.from_bytes(next(pieces), "little")
+        cells = _NO_TEXTS.copy()
         for name in TRANSFERS.numbers:
             shift, mask, least = self._bits[name]
             cells[name] = (row >> shift & mask) + least
@@ -319,7 +331,8 @@ class ColumnarLookup(LookupFile):
             return self._texts("ids", "id_ends", places)
         found: list[str] = []
         for run in _clusters(places):
-            first, last = min(run[0], run[-1]), max(run[0], run[-1])
+            first = min(run[0], run[-1])
+            last = max(run[0], run[-1])
             digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
             if len(run) > _FEW and _NO_UUID not in digits:
                 found += _uuids_of(digits, np.asarray(run) - first)
@@ -354,7 +367,8 @@ class ColumnarLookup(LookupFile):
         if width := self.header.sections["caller_numbers"].size // len(self):
             numbers = []
             for run in _clusters(places):
-                first, last = min(run[0], run[-1]), max(run[0], run[-1])
+                first = min(run[0], run[-1])
+                last = max(run[0], run[-1])
                 cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
                 numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
         return self._callers_numbered(numbers)
@@ -362,7 +376,8 @@ class ColumnarLookup(LookupFile):
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
         if not len(places) or not self.header.sections["reference_ends"].size:
             return np.full(len(places), True)
-        first, last = min(places[0], places[-1]), max(places[0], places[-1])
+        first = min(places[0], places[-1])
+        last = max(places[0], places[-1])
         ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
         start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
         found: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
@@ -391,7 +406,8 @@ class ColumnarLookup(LookupFile):
         return range(start, end)
 
     def entry_places(self, entries: range) -> list[int]:
-        first, last = min(entries[0], entries[-1]), max(entries[0], entries[-1]) + 1
+        first = min(entries[0], entries[-1])
+        last = max(entries[0], entries[-1]) + 1
         section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
         data = self._read(section, first * width, (last - first) * width)
         return [int.from_bytes(data[at : at + width], "little") >> 1 for at in range(0, len(data), width)][
@@ -408,7 +424,8 @@ class RowMajorLookup(LookupFile):
     def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
         super().__init__(pages, header, start)
         assert header.records is not None
-        self._layout, self._block_entries = header.records, block_entries(header.records.entry_bytes)
+        self._layout = header.records
+        self._block_entries = block_entries(header.records.entry_bytes)
         # The text columns that are stored with each row, in the order of their bytes, without those that are all empty.
         self._stored = [name for name, _, _ in _TEXTS if name in header.records.fields]
 
@@ -416,11 +433,14 @@ class RowMajorLookup(LookupFile):
         data = self._span(place, place)
         row = int.from_bytes(data[: self._layout.texts_offset], "little")
         numbers = {name: (row >> shift & mask) + least for name, (shift, mask, least) in self._bits.items()}
-        cells, start = numbers | _NO_TEXTS, self._layout.texts_offset
+        cells = numbers | _NO_TEXTS
+        start = self._layout.texts_offset
         if (size := sum(map(numbers.__getitem__, self._stored))) > self._layout.texts_bytes:
-            data, start = self._read(LONG_TEXTS, numbers[LONG_TEXTS], size), 0
+            data = self._read(LONG_TEXTS, numbers[LONG_TEXTS], size)
+            start = 0
         for name in self._stored:
-            text, start = data[start : start + numbers[name]], start + numbers[name]
+            text = data[start : start + numbers[name]]
+            start = start + numbers[name]
             cells[name] = _uuid_of(text.hex()) if name == "id" and text and self.header.has_uuids else text.decode()
         if "caller" in self._layout.fields:
             cells["caller"] = self._callers_numbered((numbers["caller"],))[0]
@@ -430,7 +450,8 @@ class RowMajorLookup(LookupFile):
         if len(places) <= _FEW_WHOLE:
             rows = [self.row(place) for place in places]
             return {name: [row[name] for row in rows] for name in names}
-        packed, found = self._rows(places), {name: [""] * len(places) for name in names}
+        packed = self._rows(places)
+        found = {name: [""] * len(places) for name in names}
         numbers = {name: cells.tolist() for name, cells in self._columns_in(packed, [*self._layout.fields]).items()}
         data, starts = self._with_long_texts(packed, numbers)
         for name in self._stored:
@@ -446,13 +467,15 @@ class RowMajorLookup(LookupFile):
 
     def _with_long_texts(self, rows: NDArray[np.uint8], numbers: dict[str, list[int]]) -> tuple[bytes, list[int]]:
         """Return the bytes of the rows followed by their long texts, and the offset of each row's first text."""
-        parts, end = [rows.tobytes()], rows.size
+        parts = [rows.tobytes()]
+        end = rows.size
         starts = [*range(self._layout.texts_offset, end, self.header.row_bytes)]
         if LONG_TEXTS in numbers:
             for at, size in enumerate(map(sum, zip(*map(numbers.__getitem__, self._stored), strict=True))):
                 if size > self._layout.texts_bytes:
                     parts.append(self._read(LONG_TEXTS, numbers[LONG_TEXTS][at], size))
-                    starts[at], end = end, end + size
+                    starts[at] = end
+                    end = end + size
         return b"".join(parts), starts
 
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
@@ -460,7 +483,8 @@ class RowMajorLookup(LookupFile):
         return found
 
     def moved(self) -> Numbers:
-        data, width = self._read("directory", 0, self.header.sections["directory"].size), self._layout.entry_bytes
+        data = self._read("directory", 0, self.header.sections["directory"].size)
+        width = self._layout.entry_bytes
         blocks = np.frombuffer(data, np.uint8).reshape(-1, BLOCK_BYTES)[:, : self._block_entries * width]
         wide = np.zeros((self._layout.entries, 8), np.uint8)
         wide[:, :width] = blocks.reshape(-1, width)[: len(wide)]
@@ -476,14 +500,17 @@ class RowMajorLookup(LookupFile):
             self._heads = self._read_heads("heads")
         if (block := bisect_left(self._heads, account) - 1) < 0:
             return 0
-        first, width = block * self._block_entries, self._layout.entry_bytes
+        first = block * self._block_entries
+        width = self._layout.entry_bytes
         data = self._read("directory", block * BLOCK_BYTES, BLOCK_BYTES)
         starts = range(0, width * min(self._block_entries, self._layout.entries - first), width)
         least = account << self._layout.place_bits
         return first + bisect_left(starts, least, key=lambda at: int.from_bytes(data[at : at + width], "little"))
 
     def entry_places(self, entries: range) -> list[int]:
-        count, width, mask = self._block_entries, self._layout.entry_bytes, (1 << self._layout.place_bits) - 1
+        count = self._block_entries
+        width = self._layout.entry_bytes
+        mask = (1 << self._layout.place_bits) - 1
         first, last = sorted((entries[0] // count, entries[-1] // count))
         data = self._read("directory", first * BLOCK_BYTES, (last + 1 - first) * BLOCK_BYTES)
         starts = ((entry // count - first) * BLOCK_BYTES + entry % count * width for entry in entries)

@@ -70,7 +70,9 @@ def put_texts(rows: Numbers, offset: int, room: int, columns: Sequence[tuple[byt
 
 def copy_texts(data: bytes, sizes: Ints, targets: Ints, rows: Numbers, long_texts: Numbers) -> None:
     """Copy each of the concatenated texts in `data` to its target (see `put_texts`), and move the target past it."""
-    start, short, long = 0, rows.data, long_texts.data
+    start = 0
+    short = rows.data
+    long = long_texts.data
     for size, target in zip(sizes.tolist(), targets.tolist(), strict=True):
         if target >= 0:
             short[target : target + size] = data[start : start + size]

@@ -122,7 +122,9 @@ class PagedFile:
     """
 
     def __init__(self, file: DiskFile, read_cache: ReadCache | None = None, *, start: bytes | None = None) -> None:
-        self._file, self._read_cache, self._owner = file, read_cache or ReadCache(0), object()
+        self._file = file
+        self._read_cache = read_cache or ReadCache(0)
+        self._owner = object()
         # The file descriptor if compiled code can read the file, or else None.
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
         self._cache_maps: tuple[object, ...] = ()
@@ -168,7 +170,8 @@ class PagedFile:
     def _content(self, data: memoryview, place: int, number: int) -> memoryview:
         """Verify page `number` of the file, which is page `place` of the buffer `data`, and return its content."""
         start = place * PAGE_BYTES
-        content, crc = data[start : start + CONTENT_BYTES], data[start + CONTENT_BYTES : start + PAGE_BYTES]
+        content = data[start : start + CONTENT_BYTES]
+        crc = data[start + CONTENT_BYTES : start + PAGE_BYTES]
         if crc != _CRC.pack(_crc_of(content, number, self.first_crc or 0)):
             raise PageDamagedError(self._file.name, number)
         return content
@@ -188,7 +191,8 @@ class PagedFile:
             content = native.sealing.content_of(data, first, self.first_crc or 0)
             if content is not None:
                 return content
-        view, parts = memoryview(data), []
+        view = memoryview(data)
+        parts = []
         for place in range(count):
             parts.append(self._content(view, place, first + place))
             if first + place == 0:

@@ -48,7 +48,8 @@ class RunSet(ABC):
     unmerged = 0
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
-        self._disk, self._read_cache = disk, read_cache
+        self._disk = disk
+        self._read_cache = read_cache
         # The index's files, oldest first. They cover the segments from number 0 on. Only the key index may have gaps.
         self.runs: tuple[IndexRun, ...] = ()
         # The names of the index files that must be rebuilt.
@@ -109,7 +110,8 @@ class RunSet(ABC):
             if head is None or head.digest != digest_of(head.last) or not self._accepts(head):
                 self._disk.remove(self._name(span))
                 continue
-            self._waiting[span.start], end = head, span.stop
+            self._waiting[span.start] = head
+            end = span.stop
         self._append()
 
     def _head(self, span: range) -> RunHeader | None:
@@ -126,7 +128,8 @@ class RunSet(ABC):
 
     def _append(self) -> None:
         """Start using the loaded index files that continue the index without a gap."""
-        runs, end = list(self.runs), self.segments
+        runs = list(self.runs)
+        end = self.segments
         while (head := self._waiting.pop(end, None)) is not None:
             runs.append(self._run(head))
             end = head.last + 1
@@ -178,7 +181,8 @@ class RunSet(ABC):
             yield
 
     def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
-        runs, tasks = self.runs, self._tasks[:]
+        runs = self.runs
+        tasks = self._tasks[:]
         free = [run for run in runs if not any(run.head.first in span for span, _ in tasks)]
         for run in free:
             if run.name in self.damaged and run.segments not in self._deferred:
@@ -194,7 +198,8 @@ class RunSet(ABC):
 
         A merged file of n segments must start at a multiple of n, so that all nodes end up with the same files.
         """
-        width, span = len(group[0].segments), _span(group)
+        width = len(group[0].segments)
+        span = _span(group)
         return (
             span.start % (width * fan_in) == 0
             and len(group) == fan_in

@@ -123,7 +123,8 @@ class RunLayout:
         while count:
             self.levels.append((page, count))
             pages = -(-count // PAGE_ENTRIES)
-            page, count = page + pages, pages if pages > 1 else 0
+            page = page + pages
+            count = pages if pages > 1 else 0
         self.pages = page
 
 
@@ -136,7 +137,8 @@ class IndexRun:
     def __init__(
         self, head: RunHeader, read_cache: ReadCache, open_file: Callable[[str], DiskFile | None], prefix: str = IDS
     ) -> None:
-        self.head, self.layout = head, RunLayout(head)
+        self.head = head
+        self.layout = RunLayout(head)
         self.segments = range(head.first, head.last + 1)
         self.name = run_name(self.segments, prefix)
         # Caches the Bloom filter's blocks that have been read, or is None if the cache has no space for them.
@@ -144,7 +146,8 @@ class IndexRun:
         self._loaded_pages = 0
         # Whether the Bloom filter was found corrupt. Searches stay correct, because they then let every key pass.
         self.has_bad_filter = False
-        self._read_cache, self._open_file = read_cache, open_file
+        self._read_cache = read_cache
+        self._open_file = open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
         # While the file is open, this describes it to the compiled code in native/paging.pyx.
         self.compiled: native.paging.Run | None = None
@@ -159,7 +162,9 @@ class IndexRun:
 
     def close(self) -> None:
         """Close the index file. The next read opens it again."""
-        opened, self._opened, self.compiled = self._opened, None, None
+        opened = self._opened
+        self._opened = None
+        self.compiled = None
         if opened is not None:
             opened[1].close()
 
@@ -183,7 +188,8 @@ class IndexRun:
         return places if found is None else found
 
     def _load_more(self) -> None:
-        memory, size = self.memory, BLOCKS_PER_PAGE * BLOCK_BYTES
+        memory = self.memory
+        size = BLOCKS_PER_PAGE * BLOCK_BYTES
         start = self._loaded_pages * size
         if memory is None or start >= len(memory):
             return
@@ -217,9 +223,11 @@ class IndexRun:
         With `is_sifted`, the Bloom filter is tested first. On the event loop, the result is None if a page is corrupt
         or not cached. The caller must then repeat the call in the background.
         """
-        pages, base = self._open()[1], self.head.base
+        pages = self._open()[1]
+        base = self.head.base
         if pages.descriptor is not None:
-            shape, may_wait = self._shape if is_sifted else None, self._read_cache.may_wait
+            shape = self._shape if is_sifted else None
+            may_wait = self._read_cache.may_wait
             offsets = native.sealing.probe(
                 pages.descriptor, pages.first_crc or 0, shape, self.layout.levels, hashes, count_max, may_wait
             )
@@ -227,7 +235,8 @@ class IndexRun:
                 return [base + offset for offset in offsets]
             if not may_wait:
                 return None
-        places, among = array("q", range(len(hashes))), range(base, self.head.end)
+        places = array("q", range(len(hashes)))
+        among = range(base, self.head.end)
         passed = sorted(self.sift(hashes, places)) if is_sifted else places
         return [*islice(chain.from_iterable(self.ordinals(hashes[at], among) for at in passed), count_max + 1)]
 
@@ -295,11 +304,13 @@ _Write = Callable[[int, NDArray[np.uint8]], None]
 def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) -> tuple[RunHeader, list[IndexEntries]]:
     """Return the header and the entries of the index file for one segment."""
     entries, bounds = entries_of(hasher, segment)
-    hashes, number = entries.hashes, manifest.number
+    hashes = entries.hashes
+    number = manifest.number
     id_keys = int(np.searchsorted(hashes, np.uint64(OTHER_KEYS)))
     others = hashes[id_keys:]
     other_keys = int(np.count_nonzero(others[1:] != others[:-1])) + bool(len(others))
-    base, end = manifest.rows.first + manifest.failed.first, manifest.rows.last + manifest.failed.last
+    base = manifest.rows.first + manifest.failed.first
+    end = manifest.rows.last + manifest.failed.last
     return RunHeader(
         hasher.seed, number, number, manifest.digest, base, end, len(entries), id_keys, other_keys, bounds
     ), [entries]
@@ -307,7 +318,8 @@ def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) 
 
 def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
     """Return the header for the merge of consecutive index files, given their headers, oldest first."""
-    first, last = heads[0], heads[-1]
+    first = heads[0]
+    last = heads[-1]
     count, id_keys, other_keys = map(sum, zip(*((it.count, it.id_keys, it.other_keys) for it in heads), strict=True))
     bounds = widest(head.bounds for head in heads)
     return RunHeader(
@@ -343,7 +355,8 @@ class _MergeInput:
     """Reads one of the index files that are being merged, through a buffer."""
 
     def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
-        self._pages, self._shift = PagedFile(file, start=head.encode()), np.uint32(head.base - base)
+        self._pages = PagedFile(file, start=head.encode())
+        self._shift = np.uint32(head.base - base)
         self._page, self._left = (RunLayout(head).levels or [(0, 0)])[0]
         # The entries that were read but not yet merged. Their offsets are already adjusted for the merged file.
         self.held = _NO_ENTRIES
@@ -358,12 +371,14 @@ class _MergeInput:
             hashes = rows[:, :OFFSETS_START].copy().view(np.uint64).reshape(-1)
             offsets = rows[:, OFFSETS_START:].copy().view(np.uint32).reshape(-1)
             self.held = _joined((self.held, IndexEntries(hashes[:count], offsets[:count] + self._shift)))
-            self._page, self._left = self._page + pages, self._left - count
+            self._page = self._page + pages
+            self._left = self._left - count
         return len(self.held) > 0
 
     def take(self, limit: np.uint64, *, is_included: bool) -> IndexEntries:
         count = int(np.searchsorted(self.held.hashes, limit, "right" if is_included else "left"))
-        taken, self.held = self.held[:count], self.held[count:]
+        taken = self.held[:count]
+        self.held = self.held[count:]
         return taken
 
 
@@ -393,7 +408,8 @@ def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEnt
 
 def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
     """Write an index header and its entries into an empty file, yielding after each of the `parts` of entries."""
-    layout, start = RunLayout(head), head.encode()
+    layout = RunLayout(head)
+    start = head.encode()
     file.pwrite(b"".join(PagedContent(start)), 0)
 
     def write(number: int, pages: NDArray[np.uint8]) -> None:
@@ -402,7 +418,8 @@ def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) ->
         if len(pages) >= _FLUSHED_PAGES_MIN:
             file.begin_flush(len(pages) * PAGE_BYTES, number * PAGE_BYTES)
 
-    bloom, levels = _FilterWriter(layout.filter, write), [_LevelWriter(*level, write) for level in layout.levels]
+    bloom = _FilterWriter(layout.filter, write)
+    levels = [_LevelWriter(*level, write) for level in layout.levels]
     for entries in parts:
         bloom.add(entries.hashes)
         rising = entries
@@ -418,7 +435,9 @@ class _LevelWriter:
 
     def __init__(self, page: int, count: int, write: _Write) -> None:
         # `left` is the number of entries that are not written yet.
-        self._page, self.left, self._write = page, count, write
+        self._page = page
+        self.left = count
+        self._write = write
         self._held = _NO_ENTRIES
 
     def add(self, entries: IndexEntries) -> IndexEntries:
@@ -440,7 +459,8 @@ class _FilterWriter:
     """Writes an index file's Bloom filter from sorted hashes, keeping only a sliding window of it in memory."""
 
     def __init__(self, shape: FilterShape, write: _Write) -> None:
-        self._shape, self._write = shape, write
+        self._shape = shape
+        self._write = write
         # The number of the first Bloom filter block that is still in memory.
         self._first = 0
         self._blocks = self._window()
@@ -464,7 +484,8 @@ class _FilterWriter:
             self._flush()
 
     def _flush(self) -> None:
-        blocks, end = self._blocks, self._first + len(self._blocks)
+        blocks = self._blocks
+        end = self._first + len(self._blocks)
         blocks[:, WORDS] = bloom_filter.checksums(
             blocks, np.arange(self._first, end, dtype=np.uint64), self._shape.salt
         )

@@ -87,7 +87,8 @@ class _Page:
 
 
 class _NumberColumn:
-    encoding, codec = _DELTA_BINARY_PACKED, _UNCOMPRESSED
+    encoding = _DELTA_BINARY_PACKED
+    codec = _UNCOMPRESSED
 
     def __init__(self, cells: Numbers, dtype: str) -> None:
         self.type, self.meaning = _TYPES[dtype]
@@ -96,7 +97,8 @@ class _NumberColumn:
 
     def page(self, rows: slice) -> _Page:
         cells = self._cells[rows]
-        least, greatest = cells.min().tobytes(), cells.max().tobytes()
+        least = cells.min().tobytes()
+        greatest = cells.max().tobytes()
         if least == greatest:
             return _page_of_one_number(least, len(cells))
         return _page_of_numbers(cells, least, greatest)
@@ -115,7 +117,8 @@ def _page_of_one_number(cell: bytes, count: int) -> _Page:
 
 
 class _TextColumn:
-    encoding, codec = _DELTA_LENGTH_BYTE_ARRAY, _ZSTD
+    encoding = _DELTA_LENGTH_BYTE_ARRAY
+    codec = _ZSTD
     type, meaning = _TEXT
 
     def __init__(self, texts: Sequence[str]) -> None:
@@ -143,7 +146,8 @@ def _page_of_texts(cells: NDArray[np.uint8], count: int, extremes: tuple[bytes, 
 
 def _unpacks_to(data: bytes, cells: NDArray[np.uint8]) -> bool:
     """Return whether `data` decompresses to `cells`, comparing in pieces because a page may have 100 MB."""
-    reader, at = zstd.ZstdDecompressor(), 0
+    reader = zstd.ZstdDecompressor()
+    at = 0
     while not reader.eof:
         piece = reader.decompress(b"" if at else data, 1 << 20)
         if not (piece or reader.eof) or cells[at : at + len(piece)].tobytes() != piece:
@@ -172,11 +176,13 @@ def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
         **{name: _TextColumn(columns.texts[name]) for name in columns.table.texts},
         **{name: _NumberColumn(columns.numbers[name], dtype) for name, dtype in columns.table.numbers.items()},
     }
-    parts, size = [MAGIC], len(MAGIC)
+    parts = [MAGIC]
+    size = len(MAGIC)
     groups: list[Value] = []
     for start in range(0, len(columns), ROW_GROUP_ROWS):
         rows = slice(start, min(start + ROW_GROUP_ROWS, len(columns)))
-        chunks, size_unpacked = list[Value](), 0
+        chunks = list[Value]()
+        size_unpacked = 0
         for name, column in stored.items():
             page = column.page(rows)
             parts.append(page.data)

@@ -99,7 +99,8 @@ class ParquetStore:
             return dict(connection.execute(query).fetchall())
 
     def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
-        table, end = rows.table, rows.first + rows.count
+        table = rows.table
+        end = rows.first + rows.count
         if (footer := codec.own_footer(data)) is not None:
             try:
                 return codec.columns_of(data, footer, table, range(rows.first, end))

@@ -44,14 +44,16 @@ def binary(data: bytes) -> Value:
 
 def list_of(items: Sequence[Value]) -> Value:
     """Encode a Thrift list. There must be at least one item, and all items must have the same type."""
-    kind, count = items[0][0], len(items)
+    kind = items[0][0]
+    count = len(items)
     head = bytes([count << 4 | kind]) if count < 15 else bytes([0xF0 | kind]) + varint(count)
     return 9, head + b"".join([data for _, data in items])
 
 
 def struct(fields: dict[int, Value]) -> Value:
     """Encode a Thrift struct from its fields by number. The numbers must ascend in steps of at most 15."""
-    parts, last = list[bytes](), 0
+    parts = list[bytes]()
+    last = 0
     for number, (kind, data) in fields.items():
         parts += (bytes([(number - last) << 4 | kind]), data)
         last = number
@@ -65,7 +67,8 @@ class ThriftReader:
     """
 
     def __init__(self, data: bytes, at: int) -> None:
-        self._data, self.at = data, at
+        self._data = data
+        self.at = at
 
     def _byte(self) -> int:
         self.at += 1
@@ -85,7 +88,8 @@ class ThriftReader:
         return number >> 1 ^ -(number & 1)
 
     def struct(self) -> Fields:
-        fields, number = Fields(), 0
+        fields = Fields()
+        number = 0
         while head := self._byte():
             number += head >> 4
             fields[number] = False if head & 15 == FALSE[0] else self._value(head & 15)

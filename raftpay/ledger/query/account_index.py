@@ -49,7 +49,8 @@ def hashes_of(reference: str | None, pairs: Mapping[str, str] | None) -> list[in
 def entries_of(first: int, references: list[str], metadata: list[str]) -> "array[int]":
     """Return the unsorted entries for consecutive accounts from number `first` on."""
     if native.IS_COMPILED:
-        (names, name_ends), (texts, text_ends) = pack_texts(references), pack_texts(metadata)
+        (names, name_ends) = pack_texts(references)
+        (texts, text_ends) = pack_texts(metadata)
         ends = unpack_numbers("q", name_ends), unpack_numbers("q", text_ends)
         return native.searching.search_entries(first, names, texts, *ends)
     keys = [(row, text.encode()) for row, text in enumerate(references, first) if text]
@@ -76,7 +77,8 @@ class _Run:
     def spans(self, hashed: int, first: int) -> list[tuple["array[int]", int, int]]:
         """Return the start and the end, in each array, of the entries with this hash from the account `first` on."""
         assert self.built is not None
-        least, end = hashed << _ROW_BITS | first, hashed + 1 << _ROW_BITS
+        least = hashed << _ROW_BITS | first
+        end = hashed + 1 << _ROW_BITS
         return [(one, bisect_left(one, least), bisect_left(one, end)) for one in (self.built, self.added)]
 
 
@@ -111,7 +113,8 @@ class AccountIndex:
     """Maps the hashes of references and metadata pairs to the numbers of the accounts that may have them."""
 
     def __init__(self, accounts: Accounts) -> None:
-        self._accounts, self._index = accounts, _Runs()
+        self._accounts = accounts
+        self._index = _Runs()
         accounts.on_metadata.append(self._index.note_metadata)
 
     @property
@@ -123,10 +126,13 @@ class AccountIndex:
 
         If many accounts are opened meanwhile, they are left out, so that a bulk import cannot hold up a search forever.
         """
-        accounts, index, needed = self._accounts, self._index, len(self._accounts)
+        accounts = self._accounts
+        index = self._index
+        needed = len(self._accounts)
         known: dict[int, Details] = {}
         while True:
-            first, count = index.count, len(accounts)
+            first = index.count
+            count = len(accounts)
             is_few = count - first <= NEW_ACCOUNTS_MAX
             new = range(first, count if is_few else first)
             if unread := [row for row in new if accounts.details.is_in_file(row) and row not in known]:
@@ -151,9 +157,11 @@ class AccountIndex:
                 yield from self._build(number)
 
     def _build(self, number: int) -> Slices[None]:
-        run, first = self._index.runs[number], number * RUN_ACCOUNTS
+        run = self._index.runs[number]
+        first = number * RUN_ACCOUNTS
         if run.built is None:
-            last, pieces = min(first + RUN_ACCOUNTS, self._index.count), list["array[int]"]()
+            last = min(first + RUN_ACCOUNTS, self._index.count)
+            pieces = list["array[int]"]()
             for at in range(first, last, JOB_ACCOUNTS):
                 pieces.append((yield from as_disk_job(partial(self._entries, at, min(at + JOB_ACCOUNTS, last)))))
             built = yield from as_disk_job(partial(_sorted, pieces))

@@ -36,7 +36,9 @@ class AccountLister:
     """Answers `list_accounts`. A page ends once its accounts have more than `metadata_max` characters of metadata."""
 
     def __init__(self, accounts: Accounts, order: IdOrder, metadata_max: int) -> None:
-        self._accounts, self._order, self._metadata_max = accounts, order, metadata_max
+        self._accounts = accounts
+        self._order = order
+        self._metadata_max = metadata_max
         self.index = AccountIndex(accounts)
 
     def page(self, query: AccountsQuery, first: int, *, is_limited: bool) -> Slices[_Listed]:
@@ -59,9 +61,12 @@ class AccountLister:
 
     def _with_prefix(self, query: AccountsQuery, first: int) -> Slices[tuple[list[int], int]]:
         """Return the accounts from `first` on that a page must look at, and the number at which they end."""
-        parts, end, count = list[Sequence[int]](), first, 0
+        parts = list[Sequence[int]]()
+        end = first
+        count = 0
         has_filter = (query.currency, query.status, query.reference) != (None, None, None)
-        sure, wanted = 0, SCANNED_MAX if has_filter else query.limit
+        sure = 0
+        wanted = SCANNED_MAX if has_filter else query.limit
         while end < min(len(self._accounts), first + _SKIPPED_MAX) and count < SCANNED_MAX and sure < wanted:
             if found := (yield from self._order.try_find(query.prefix, end, len(self._accounts))):
                 end, rows = found
@@ -76,12 +81,15 @@ class AccountLister:
 
     def _search(self, query: AccountsQuery, hashes: list[int], first: int, *, is_limited: bool) -> Slices[_Listed]:
         """Return a page of a search. Unless it ends for its work, the next one begins at a matching account."""
-        found, size, limit = list[AccountRecord](), 0, min(query.limit, CANDIDATES_MAX)
+        found = list[AccountRecord]()
+        size = 0
+        limit = min(query.limit, CANDIDATES_MAX)
         known: dict[int, Details] = {}
         while True:
             yield from self.index.update()
             rows = list(islice(self.index.candidates(hashes, first), CANDIDATES_MAX + 1))
-            some, size_left = rows[:CANDIDATES_MAX], self._metadata_max - size
+            some = rows[:CANDIDATES_MAX]
+            size_left = self._metadata_max - size
             chosen = self._try_choose(
                 some, query, known, count_max=limit - len(found), size_max=size_left, has_next=True
             )
@@ -95,7 +103,8 @@ class AccountLister:
                 size += length
             if len(rows) <= CANDIDATES_MAX:
                 return found, None
-            first, known = rows[-1], {}
+            first = rows[-1]
+            known = {}
             if not is_limited:
                 return found, first
             yield _SEARCHING
@@ -114,7 +123,10 @@ class AccountLister:
 
         They end with the one that reaches `count_max` or exceeds `size_max`, or with the next one if `has_next`.
         """
-        accounts, pairs, found, size = self._accounts, query.metadata, dict[int, int](), 0
+        accounts = self._accounts
+        pairs = query.metadata
+        found = dict[int, int]()
+        size = 0
         for row in rows:
             if not self._may_match(row, query):
                 continue
@@ -126,7 +138,8 @@ class AccountLister:
                 not pairs or pairs.items() <= decode_metadata(metadata).items()
             ):
                 was_full = len(found) == count_max or size > size_max
-                found[row], size = len(metadata), size + len(metadata)
+                found[row] = len(metadata)
+                size = size + len(metadata)
                 if was_full if has_next else len(found) == count_max or size > size_max:
                     break
         return found

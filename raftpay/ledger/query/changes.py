@@ -94,7 +94,9 @@ class ChangeFeed:
     """Builds pages of change events from the ledger's rows and accounts. It holds no replicated state."""
 
     def __init__(self, tables: LedgerTables, history: RowHistory, queries: Queries) -> None:
-        self._tables, self._history, self._queries = tables, history, queries
+        self._tables = tables
+        self._history = history
+        self._queries = queries
         self.start = LedgerPosition(tables.transfers.first_number, 0)
         # The queue of pages that are reading a linked chain with very much metadata. Only the first page may continue,
         # because each can take 200 MB.
@@ -170,7 +172,8 @@ class ChangeFeed:
         """
         at = page.at
         chains: _Chains | None = None
-        limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
+        limit = min(limit, ITEMS_PER_PAGE_MAX)
+        last = sum(at) + EVENTS_PER_PAGE_MAX
         while page.count < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
             if self.is_end(page.at) or page.at == end:
                 break
@@ -207,7 +210,8 @@ class ChangeFeed:
 
     def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
         """Read about `count` rows from the page's position, or more if the first linked chain is longer."""
-        first, size = page.at.row, 0
+        first = page.at.row
+        size = 0
         chains = _Chains(first, BalancedColumns(), [], [])
         while not chains.ends:
             yield
@@ -217,7 +221,8 @@ class ChangeFeed:
             chains.columns.extend(found)
             chains.ends.extend([row for row, is_linked in enumerate(_links(found), first + 1) if not is_linked])
             chains.are_shown.extend(self._are_shown(found, prefix) if prefix else ())
-            first, count = last, 2 * count
+            first = last
+            count = 2 * count
             if not chains.ends and (size := size + sum(map(len, found["metadata"]))) > _LONG_CHAIN_METADATA:
                 self._long[page] = None
                 while next(iter(self._long)) is not page:
@@ -225,7 +230,9 @@ class ChangeFeed:
         return chains
 
     def _are_shown(self, rows: BalancedColumns, prefix: str) -> list[bool]:
-        ids, debits, credits = self._tables.accounts.ids, rows["debit"], rows["credit"]
+        ids = self._tables.accounts.ids
+        debits = rows["debit"]
+        credits = rows["credit"]
         shown = {
             one for one in dict.fromkeys(debits + credits) if is_shown(ids[one], prefix) or ids[one] == AUDIT_ACCOUNT
         }
@@ -234,7 +241,8 @@ class ChangeFeed:
 
     def _next_account_row(self, at: LedgerPosition) -> int:
         """Return the row number up to which the feed can advance from `at` without passing an account's opening."""
-        accounts, v4_start = self._tables.accounts, self._v4_start
+        accounts = self._tables.accounts
+        v4_start = self._v4_start
         if at.account == len(accounts):
             return self.extent.row
         return accounts.first_rows[at.account] if v4_start is not None and at.account >= v4_start.account else at.row
@@ -244,7 +252,8 @@ class ChangeFeed:
 
         `chains` holds the next rows, or is None if there are no more rows.
         """
-        accounts, account = self._tables.accounts, at.account
+        accounts = self._tables.accounts
+        account = at.account
         if account == len(accounts):
             return False
         if self._v4_start is not None and at.row >= self._v4_start.row:
@@ -257,11 +266,13 @@ class ChangeFeed:
             SYSTEM_PREFIX
         )
         for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
-            named, time = max(row.ledger_row.debit, row.ledger_row.credit), row.ledger_row.timestamp
+            named = max(row.ledger_row.debit, row.ledger_row.credit)
+            time = row.ledger_row.timestamp
             if accounts.ids[row.ledger_row.debit] == AUDIT_ACCOUNT:
                 audit = AuditRecord.of(row.ledger_row.id, row.ledger_row.reference)
                 action = try_account_action(audit.what)
-                named, time = max(named, accounts.rows.get(action.account_id, 0) if action else 0), audit.time
+                named = max(named, accounts.rows.get(action.account_id, 0) if action else 0)
+                time = audit.time
             if account <= named or (is_dated and accounts.created_at[account] < time):
                 return True
         return False
@@ -269,7 +280,8 @@ class ChangeFeed:
 
 def _links(rows: BalancedColumns) -> list[bool]:
     """Return for each row whether the next row belongs to the same atomic group, such as a chain or a transaction."""
-    flags, transactions = rows["flags"], rows["transaction_id"]
+    flags = rows["flags"]
+    transactions = rows["transaction_id"]
     if not any(flags) and not any(transactions):
         return [False] * len(rows)
     cells = zip(flags, transactions, rows["amount"], rows["target_amount"], strict=True)
@@ -281,12 +293,17 @@ def _links(rows: BalancedColumns) -> list[bool]:
 
 class _Page:
     def __init__(self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str) -> None:
-        self._accounts, self._history, self._queries = changes._tables.accounts, changes._history, changes._queries
-        self._first_row, self._lineage, self._prefix = changes.start.row, lineage, prefix
+        self._accounts = changes._tables.accounts
+        self._history = changes._history
+        self._queries = changes._queries
+        self._first_row = changes.start.row
+        self._lineage = lineage
+        self._prefix = prefix
         self._changes = changes
         # `at` is the position after the last event that was read, even if it was hidden from the reader. `size` counts
         # the characters of metadata in the page.
-        self.at, self.size = at, 0
+        self.at = at
+        self.size = 0
         self.items: list[Change] = []
         self.columns: list[TransferColumns] = []
         self._packed_count = 0
@@ -305,7 +322,8 @@ class _Page:
 
     def add_accounts(self, first_action_time: int) -> Slices[None]:
         """Add the opening of the next account, and of the accounts that are linked to it."""
-        accounts, is_linked = self._accounts, True
+        accounts = self._accounts
+        is_linked = True
         while is_linked:
             account = self.at.account
             self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
@@ -319,12 +337,16 @@ class _Page:
 
     def reach(self, chains: _Chains, capacity: int, since: int) -> int:
         """Return the row number before which to stop adding rows, given that `capacity` more events fit in the page."""
-        start, columns = self.at.row - chains.first, chains.columns
+        start = self.at.row - chains.first
+        columns = chains.columns
         if since:
             # Find the last linked chain that ends before the time `since`. Stop at account changes and audit events,
             # because their real time may be later than the timestamp of their row.
-            audit_row, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
-            times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
+            audit_row = self._accounts.rows.get(AUDIT_ACCOUNT)
+            early = start
+            times = columns["timestamp"]
+            flags = columns["flags"]
+            debits = columns["debit"]
             while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != audit_row:
                 early += 1
             whole = bisect_right(chains.ends, chains.first + early)
@@ -344,7 +366,8 @@ class _Page:
 
         If `packs` is True, transfers may be added in the column format instead of as Change objects.
         """
-        count, before = len(self.items), self._sequence - self.at.row + 1
+        count = len(self.items)
+        before = self._sequence - self.at.row + 1
         while self.at.row < last:
             stop = min(last, self.at.row + EVENTS_PER_SLICE)
             rows = chains.between(self.at.row, stop)
@@ -372,13 +395,15 @@ class _Page:
         ]
 
     def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
-        moves, audit_row = self._moves(columns).changes(), self._accounts.rows.get(AUDIT_ACCOUNT)
+        moves = self._moves(columns).changes()
+        audit_row = self._accounts.rows.get(AUDIT_ACCOUNT)
         for move in moves if self._prefix else ():
             for hidden in [name for name in move.balances if not is_shown(name, self._prefix)]:
                 del move.balances[hidden]
         if self._are_transfers(columns):
             return moves
-        rows, events = columns.rows(), list[Change | None]()
+        rows = columns.rows()
+        events = list[Change | None]()
         expired = [row.ledger_row.target_id for row in rows if row.ledger_row.flags == EXPIRY]
         holds = {hold.row: hold for hold in (yield from self._history.lookup(expired)) if hold} if expired else {}
         for place, (row, move) in enumerate(zip((row.ledger_row for row in rows), moves, strict=True)):
@@ -434,8 +459,11 @@ class _Page:
 
     def _moves(self, rows: BalancedColumns) -> TransferColumns:
         """Build a transfer event for each row. For rows that are not transfers, only sequence and cursor are valid."""
-        names, currencies = self._accounts.ids, self._accounts.currencies
-        before, head, tail = self._sequence - self.at.row + 1, f"{self._lineage}-", f"-{self.at.account}"
+        names = self._accounts.ids
+        currencies = self._accounts.currencies
+        before = self._sequence - self.at.row + 1
+        head = f"{self._lineage}-"
+        tail = f"-{self.at.account}"
         return TransferColumns(
             sequence=[row + before for row in rows["row"]],
             cursor=[f"{head}{row + 1}{tail}" for row in rows["row"]],
@@ -466,7 +494,8 @@ class _Page:
         )
 
     def _account_change(self, note: LedgerRow, move: Change) -> Change | None:
-        account_id, found = self._accounts.ids[note.debit], note_details(note)
+        account_id = self._accounts.ids[note.debit]
+        found = note_details(note)
         if not is_shown(account_id, self._prefix):
             return None
         return Change(
@@ -490,7 +519,9 @@ class _Page:
         action = try_account_action(audit.what) if v4_start is None or row.row < v4_start.row else None
         if action is None:
             return None if self._prefix else change
-        kind, account_id, limit = _NOTE_KINDS[action.kind], action.account_id, action.overdraft_limit
+        kind = _NOTE_KINDS[action.kind]
+        account_id = action.account_id
+        limit = action.overdraft_limit
         if not is_shown(account_id, self._prefix):
             return None
         currency = self._accounts.currencies[self._accounts.rows[account_id]]

@@ -234,7 +234,8 @@ class RowHistory:
 
         No command may be applied while this generator is suspended.
         """
-        tables, transfers = self._tables, self._tables.transfers
+        tables = self._tables
+        transfers = self._tables.transfers
         amounts = transfers.reversed_amounts
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
             self._clear_prefetched()
@@ -313,7 +314,9 @@ class RowHistory:
         return kept + (yield from self._sealed.may_contain(others, segments=self._tables.transfers.base_segment))
 
     def forget_kept_rows(self) -> None:
-        self._kept, self._kept_legs, self._kept_totals = {}, {}, {}
+        self._kept = {}
+        self._kept_legs = {}
+        self._kept_totals = {}
 
     def _legs_of(self, note: LedgerRow) -> Slices[list[LedgerRow]]:
         if note.id in self._kept_legs:
@@ -321,7 +324,8 @@ class RowHistory:
         return (yield from self.rows(RowQuery(note.link, note.row, note.row - note.link)))
 
     def _clear_prefetched(self) -> None:
-        tables, transfers = self._tables, self._tables.transfers
+        tables = self._tables
+        transfers = self._tables.transfers
         for id_ in self._prefetched:
             tables.failed_ids.pop(id_, None)
         transfers.prefetched.clear()
@@ -346,7 +350,8 @@ class RowHistory:
         old = sorted(row for row in rows if row < blocks[0].first)
         found = dict((yield from self.targeting(old))) if old else {}
         # Search the blocks in memory too, because a hold can leave memory before the row that ended it.
-        wanted, first = rows - found.keys(), min(rows, default=0)
+        wanted = rows - found.keys()
+        first = min(rows, default=0)
         for block in blocks:
             if not wanted:
                 break
@@ -365,7 +370,9 @@ class RowHistory:
         The result is keyed by hold id, and its rows have no metadata. All these holds have ended, because open holds
         stay in memory. A hold's later rows are numbered without gaps, so a binary search finds the last one.
         """
-        tables, transfers, found = self._tables, self._tables.transfers, dict[str, LedgerRow]()
+        tables = self._tables
+        transfers = self._tables.transfers
+        found = dict[str, LedgerRow]()
         old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
         ended = (row.id for row in old if not is_successor(row.flags) and not tables.pendings.is_open(row.link))
         # A changed hold has rows "ID 1", "ID 2", and so on. For each hold, track the highest number known to exist, and
@@ -380,7 +387,8 @@ class RowHistory:
                 if row is None:
                     high = number
                 else:
-                    low, found[id_] = number, structs.replace(row, metadata="")
+                    low = number
+                    found[id_] = structs.replace(row, metadata="")
                 if high != low + 1:
                     bounds[id_] = low, high
             if bounds:
@@ -403,7 +411,8 @@ class RowHistory:
         """Call `take` once with the row of each id that exists. This needs less memory than `lookup`."""
         missing = list(dict.fromkeys(ids))
         if len(missing) > ROWS_PER_SLICE:
-            asked, missing = missing, []
+            asked = missing
+            missing = []
             for first in range(0, len(asked), ROWS_PER_SLICE):
                 part = asked[first : first + ROWS_PER_SLICE]
                 for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
@@ -416,7 +425,8 @@ class RowHistory:
 
     def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
         """Return the recorded refusal of each transfer id, or None if the id has none."""
-        tables, found = self._tables, dict[str, Refusal]()
+        tables = self._tables
+        found = dict[str, Refusal]()
         dropped = -1
         while dropped < tables.transfers.dropped_blocks:
             # More blocks may leave memory while the disk is being read. If any do, the loop searches again.
@@ -432,7 +442,8 @@ class RowHistory:
         return (yield from self._find_candidates(candidates)) if candidates else {}
 
     def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
-        tables, transfers = self._tables, self._tables.transfers
+        tables = self._tables
+        transfers = self._tables.transfers
         # Read from disk the ids that are not in memory. Include prefetched ids, because the next command may discard
         # them during this read.
         known = (transfers.rows, tables.failed_ids)
@@ -458,7 +469,8 @@ class RowHistory:
 
         Only rows with a number below `end` are counted. By default, `end` is the first row that is still in memory.
         """
-        end, kept = end or self._tables.transfers.blocks[0].first, self._kept_totals
+        end = end or self._tables.transfers.blocks[0].first
+        kept = self._kept_totals
         if kept and end == self._kept_end and all(row in kept for row in rows):
             return {row: totals for row in rows if (totals := kept[row]) is not None}
         return (yield from self._sealed.targeting(rows, end=end))
@@ -480,7 +492,8 @@ class RowHistory:
         return self._recent.first_from(time) if first is None else first
 
     def _end_before(self, time: int) -> Slices[int]:
-        base, first = self._tables.transfers.base, self._tables.transfers.first_number
+        base = self._tables.transfers.base
+        first = self._tables.transfers.first_number
         if time <= 0:
             return first
         end = self._recent.end_before(time)
@@ -524,15 +537,18 @@ class RowHistory:
 
         Each part is computed only when it is requested, because more rows may have moved to disk in the meantime.
         """
-        first, last = query.first, query.last
+        first = query.first
+        last = query.last
         while first < last:
             base = self._tables.transfers.base
             is_sealed = last <= base if query.newest_first else first < base
             if query.newest_first:
-                begin, end = first if is_sealed else max(first, base), last
+                begin = first if is_sealed else max(first, base)
+                end = last
                 last = begin
             else:
-                begin, end = first, min(last, base) if is_sealed else last
+                begin = first
+                end = min(last, base) if is_sealed else last
                 first = end
             yield structs.replace(query, first=begin, last=end), is_sealed
 
@@ -541,7 +557,8 @@ class RowHistory:
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         """Return the account's rows that match the query, from disk and from memory."""
         found: list[AccountRow] = []
-        looked_at, next_row = 0, None
+        looked_at = 0
+        next_row = None
         for part, is_sealed in self._parts(query):
             rest = structs.replace(part, limit=query.limit - len(found))
             room = looked_at_max - looked_at
@@ -550,7 +567,8 @@ class RowHistory:
             else:
                 answer = self._recent.account_rows(account, rest, looked_at_max=room)
             found.extend(answer.rows)
-            looked_at, next_row = looked_at + answer.looked_at, answer.next_row
+            looked_at = looked_at + answer.looked_at
+            next_row = answer.next_row
             if next_row is not None:
                 break
         return AccountRows(found, looked_at, next_row)

@@ -36,7 +36,8 @@ class IdOrder:
 
         Neither goes beyond `end`. Returns None if the caller should rather read each id.
         """
-        ids, start = self._ids, first - first % BLOCK_ACCOUNTS
+        ids = self._ids
+        start = first - first % BLOCK_ACCOUNTS
         stop = start + BLOCK_ACCOUNTS
         if not prefix or stop > end or self._is_common(prefix, start):
             return None

@@ -63,7 +63,10 @@ METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
 _DIRECTIONS: Final = get_args(Direction)
-_ACCOUNTS, _TRANSFERS, _HISTORY, _HOLDS = "a", "t", "h", "p"
+_ACCOUNTS = "a"
+_TRANSFERS = "t"
+_HISTORY = "h"
+_HOLDS = "p"
 
 
 def check_limit(limit: int) -> None:
@@ -214,7 +217,8 @@ class Queries:
         `keep` is called with each transfer as it is found, before its status is filled in. It returns the record to
         use, or None to hide the transfer, and may raise.
         """
-        found, rows = dict[str, TransferRecord](), list[LedgerRow]()
+        found = dict[str, TransferRecord]()
+        rows = list[LedgerRow]()
 
         def take(row: LedgerRow) -> None:
             bare = replace(row, metadata="") if row.metadata else row
@@ -230,8 +234,11 @@ class Queries:
     def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """Return a page of open holds. A hold that changes between two pages may appear on both."""
         check_limit(query.limit)
-        first, accounts = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0, self._tables.accounts
-        account, states, size = accounts.rows.get(query.account_id), dict[str, HoldState](), 0
+        first = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0
+        accounts = self._tables.accounts
+        account = accounts.rows.get(query.account_id)
+        states = dict[str, HoldState]()
+        size = 0
         if query.account_id and (account is None or not self._has_open_holds(account)):
             return Page([])
 
@@ -239,7 +246,8 @@ class Queries:
             nonlocal size
             if len(states) == min(query.limit, ROWS_PER_SLICE) or size > METADATA_PER_PAGE_MAX:
                 return False
-            states[hold_id(row.id)], size = HoldState.of(row), size + len(row.metadata)
+            states[hold_id(row.id)] = HoldState.of(row)
+            size = size + len(row.metadata)
             return True
 
         rest = yield from self._status.open_holds(first, account, lambda at: is_shown(accounts.ids[at], prefix), take)
@@ -263,7 +271,8 @@ class Queries:
 
         Transactions are read one at a time to bound memory. `keep` may raise.
         """
-        found, spans = dict[str, Answer](), list[tuple[int, int]]()
+        found = dict[str, Answer]()
+        spans = list[tuple[int, int]]()
         yield from self._history.visit(
             ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None
         )
@@ -285,7 +294,8 @@ class Queries:
 
         A caller who is limited to an account `prefix` may not read the audit log, and gets None throughout.
         """
-        found, audit_account = dict[str, AuditSubject | None](), self._tables.accounts.rows.get(AUDIT_ACCOUNT)
+        found = dict[str, AuditSubject | None]()
+        audit_account = self._tables.accounts.rows.get(AUDIT_ACCOUNT)
 
         def take(row: LedgerRow) -> None:
             if row.debit == audit_account and row.flags != NOTE and not prefix:
@@ -307,7 +317,8 @@ class Queries:
 
         With a `prefix`, only the refusals of callers who are limited to that prefix are returned.
         """
-        found, access = list[Refusal | None](), self._tables.access
+        found = list[Refusal | None]()
+        access = self._tables.access
         for first in range(0, len(ids), ROWS_PER_SLICE):
             if first:
                 yield
@@ -360,7 +371,8 @@ class Queries:
     def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """Return a page of the transfers that match the query and touch an account that starts with `prefix`."""
         check_limit(query.limit)
-        newest_first, limit = query.newest_first, min(query.limit, TRANSFERS_PER_PAGE_MAX)
+        newest_first = query.newest_first
+        limit = min(query.limit, TRANSFERS_PER_PAGE_MAX)
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
         span = yield from self._history.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
@@ -379,7 +391,8 @@ class Queries:
         Rows that are hidden from the caller count towards a separate limit. Otherwise the place where a page ends would
         reveal even a few hidden rows.
         """
-        found, ids = list[LedgerRow](), self._tables.accounts.ids
+        found = list[LedgerRow]()
+        ids = self._tables.accounts.ids
         looked_at = hidden = size = last = 0
         part = replace(row_query, limit=min(row_query.limit, ROWS_PER_SLICE))
         while True:
@@ -390,7 +403,8 @@ class Queries:
                 elif len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
                     return found, last
                 else:
-                    looked_at, last = looked_at + 1, row.row
+                    looked_at = looked_at + 1
+                    last = row.row
                     if self._matches(row, query):
                         found.append(row)
                         size += len(row.metadata)
@@ -435,7 +449,8 @@ class Queries:
 
         They all involve the same two accounts, so checking one transfer against `prefix` is enough.
         """
-        (row,), ids = (yield from self._history.lookup([transfer_id])), self._tables.accounts.ids
+        (row,) = yield from self._history.lookup([transfer_id])
+        ids = self._tables.accounts.ids
         if row is None or not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
             return []
         related = yield from related_ids(self._history, row, len(self._tables.transfers))
@@ -458,7 +473,8 @@ class Queries:
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
     ) -> Slices[tuple[AccountRows, str]]:
-        cursor, newest_first = check_account_query(query), query.newest_first
+        cursor = check_account_query(query)
+        newest_first = query.newest_first
         account = self._tables.accounts.rows.get(query.account_id)
         if account is None:
             return AccountRows((), 0, None), ""

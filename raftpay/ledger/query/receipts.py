@@ -21,7 +21,8 @@ def stored_receipts(
 
     Each has only the legs that touch such an account, and only the balances of such accounts.
     """
-    spans, found = list[tuple[str, int, int, int]](), dict[str, Receipt]()
+    spans = list[tuple[str, int, int, int]]()
+    found = dict[str, Receipt]()
 
     def take(row: LedgerRow) -> None:
         if row.flags == NOTE:
@@ -37,10 +38,12 @@ def stored_receipts(
 
 
 def _receipt_of(rows: Sequence[BalancedRow], timestamp: int, account_ids: Sequence[str], prefix: str) -> Receipt:
-    legs, balances = list[MovedLeg](), dict[str, AccountBalances]()
+    legs = list[MovedLeg]()
+    balances = dict[str, AccountBalances]()
     for balanced in rows:
         row = balanced.ledger_row
-        debit, credit = account_ids[row.debit], account_ids[row.credit]
+        debit = account_ids[row.debit]
+        credit = account_ids[row.credit]
         for account_id, after in ((debit, balanced.debit), (credit, balanced.credit)):
             if not prefix or is_in_prefix(account_id, prefix):
                 balances[account_id] = AccountBalances(account_id, *after)

@@ -77,7 +77,8 @@ class RecentHistory:
         return found
 
     def balanced_columns(self, first: int, last: int) -> BalancedColumns:
-        found, known = BalancedColumns(), self._known_before(first, min(_WALK_ROWS_MAX, 32 * (last - first)))
+        found = BalancedColumns()
+        known = self._known_before(first, min(_WALK_ROWS_MAX, 32 * (last - first)))
         found["row"].extend(range(first, last))
         for block, span in self._spans(first, last):
             for cells, stored in zip(found.all[1:], block.all, strict=False):
@@ -145,7 +146,8 @@ class RecentHistory:
         walk = span[::-1] if query.newest_first else span
         # The matching rows are keyed by their position in the account's history.
         found: dict[int, LedgerRow] = {}
-        looked_at, side = 0, query.direction
+        looked_at = 0
+        side = query.direction
         for block, offset in self._tables.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
             if len(found) == query.limit:
                 break
@@ -185,7 +187,8 @@ class RecentHistory:
 
 def search(tables: LedgerTables, query: RowQuery) -> Iterator[LedgerRow]:
     """Yield the rows in memory that match a search by reference, metadata, value date or target. Ignores the limit."""
-    order, currencies = -1 if query.newest_first else 1, tables.accounts.currencies
+    order = -1 if query.newest_first else 1
+    currencies = tables.accounts.currencies
     for block in tables.transfers.blocks[::order]:
         if block.first >= query.last or block.end <= query.first:
             continue

@@ -19,23 +19,30 @@ class RefundReader:
     """
 
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
-        self._sealed, self._currencies = sealed, tables.accounts.currencies
-        self._blocks, self._end = tables.transfers.blocks[:], len(tables.transfers)
+        self._sealed = sealed
+        self._currencies = tables.accounts.currencies
+        self._blocks = tables.transfers.blocks[:]
+        self._end = len(tables.transfers)
 
     def reversed_refunds(self, row: int) -> Slices[int]:
         """Return how much of the refunds of the transfer in `row` has been reversed in turn."""
-        level, total, sign = (yield from self._reversals_of([row])), 0, 1
+        level = yield from self._reversals_of([row])
+        total = 0
+        sign = 1
         for _ in range(LEVELS_MAX - 1):
-            targets, level = list(level), {}
+            targets = list(level)
+            level = {}
             for first in range(0, len(targets), _ROWS_PER_SLICE):
                 yield
                 level |= yield from self._reversals_of(targets[first : first + _ROWS_PER_SLICE])
-            total, sign = total + sign * sum(level.values()), -sign
+            total = total + sign * sum(level.values())
+            sign = -sign
         return total
 
     def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
         """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
-        found, sealed_end = dict[int, int](), self._blocks[0].first
+        found = dict[int, int]()
+        sealed_end = self._blocks[0].first
         old = [row for row in targets if row < sealed_end]
         for target in (yield from self._sealed.targeting(old, end=sealed_end)) if old else ():
             first = target + 1

@@ -47,7 +47,8 @@ def dated_rows(
     The search begins at the (day, row) `start`, and covers only the row numbers in `among`. Also returns the (day, row)
     from which to continue, or None at the end.
     """
-    found, (day, row) = list[LedgerRow](), start
+    found = list[LedgerRow]()
+    (day, row) = start
     # Remember the spans of days that contain a row with a value date, so that each span is probed only once.
     filled = set[ValueKey]()
     for _ in range(_SEARCHES_MAX):
@@ -59,13 +60,15 @@ def dated_rows(
             if (yield from history.rows(RowQuery(among.start, among.stop, 1, value_key=span))):
                 filled.add(span)
             else:
-                day, row = span.first_day + span.days, 0
+                day = span.first_day + span.days
+                row = 0
             continue
         asked = RowQuery(max(row, among.start), among.stop, limit - len(found), value_key=ValueKey(account, day, 1))
         found += yield from history.rows(asked)
         if len(found) == limit:
             return found, (day, found[-1].row + 1)
-        day, row = day + 1, 0
+        day = day + 1
+        row = 0
     return found, (day, row)
 
 
@@ -78,17 +81,16 @@ def value_page(
     from number `end` on are ignored. For a later page, get `end` from `end_of_cursor`. Raises ValueError for an invalid
     cursor.
     """
-    calendar, account = Calendar.of(tables.settings.values), tables.accounts.rows.get(query.account_id)
+    calendar = Calendar.of(tables.settings.values)
+    account = tables.accounts.rows.get(query.account_id)
     first_day = min(max(0, day_number(query.date_from)), DAY_MAX) if query.date_from else -1
     last_day = min(day_number(query.date_to), DAY_MAX) if query.date_to else DAY_MAX
     if account is None or last_day < first_day:
         return [], ""
     _, row, *start = _numbers(query.cursor) if query.cursor else (end, 0, max(0, first_day), 0)
-    limit, since, until = (
-        min(query.limit, ROWS_PER_SLICE),
-        calendar.end_of(first_day - 1) + 1,
-        calendar.end_of(last_day),
-    )
+    limit = min(query.limit, ROWS_PER_SLICE)
+    since = calendar.end_of(first_day - 1) + 1
+    until = calendar.end_of(last_day)
     first, last = yield from history.rows_between(since, until)
     asked = RowQuery(max(first, row), min(last, end), limit, time_from=max(0, since), time_to=until)
     page = yield from history.account_rows(account, asked, looked_at_max=4 * ROWS_PER_SLICE)
@@ -106,7 +108,8 @@ def value_page(
     booked = {place: one for place, one in booked.items() if not is_late(one) and not one.flags & MOVES_NOTHING}
     taken = sorted(place for place in (*booked, *late) if place < horizon)[:limit]
     rows = [(booked if place in booked else late).pop(place) for place in taken]
-    next_row, rest = min(booked)[1] if booked else page.next_row, min(late, default=rest)
+    next_row = min(booked)[1] if booked else page.next_row
+    rest = min(late, default=rest)
     if next_row is None and rest is None:
         return rows, ""
     return rows, "v" + "-".join(map(str, (end, end if next_row is None else next_row, *(rest or _END))))
@@ -155,8 +158,11 @@ class PartialSum:
             raise ValueError("account_id: found a prefix too, expected only one of them")
         if query.value_date and query.at != TIME_MAX:
             raise ValueError("value_date: found `at` too, expected only one of them")
-        self._tables, self._history, self._end = tables, history, end
-        self._order, self._prefix = order, query.prefix
+        self._tables = tables
+        self._history = history
+        self._end = end
+        self._order = order
+        self._prefix = query.prefix
         self._day = None if query.value_date is None else day_number(query.value_date)
         self._time = query.at if self._day is None else Calendar.of(tables.settings.values).end_of(self._day)
         self._time = min(max(0, self._time), TIME_MAX)
@@ -221,7 +227,8 @@ class PartialSum:
         return row
 
     def _moves(self, first: int, end: int) -> Slices[list[Moves]]:
-        transfers, found = self._tables.transfers, list[Moves]()
+        transfers = self._tables.transfers
+        found = list[Moves]()
         while first < (sealed_end := min(end, transfers.base)):
             found += yield from self._history.sealed.moves(first, sealed_end)
             first = sealed_end
@@ -233,7 +240,8 @@ class PartialSum:
         Subtracting costs 1 for each row since `at.row`, and each lookup costs `rows_per_lookup`.
         """
         lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
-        first, stop = at.account, self._accounts.stop
+        first = at.account
+        stop = self._accounts.stop
         while first < stop and lookups_max > 0:
             few = yield from self._try_few(first)
             end = few[0] if few else min(first + _STEP, stop)
@@ -257,7 +265,8 @@ class PartialSum:
         return sum(line[0] for line in counted.lines().values())
 
     def _add_present(self, at: SumProgress) -> Slices[None]:
-        transfers, stop = self._tables.transfers, self._accounts.stop
+        transfers = self._tables.transfers
+        stop = self._accounts.stop
         while at.account < stop and self._has_room:
             # Subtract _STEP more rows than arrive during each yield, so that the sum catches up under any write load.
             behind_max = max(0, len(transfers) - at.row - _STEP)
@@ -273,7 +282,8 @@ class PartialSum:
                 for account in few[1]:
                     self.sums.add_present(account, account + 1)
             elif at.row == len(transfers):
-                first, at.account = at.account, self._take(at.account, stop)
+                first = at.account
+                at.account = self._take(at.account, stop)
                 self.sums.add_present(first, at.account)
 
     def _take(self, first: int, end: int) -> int:
@@ -301,7 +311,8 @@ class PartialSum:
             yield
 
     def _balances_before(self, account: int, row: int) -> Slices[Balances]:
-        transfers, histories = self._tables.transfers, self._tables.histories
+        transfers = self._tables.transfers
+        histories = self._tables.histories
         time = self._time if transfers.is_out_of_order else TIME_MAX
         place = bisect_left(histories.rows[account], row) - 1
         if time < TIME_MAX:

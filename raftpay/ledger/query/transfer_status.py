@@ -49,15 +49,19 @@ class TransferStatusReader:
     """Derives the current status of holds and the refunded amount of transfers from the ledger's rows."""
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
-        self._tables, self._history = tables, history
+        self._tables = tables
+        self._history = history
 
     def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
         """Update each row's record with its hold state or its refunded amount, as they are when this generator starts.
 
         `records` is keyed by transfer id and is updated in place.
         """
-        transfers, holds, old = self._tables.transfers, list[LedgerRow](), dict[int, str]()
-        amounts, end = transfers.reversed_amounts, transfers.firsts[0]
+        transfers = self._tables.transfers
+        holds = list[LedgerRow]()
+        old = dict[int, str]()
+        amounts = transfers.reversed_amounts
+        end = transfers.firsts[0]
         for row in rows:
             if row.flags & PENDING:
                 holds.append(row)
@@ -69,7 +73,8 @@ class TransferStatusReader:
         # Read everything else that is needed from memory now, because commands may change it after the next yield.
         unknown = [row for row in old if row not in amounts.reversed_refunds]
         reader = RefundReader(self._tables, self._history.sealed) if unknown else None
-        changes, evicts_outcomes = amounts.reversed_refund_changes, self._tables.evicts_outcomes
+        changes = amounts.reversed_refund_changes
+        evicts_outcomes = self._tables.evicts_outcomes
         if holds:
             for id_, state in (yield from self._states(holds)).items():
                 records[id_] = state.applied_to(records[id_])
@@ -89,7 +94,8 @@ class TransferStatusReader:
 
         Open holds are read before the first yield. Ended holds can be read later, because they never change.
         """
-        transfers, status_of = self._tables.transfers, self._tables.pendings.try_status
+        transfers = self._tables.transfers
+        status_of = self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
         statuses = {row.row: status_of(row.link) for row in newest.values()}
         newest |= yield from self._history.last_successors(holds)
@@ -117,7 +123,8 @@ class TransferStatusReader:
         wanted = b"" if account is None else array("i", [account]).tobytes()
         while found := self._rows_from(first):
             rows, cells = found
-            start, first = bisect_left(rows, first), rows[-1] + 1
+            start = bisect_left(rows, first)
+            first = rows[-1] + 1
             if wanted in cells.debits.tobytes() or wanted in cells.credits.tobytes():
                 for place in compress(range(start, len(rows)), self._tables.pendings.open_among(cells)[start:]):
                     sides = cells.debits[place], cells.credits[place]
@@ -151,7 +158,8 @@ def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[st
             break
         row = (yield from history.lookup([earlier]))[0] or row
         yield
-    found, waiting = list[str](), [row]
+    found = list[str]()
+    waiting = [row]
     while waiting and len(found) < RELATED_MAX:
         row, *waiting = waiting
         hold_id, _, number = row.id.partition(" ") if row.flags & PENDING else ("", "", "")

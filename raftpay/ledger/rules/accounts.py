@@ -42,7 +42,8 @@ class AccountOpener:
 
     def create_all(self, events: Sequence[Account], time: int) -> list[int]:
         """Do what `create_batch` does, but with compiled code for each linked chain that is certain to succeed."""
-        tables, results = self._tables, list[int]()
+        tables = self._tables
+        results = list[int]()
         if not (native.IS_COMPILED and events and (encoded := _try_encode(events))):
             return create_batch(self, events, time)
         tables.report_progress()

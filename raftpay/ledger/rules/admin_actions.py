@@ -41,7 +41,8 @@ from raftpay.ledger.types import (
 
 def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
     """Freeze or unfreeze an account or set its limit, or return why not. Freezing a frozen account succeeds."""
-    accounts, limit = tables.accounts, 0
+    accounts = tables.accounts
+    limit = 0
     row = accounts.rows.get(request.account_id)
     if row is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
@@ -177,7 +178,8 @@ def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, ver
     The transfer takes the timestamp of the previous row. An imported event must be later than the existing ones, so a
     row with the current time would block importing older events.
     """
-    accounts, transfers = tables.accounts, tables.transfers
+    accounts = tables.accounts
+    transfers = tables.transfers
     opened_at = accounts.created_at[-1] if accounts else 0
     for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
         if account_id not in accounts.rows:

@@ -67,7 +67,8 @@ def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time:
     the whole batch is imported.
     """
     results: list[int] = []
-    first, end = 0, len(events)
+    first = 0
+    end = len(events)
     while first < end:
         event = events[first]
         if event.flags & LINKED:

@@ -63,7 +63,8 @@ def prefix_of(caller: str, access: Mapping[str, Access]) -> str:
 
 def is_visible(tables: LedgerTables, row: LedgerRow) -> bool:
     """Return whether the caller of the current request may see at least one of the row's two accounts."""
-    prefix, ids = tables.prefix, tables.accounts.ids
+    prefix = tables.prefix
+    ids = tables.accounts.ids
     return not prefix or is_in_prefix(ids[row.debit], prefix) or is_in_prefix(ids[row.credit], prefix)
 
 

@@ -81,7 +81,8 @@ def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) 
     results = [0] * request.weight
     if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > request.planned_at:
         return [STALE] * len(results)
-    replayer, used = _Replayer(tables, version), 0
+    replayer = _Replayer(tables, version)
+    used = 0
     for step in request.steps:
         if result := replayer.take(step, time + used):
             results[used] = int(result)
@@ -134,7 +135,8 @@ def _is_replayable(change: SetSetting) -> bool:
 class _Replayer:
     def __init__(self, tables: LedgerTables, version: int) -> None:
         self._tables = tables
-        self._accounts, self._transfers = _Accounts(tables), _Transfers(tables)
+        self._accounts = _Accounts(tables)
+        self._transfers = _Transfers(tables)
         self._transfers.version = version
         self._transactions = _Transactions(tables, self._transfers)
 
@@ -176,7 +178,8 @@ class _Replayer:
         )
 
     def _make(self, step: Step, time: int) -> int:
-        tables, request = self._tables, step.request
+        tables = self._tables
+        request = step.request
         match request:
             case CreateAccounts():
                 return _chain(self._accounts, request.events, time)
@@ -233,7 +236,8 @@ class _Transfers(TransferCreator):
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         day = 0 if event.flags & IMPORTED else self.first_day
         if event.flags & IMPORTED and not self._keeps_its_date(event, time):
-            day, event = self._tables.calendar.day_of(event.timestamp), replace(event, timestamp=time)
+            day = self._tables.calendar.day_of(event.timestamp)
+            event = replace(event, timestamp=time)
         if event.value_date is None and 0 < day < min(DAY_MAX, self._tables.calendar.day_of(time)):
             event = replace(event, value_date=date_of(day))
         if self._check_value_date(event, time):
@@ -284,12 +288,14 @@ class _Transfers(TransferCreator):
 class _Transactions(TransactionCreator):
     def create_again(self, event: Transaction, time: int) -> int:
         """Apply a lost transaction again. Even a reversal lists its legs explicitly in `event`."""
-        tables, transfers = self._tables, self._transfers
+        tables = self._tables
+        transfers = self._transfers
         if transfers.find(event.id) is not None:
             return _R.EXISTS
         if event.id in tables.failed_ids:
             return _R.ID_ALREADY_FAILED
-        first, mark = len(transfers), self._legs.mark()
+        first = len(transfers)
+        mark = self._legs.mark()
         tables.transaction_id = event.id
         result, _ = self._try(replace(event, reverses=""), time)
         tables.transaction_id = ""

@@ -65,11 +65,14 @@ class TransactionCreator:
     """Validates and applies transactions, using a TransferCreator for each leg."""
 
     def __init__(self, tables: LedgerTables, legs: TransferCreator) -> None:
-        self._tables, self._transfers, self._legs = tables, tables.transfers, legs
+        self._tables = tables
+        self._transfers = tables.transfers
+        self._legs = legs
 
     def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
         """Apply or refuse the transaction. Return the result and the encoded Receipt, which is empty for a retry."""
-        tables, transfers = self._tables, self._transfers
+        tables = self._tables
+        transfers = self._transfers
         if not is_id(event.id):
             return _refused(_R.ID_INVALID)
         if (found := transfers.find(event.id)) is not None:
@@ -77,7 +80,8 @@ class TransactionCreator:
             return (int(result), b"") if result.is_ok else _refused(result)
         if event.id in tables.failed_ids:
             return int(_R.ID_ALREADY_FAILED), b""
-        first, mark = len(transfers), self._legs.mark()
+        first = len(transfers)
+        mark = self._legs.mark()
         tables.transaction_id = event.id
         result, place = self._try(event, time)
         tables.transaction_id = ""
@@ -87,7 +91,8 @@ class TransactionCreator:
             return int(result), _encode(Refusal(int(result), place).receipt())
         legs = [transfers.ledger_row(row) for row in range(first, len(transfers))]
         found_details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
-        metadata, target = encode_metadata(event.metadata), transfers.find(event.reverses) if event.reverses else None
+        metadata = encode_metadata(event.metadata)
+        target = transfers.find(event.reverses) if event.reverses else None
         if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
             metadata = target.metadata  # A reversal inherits metadata, as each of its legs does.
         tables.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
@@ -117,7 +122,8 @@ class TransactionCreator:
 
         Three kinds of leg are skipped: voids, holds that were voided or have expired, and holds that these legs posted.
         """
-        status, targets = self._tables.pendings.status, {leg.target_id for leg in legs}
+        status = self._tables.pendings.status
+        targets = {leg.target_id for leg in legs}
         ended = {
             id_
             for id_, newest in self._holds_of(legs)
@@ -147,7 +153,8 @@ class TransactionCreator:
 
     def _legs_of(self, transaction_id: str) -> list[LedgerRow]:
         """Return the legs of a transaction that is being reversed, or [] if it is unknown or hidden from the caller."""
-        transfers, note = self._transfers, self._transfers.find(transaction_id)
+        transfers = self._transfers
+        note = self._transfers.find(transaction_id)
         if note is None or note.flags != NOTE:
             return []
         legs = transfers.legs_of(note)
@@ -160,7 +167,8 @@ class TransactionCreator:
             return _R.CONDITION_ACCOUNT_NOT_FOUND
         least = most = accounts.credits_posted[row] - accounts.debits_posted[row]
         if condition.with_holds:
-            least, most = least - accounts.debits_pending[row], most + accounts.credits_pending[row]
+            least = least - accounts.debits_pending[row]
+            most = most + accounts.credits_pending[row]
         is_low = condition.balance_min is not None and least < condition.balance_min
         is_high = condition.balance_max is not None and most > condition.balance_max
         return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
@@ -199,7 +207,8 @@ class TransactionCreator:
 
     def _receipt(self, legs: Sequence[LedgerRow]) -> Receipt:
         accounts = self._tables.accounts
-        ids, columns = accounts.ids, accounts.balance_columns()
+        ids = accounts.ids
+        columns = accounts.balance_columns()
         touched = dict.fromkeys(account for leg in legs for account in (leg.debit, leg.credit))
         return Receipt(
             legs[0].timestamp,

@@ -28,7 +28,8 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
     kind = flags & _KINDS
     if flags and _are_exclusive(flags, kind):
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
-    debit_account, credit_account = event.debit_account, event.credit_account
+    debit_account = event.debit_account
+    credit_account = event.credit_account
     # The ids of existing accounts are valid, so they need no check. The exception is a reversal, whose account ids must
     # be empty.
     is_known = not kind & REVERSAL and debit_account in known and credit_account in known
@@ -49,7 +50,8 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
             return CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
         if flags & CLOSING:
             return CreateTransferResult.CLOSING_TRANSFER_MUST_BE_PENDING
-    amount, reference = event.amount, event.reference
+    amount = event.amount
+    reference = event.reference
     if not flags & (HAS_TARGET | TAKE_REST) if amount is None else flags & TAKE_REST or not is_amount(amount):
         return CreateTransferResult.AMOUNT_INVALID
     if reference and not is_reference(reference):

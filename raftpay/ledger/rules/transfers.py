@@ -108,7 +108,9 @@ class TransferCreator:
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         """Apply the transfer, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
         self._tables.step()
-        transfer_id, flags, transfers = event.id, event.flags, self._transfers
+        transfer_id = event.id
+        flags = event.flags
+        transfers = self._transfers
         if flags & ~_KNOWN_FLAGS or (flags & MAKER_ONLY and self.version < CALLERS_VERSION):
             return CreateTransferResult.RESERVED_FLAG
         uses_cards = flags & CARD_FLAGS or event.value_date
@@ -138,7 +140,8 @@ class TransferCreator:
     def _check_value_date(self, event: Transfer, time: int) -> CreateTransferResult:
         if event.value_date is None:
             return CREATED
-        day, calendar = day_number(event.value_date), self._tables.calendar
+        day = day_number(event.value_date)
+        calendar = self._tables.calendar
         if not 0 < day <= min(DAY_MAX, calendar.day_of(event.timestamp if event.flags & IMPORTED else time)):
             return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
         if day <= calendar.closed:
@@ -150,7 +153,8 @@ class TransferCreator:
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
         """Replace `result` with a vaguer one if the caller's token does not cover the credited account."""
-        credited, target = event.credit_account, self._transfers.target(event.target_id)
+        credited = event.credit_account
+        target = self._transfers.target(event.target_id)
         if target is not None:
             credited = self._accounts.ids[target.debit if event.flags & REVERSAL else target.credit]
         return result if is_in_prefix(credited, self._tables.prefix) else MASKED_RESULTS[result]
@@ -161,7 +165,8 @@ class TransferCreator:
         return target if target is not None and target.flags != NOTE and is_visible(self._tables, target) else None
 
     def _may_target(self, event: Transfer, target: LedgerRow) -> bool:
-        tables, ids = self._tables, self._accounts.ids
+        tables = self._tables
+        ids = self._accounts.ids
         named = TargetTransfer(target.flags, target.caller, ids[target.debit], ids[target.credit])
         return may_target(tables.access, tables.caller, event.flags, named)
 
@@ -196,7 +201,8 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT
         # Command version 1 stored the reference and code as sent, and later versions fill in empty ones from the
         # target. Accept either form.
-        references, codes = [event.reference], [event.code]
+        references = [event.reference]
+        codes = [event.code]
         if event.target_id:
             target = self._transfers.target(event.target_id)
             assert target is not None, "the command names it, so it is in memory or prefetched"
@@ -249,7 +255,8 @@ class TransferCreator:
     # Transfers between two accounts that the event names.
 
     def _transfer(self, event: Transfer, time: int) -> CreateTransferResult:
-        accounts, flags = self._accounts, event.flags
+        accounts = self._accounts
+        flags = event.flags
         debit = accounts.rows.get(event.debit_account)
         if debit is None:
             return CreateTransferResult.DEBIT_ACCOUNT_NOT_FOUND
@@ -372,7 +379,8 @@ class TransferCreator:
     def _adjust(self, event: Transfer, hold: LedgerRow, time: int) -> CreateTransferResult:
         if result := self._check_still_pending(hold, time):
             return result
-        captured, prefix = captured_before(hold), self._tables.prefix
+        captured = captured_before(hold)
+        prefix = self._tables.prefix
         rest = hold.amount if event.amount is None else event.amount - captured
         expires_at = deadline(time, event.timeout_s) or expiry_of(hold)
         grows = rest > hold.amount or 0 < expiry_of(hold) < expires_at
@@ -427,7 +435,8 @@ class TransferCreator:
         target = self._target(event)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
-        debit, credit = target.credit, target.debit
+        debit = target.credit
+        credit = target.debit
         if event.currency and event.currency != self._accounts.currencies[debit]:
             return CreateTransferResult.TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS
         if target.flags & (PENDING | VOID):
@@ -477,7 +486,8 @@ class TransferCreator:
 
     def _check_open(self, debit: int, credit: int, flags: int) -> CreateTransferResult:
         stops = CLOSED if flags & FORCED else FROZEN | CLOSED
-        of_debit, of_credit = self._accounts.guards[debit] & stops, self._accounts.guards[credit] & stops
+        of_debit = self._accounts.guards[debit] & stops
+        of_credit = self._accounts.guards[credit] & stops
         if not of_debit | of_credit:
             return CREATED
         if of_debit & FROZEN:

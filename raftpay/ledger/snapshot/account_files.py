@@ -98,15 +98,20 @@ class AccountFileWriter:
     """Writes the files for one snapshot. `opening` is the view at its oldest segment boundary."""
 
     def __init__(self, files: TableFiles, accounts: Accounts, opening: AccountsView, now: AccountsView) -> None:
-        self._files, self._accounts, self._opening, self._now = files, accounts, opening, now
+        self._files = files
+        self._accounts = accounts
+        self._opening = opening
+        self._now = now
         self._size = accounts.details.group_accounts
 
     def write(self, old: AccountLayout) -> Generator[None, None, AccountLayout]:
         """Write what the files of `old` lack, and replace those that are lost. Return the new layout."""
-        intact, moment = self._files.intact_digests(), Moment.of(self._opening, self._now)
+        intact = self._files.intact_digests()
+        moment = Moment.of(self._opening, self._now)
         known, starts, due = self._continued(old)
         serial = max(old.changes, default=0) + 1
-        groups, changed = list[StoredGroup](), dict[int, _Changed]()
+        groups = list[StoredGroup]()
+        changed = dict[int, _Changed]()
         for number in range(len(self._now) // self._size):
             group = known[number] if number < len(known) else None
             if group is not None and group.columns.digest in intact:
@@ -148,7 +153,8 @@ class AccountFileWriter:
             earlier = (tuple(one for one in group.changes if one != old.open_serial) for group in old.groups)
             groups = [structs.replace(group, changes=own) for group, own in zip(old.groups, earlier, strict=True)]
             return groups, old.starts, set()
-        owed_bytes, due = _REWRITTEN_PER_BYTE * max(size_bytes, closed_bytes_min), set[int]()
+        owed_bytes = _REWRITTEN_PER_BYTE * max(size_bytes, closed_bytes_min)
+        due = set[int]()
         for _, number in sorted((group.changes[0], number) for number, group in enumerate(old.groups) if group.changes):
             if owed_bytes <= 0:
                 break
@@ -160,7 +166,8 @@ class AccountFileWriter:
         return range(number * self._size, (number + 1) * self._size)
 
     def _changed(self, number: int, start: Moment) -> _Changed:
-        rows, paid = self._rows(number), array("i")
+        rows = self._rows(number)
+        paid = array("i")
         if self._opening.number != start.opening and rows.start < len(self._opening):
             paid = self._opening.changed_since(start.opening, rows.start, rows.stop)
         return _Changed(paid, self._now.changed_since(start.now, rows.start, rows.stop), start)
@@ -173,8 +180,10 @@ class AccountFileWriter:
             yield _encode(_Values(metadata=pairs))
 
     def _changes(self, changed: Mapping[int, _Changed]) -> Iterator[bytes]:
-        limits, texts = self._now.first_limits, self._now.changed_metadata
-        has_limits, has_texts = bool(limits), bool(texts)
+        limits = self._now.first_limits
+        texts = self._now.changed_metadata
+        has_limits = bool(limits)
+        has_texts = bool(texts)
         for number in range(max(changed) + 1):
             if number not in changed or not (changed[number].paid or changed[number].edited):
                 yield b""
@@ -213,7 +222,8 @@ class AccountFileWriter:
 def load_group(files: TableFiles, accounts: Accounts, group: StoredGroup, changes: Mapping[int, TableRef]) -> None:
     """Append the accounts of a group, with their opening balances. Raises ValueError if the files do not fit."""
     size = accounts.details.group_accounts
-    rows, number = range(len(accounts), len(accounts) + size), len(accounts) // size
+    rows = range(len(accounts), len(accounts) + size)
+    number = len(accounts) // size
     if not all(serial in changes for serial in group.changes):
         raise ValueError("a group of accounts needs a change file that the snapshot does not name")
     columns = [zeros(column.typecode, size) for column in accounts.mutable_columns()]

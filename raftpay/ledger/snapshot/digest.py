@@ -78,7 +78,9 @@ class StateHasher:
 
     def __init__(self, tables: LedgerTables, state: HasherState) -> None:
         self._tables = tables
-        self._accounts, self._folded, self._history = state.accounts, state.folded, state.history
+        self._accounts = state.accounts
+        self._folded = state.folded
+        self._history = state.history
         # The newest closed block, while `_history` does not cover it. A closed block never changes.
         self.deferred: RowBlock | None = None
 
@@ -119,7 +121,8 @@ class StateHasher:
         `turn` selects the part, in rotation. A ledger of at most _SAMPLED_ACCOUNTS accounts has all its balances in
         every part. Nodes compare these digests, so changing what they cover needs a new version of the peer protocol.
         """
-        accounts, statuses = self._tables.accounts, self._statuses
+        accounts = self._tables.accounts
+        statuses = self._statuses
         digest = blake2b(self.history() + self._accounts + self._packed_access(), digest_size=8)
         part = _part(turn, len(accounts), _SAMPLED_ACCOUNTS)
         for column in (accounts.guards, accounts.limits, *accounts.balance_columns()):
@@ -130,20 +133,23 @@ class StateHasher:
     @property
     def turns(self) -> int:
         """Return how many consecutive calls of the rotating digest `sample` cover the whole mutable state."""
-        accounts, pendings = len(self._tables.accounts), len(self._statuses)
+        accounts = len(self._tables.accounts)
+        pendings = len(self._statuses)
         return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
 
     def hexdigest(self) -> Slices[str]:
         """Compute the digest of the whole state. Commands that are applied after the first yield do not change it."""
         self.fold_accounts()
-        accounts, transfers = self._tables.accounts, self._tables.transfers
+        accounts = self._tables.accounts
+        transfers = self._tables.transfers
         copies = [
             self._accounts + self.history() + self._packed_access(),
             pack_numbers(array("Q", (len(accounts), len(transfers), transfers.failed_count))),
             self._pack_accounts(self._folded, len(accounts)),
             _pack_block(transfers.open),
         ]
-        view, statuses = accounts.view(), pack_numbers(self._statuses)
+        view = accounts.view()
+        statuses = pack_numbers(self._statuses)
         state = blake2b(digest_size=DIGEST_BYTES)
         for copy in copies:
             yield from _hash_in_slices(state, copy)
@@ -162,7 +168,8 @@ class StateHasher:
         Before command version 4, these are the statuses of all holds. Since then, they are the position where version 4
         began and the number of open holds.
         """
-        v4_start, pendings = self._tables.v4_start, self._tables.pendings
+        v4_start = self._tables.v4_start
+        pendings = self._tables.pendings
         return pendings.statuses if v4_start is None else array("q", (*v4_start, pendings.open_count))
 
     def _packed_access(self) -> bytes:
@@ -174,7 +181,8 @@ class StateHasher:
         return (msgpack.encode([*access.values()]) if access else b"") + self._tables.settings.digest
 
     def _pack_accounts(self, first: int, last: int) -> bytes:
-        accounts, later = self._tables.accounts, list[bytes]()
+        accounts = self._tables.accounts
+        later = list[bytes]()
         references, metadata = accounts.details.between(first, last)
         if self._tables.v4_start is not None and last > self._tables.v4_start.account:
             texts = texts_between(accounts.callers, first, last), metadata

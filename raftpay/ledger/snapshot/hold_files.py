@@ -79,12 +79,15 @@ class HoldFileWriter:
     def __init__(
         self, files: TableFiles, parts: Sequence[RetainedPart], pendings: PendingTable, group_accounts: int
     ) -> None:
-        self._files, self._parts, self._pendings = files, parts, pendings
+        self._files = files
+        self._parts = parts
+        self._pendings = pendings
         self._size = max(1, group_accounts // _SHRINKING)
 
     def write(self, old: Sequence[StoredHolds]) -> Generator[None, None, list[StoredHolds]]:
         """Write what the files `old` lack, and replace those that are lost or half ended. Return the new files."""
-        intact, stored = self._files.intact_digests(), list[StoredHolds]()
+        intact = self._files.intact_digests()
+        stored = list[StoredHolds]()
         # The holds from number `first` on are in none of the files in `stored`. `loose` counts the open ones so far.
         first = loose = 0
         for file in map(self._updated, old):
@@ -98,14 +101,17 @@ class HoldFileWriter:
                 for batch in (*full[:-1], [*(full[-1] if full else ()), *rest]):
                     stored.append((yield from self._write(batch)))
             stored.append(file)
-            first, loose = file.slots[-1] + 1, 0
+            first = file.slots[-1] + 1
+            loose = 0
         for batch in self._batches(first, self._pendings.slots[-1])[:-1]:
             stored.append((yield from self._write(batch)))
         return stored
 
     def _updated(self, file: StoredHolds) -> StoredHolds:
-        slots, statuses = self._pendings.slots, self._pendings.statuses
-        start, end = bisect_left(slots, file.slots[0]), bisect_right(slots, file.slots[-1])
+        slots = self._pendings.slots
+        statuses = self._pendings.statuses
+        start = bisect_left(slots, file.slots[0])
+        end = bisect_right(slots, file.slots[-1])
         are_open = statuses[start:end].tobytes().translate(_IS_OPEN)
         if slots[start:end] != file.slots:
             # Memory has other ended holds than the file. No hold opens again, so an equal count means no change.
@@ -116,7 +122,8 @@ class HoldFileWriter:
 
     def _batches(self, first: int, end: int) -> list[list[_Chosen]]:
         """Divide the open holds numbered [first, end) into batches that fill a file, and a last one that does not."""
-        batches, count = [list[_Chosen]()], 0
+        batches = [list[_Chosen]()]
+        count = 0
         for part, is_chosen in open_holds_between(self._parts, self._pendings, first, end):
             batches[-1].append((part, is_chosen))
             count += is_chosen.count(1)
@@ -145,7 +152,8 @@ def open_holds_between(
 ) -> Iterator[_Chosen]:
     """Yield each part that has open holds numbered [first, end), and a byte for each of its holds that marks those."""
     for part in parts[bisect_left(parts, first, key=lambda part: part.cells.links[-1]) :]:
-        start, stop = bisect_left(part.cells.links, first), bisect_left(part.cells.links, end)
+        start = bisect_left(part.cells.links, first)
+        stop = bisect_left(part.cells.links, end)
         if not stop:
             return
         is_chosen = pendings.open_among(part.cells)
@@ -160,7 +168,8 @@ def load_holds(files: TableFiles, file: HoldsFile) -> tuple[StoredHolds, list[Re
     parts = [_unpacked(_decode(block)) for block in files.blocks(file.ref)]
     if not len(are_open) == file.count == sum(map(len, parts)):
         raise ValueError(f"a file has {sum(map(len, parts))} holds, expected {len(are_open)}")
-    slots, kept = array("q"), list[RetainedPart]()
+    slots = array("q")
+    kept = list[RetainedPart]()
     for part in parts:
         own = are_open[len(slots) : len(slots) + len(part)]
         slots.extend(part.cells.links)
@@ -170,7 +179,8 @@ def load_holds(files: TableFiles, file: HoldsFile) -> tuple[StoredHolds, list[Re
 
 
 def _unpacked(packed: _PackedHolds) -> RetainedPart:
-    rows, cells = unpack_numbers("q", packed.rows), RowColumns()
+    rows = unpack_numbers("q", packed.rows)
+    cells = RowColumns()
     if len(packed.columns) > len(COLUMNS):
         raise ValueError(f"stored holds have {len(packed.columns)} columns, expected at most {len(COLUMNS)}")
     for column, items in zip(COLUMNS, packed.columns, strict=False):

@@ -112,7 +112,9 @@ class _SnapshotLoader:
     """Collects the parts of a snapshot into new tables, then rebuilds the indexes and checks for consistency."""
 
     def __init__(self, head: LedgerHead, tables: LedgerTables, files: TableFiles | None) -> None:
-        self._head, self._tables, self._files = head, tables, files
+        self._head = head
+        self._tables = tables
+        self._files = files
         self._layout = FileLayout()
         self._measured: tuple[int, int] | None = None
         self._blocks: list[RowBlock] = []
@@ -144,7 +146,8 @@ class _SnapshotLoader:
         elif isinstance(part, MetadataPart):
             tables.accounts.changed_metadata.update(part.pairs)
         elif isinstance(part, Version4Part):
-            tables.v4_start, tables.transfers.notes = Version4Start(part.row, part.account), part.notes
+            tables.v4_start = Version4Start(part.row, part.account)
+            tables.transfers.notes = part.notes
             self._open_count = part.open_count
         elif isinstance(part, RunsPart):
             self._later_texts = [_expanded(unpack_numbers("i", counts), texts) for counts, texts in part.columns]
@@ -169,7 +172,8 @@ class _SnapshotLoader:
             self._add_to_block(part)
 
     def _add_files(self, part: FilesPart) -> None:
-        accounts, files = self._tables.accounts, self._files
+        accounts = self._tables.accounts
+        files = self._files
         if files is None:
             raise ValueError("the ledger snapshot names table files, and cannot be loaded without its data directory")
         if len(accounts) or self._retained or not self._head.boundaries:
@@ -185,12 +189,14 @@ class _SnapshotLoader:
             raise ValueError(f"the ledger snapshot does not fit its table files: {error}") from error
         self._retained = [kept for _, parts in holds for kept in parts]
         self._layout.accounts = AccountLayout(part.groups, part.changes, max(part.changes, default=0))
-        self._layout.holds, self._measured = [stored for stored, _ in holds], part.measured
+        self._layout.holds = [stored for stored, _ in holds]
+        self._measured = part.measured
         self._filed_count = len(accounts)
         self._opening_count = min(len(accounts), self._head.boundaries[0].accounts)
 
     def _add_accounts(self, part: AccountsPart, details: AccountDetailsPart | None) -> None:
-        count, self._accounts_part = len(part.ids), None
+        count = len(part.ids)
+        self._accounts_part = None
         _extend(self._final, part.balances, rows=count)
         try:
             _add_accounts(self._tables.accounts, part, details)
@@ -198,7 +204,8 @@ class _SnapshotLoader:
             raise ValueError(f"the ledger snapshot is corrupt: {error}") from error
 
     def _set_opening(self, part: OpeningPart) -> None:
-        first, found = self._opening_count, [array("q") for _ in self._final]
+        first = self._opening_count
+        found = [array("q") for _ in self._final]
         _extend(found, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
         self._opening_count += len(found[0])
         if self._opening_count > len(self._tables.accounts):
@@ -216,13 +223,17 @@ class _SnapshotLoader:
             if len(block.failed) != len(block.refusals):
                 raise ValueError("the ledger snapshot is corrupt: failed ids and their reasons differ in number")
             return
-        version, all_texts, self._later_texts = self._head.version, [*part.texts, *self._later_texts], []
-        columns, rows = block.texts(version - 1), len(part.texts[0]) if part.texts else 0
+        version = self._head.version
+        all_texts = [*part.texts, *self._later_texts]
+        self._later_texts = []
+        columns = block.texts(version - 1)
+        rows = len(part.texts[0]) if part.texts else 0
         if (found := list(map(len, all_texts))) != [rows] * len(columns):
             raise ValueError(f"columns of the ledger snapshot have {found} texts, expected {len(columns)} of {rows}")
         for column, texts in zip(columns, all_texts, strict=True):
             column.extend(texts)
-        numbers, data = block.columns(version - 1), _widened(part.columns) if version == 2 else part.columns
+        numbers = block.columns(version - 1)
+        data = _widened(part.columns) if version == 2 else part.columns
         for place in range(len(block.columns(FIRST_VERSION)), min(len(numbers), len(data))):
             data[place] = data[place] or bytes(rows * numbers[place].itemsize)
         _extend(numbers, data, rows=rows)
@@ -230,9 +241,12 @@ class _SnapshotLoader:
 
     def finish(self) -> LoadedTables:
         """Once all messages are added, rebuild the indexes, check that the tables agree, and return them."""
-        head, tables = self._head, self._tables
-        tables.transfers.last_timestamp, tables.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
-        tables.transfers.is_out_of_order, tables.transfers.expiries = head.is_out_of_order, head.expiries
+        head = self._head
+        tables = self._tables
+        tables.transfers.last_timestamp = head.last_timestamp
+        tables.transfers.last_expiry_at = head.last_expiry_at
+        tables.transfers.is_out_of_order = head.is_out_of_order
+        tables.transfers.expiries = head.expiries
         tables.volume = int(head.volume)
         self._check_accounts()
         self._join_blocks()
@@ -251,7 +265,8 @@ class _SnapshotLoader:
         return LoadedTables(tables, head.fold, boundaries, head.time, self._layout, self._measured)
 
     def _check_accounts(self) -> None:
-        accounts, head = self._tables.accounts, self._head
+        accounts = self._tables.accounts
+        head = self._head
         if len(accounts) != head.accounts or self._accounts_part is not None:
             raise ValueError(f"the ledger snapshot has {len(accounts)} accounts, its head says {head.accounts}")
         if head.fold.folded > head.accounts:
@@ -259,7 +274,8 @@ class _SnapshotLoader:
 
     def _join_blocks(self) -> None:
         """Add the blocks of rows to the tables, check that they leave no gaps, and index their holds."""
-        transfers, head = self._tables.transfers, self._head
+        transfers = self._tables.transfers
+        head = self._head
         for block in self._blocks:
             if block.is_plain:
                 continue
@@ -293,7 +309,8 @@ class _SnapshotLoader:
             raise ValueError(f"the tables of the ledger snapshot have {found} rows, its head says {expected_counts}")
 
     def _number_transfers(self) -> None:
-        tables, transfers = self._tables, self._tables.transfers
+        tables = self._tables
+        transfers = self._tables.transfers
         count = sum(map(len, self._retained))
         for part in self._retained:
             transfers.rows.update(zip(part.cells.ids[:], part.rows, strict=True))
@@ -325,7 +342,8 @@ class _SnapshotLoader:
 
         No row on disk is needed, because a reversal always comes after the transfer that it reverses.
         """
-        transfers, reversals = self._tables.transfers, set[int]()
+        transfers = self._tables.transfers
+        reversals = set[int]()
         for block in self._blocks:
             for offset in block.offsets_with(REVERSAL):
                 if block.links[offset] in reversals:
@@ -341,14 +359,16 @@ class _SnapshotLoader:
 
     def _check_pendings(self) -> None:
         """Check that the snapshot has exactly the open holds among its old rows, and rebuild the expiry queue."""
-        pendings, transfers = self._tables.pendings, self._tables.transfers
+        pendings = self._tables.pendings
+        transfers = self._tables.transfers
         # Check in small pieces, because one call over ten million statuses would hold the GIL for a tenth of a second.
         known = bytes(range(EXPIRED + 1))
         parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
         if any(part.translate(None, known) for part in parts):
             raise ValueError("a pending transfer of the ledger snapshot has an unknown status")
         first = self._blocks[0]
-        rows, slots = array("q"), array("q")
+        rows = array("q")
+        slots = array("q")
         for kept in self._retained:
             rows += kept.rows
             slots += kept.cells.links
@@ -396,7 +416,8 @@ class _SnapshotLoader:
 
         This also rebuilds each account's list of rows. Returns the segment boundaries with their balances.
         """
-        head, histories = self._head, self._tables.histories
+        head = self._head
+        histories = self._tables.histories
         accounts = self._tables.accounts
         self._tables.transfers.base = head.boundaries[0].row
         self._tables.transfers.base_segment = head.boundaries[0].number
@@ -413,7 +434,9 @@ class _SnapshotLoader:
                 native.applying.replay(self._tables, block)
             elif boundaries:
                 histories.replay(block)
-        now, size, groups = accounts.view(), accounts.details.group_accounts, self._layout.accounts.groups
+        now = accounts.view()
+        size = accounts.details.group_accounts
+        groups = self._layout.accounts.groups
         self._layout.accounts = replace(self._layout.accounts, moment=Moment.of(boundaries[0].balances, now))
         if (
             [part.group for part in self._replayed] != [*range(len(groups))]
@@ -448,7 +471,8 @@ def _add_accounts(accounts: Accounts, part: AccountsPart, details: AccountDetail
     """Append the accounts of a message, with balances of 0. Raises ValueError if its columns do not fit together."""
     count = len(part.ids)
     details = details or AccountDetailsPart([""] * count, [""] * count, bytes(8 * count))
-    (currencies, of_currencies), (callers, of_callers) = number_texts(part.currencies), number_texts(details.callers)
+    (currencies, of_currencies) = number_texts(part.currencies)
+    (callers, of_callers) = number_texts(details.callers)
     packed = PackedAccounts(
         ids=pack_texts(joined_texts([part.ids])),
         currencies=(currencies, pack_numbers(of_currencies)),

@@ -82,14 +82,17 @@ class Segment:
         self, begin: SegmentBoundary, end: SegmentBoundary, blocks: Sequence[RowBlock], accounts: Accounts
     ) -> None:
         self.number = begin.number
-        self.first, self.last = begin.row, end.row
-        self._begin, self._end = begin, end
+        self.first = begin.row
+        self.last = end.row
+        self._begin = begin
+        self._end = end
         self._blocks = blocks
         self._accounts = accounts
 
     def rows(self) -> SegmentRows:
         """Return the segment's content, ready to be written. This takes a few milliseconds, in any thread."""
-        blocks, accounts = self._blocks, self._accounts
+        blocks = self._blocks
+        accounts = self._accounts
         return SegmentRows(
             number=self.number,
             first=self.first,
@@ -107,7 +110,9 @@ class Segment:
         )
 
     def _opened_accounts(self) -> SegmentAccounts:
-        accounts, first, last = self._accounts, self._begin.accounts, self._end.accounts
+        accounts = self._accounts
+        first = self._begin.accounts
+        last = self._end.accounts
         references, metadata = accounts.details.between(first, last)
         return SegmentAccounts(
             first=first,
@@ -139,7 +144,8 @@ class RowWindow:
             self.boundaries.append(self._new_boundary(number=0, time=0))
         # The size of the first metadata of the accounts that were opened since the last boundary, up to the account
         # number `_measured_accounts`.
-        self._measured_accounts, self._opened_bytes = self.boundaries[-1].accounts, 0
+        self._measured_accounts = self.boundaries[-1].accounts
+        self._opened_bytes = 0
 
     @property
     def measured(self) -> tuple[int, int]:
@@ -154,7 +160,8 @@ class RowWindow:
         self._measured_accounts, self._opened_bytes = stored
 
     def _new_boundary(self, *, number: int, time: int) -> SegmentBoundary:
-        accounts, transfers = self._tables.accounts, self._tables.transfers
+        accounts = self._tables.accounts
+        transfers = self._tables.transfers
         return SegmentBoundary(
             number=number,
             block=transfers.dropped_blocks + len(transfers.blocks) - 1,
@@ -175,7 +182,8 @@ class RowWindow:
 
         `time` is the ledger's time, `entered` the number of events in the command, and `version` its version.
         """
-        tables, block = self._tables, self._tables.transfers.open
+        tables = self._tables
+        block = self._tables.transfers.open
         if tables.v4_start is not None and not tables.evicts_outcomes:
             self._start_evicting_outcomes()
         has_many_accounts = version >= ACCOUNT_SEGMENTS_VERSION and self._has_opened_many_accounts()
@@ -199,7 +207,9 @@ class RowWindow:
         return self._opened_bytes // _METADATA_BYTES_PER_ENTRY >= self.sizes.segment_entries
 
     def _start_evicting_outcomes(self) -> None:
-        tables, transfers, kept = self._tables, self._tables.transfers, array("q")
+        tables = self._tables
+        transfers = self._tables.transfers
+        kept = array("q")
         for part in transfers.retained.parts():
             kept += part.cells.links
         statuses = bytes(map(tables.pendings.status, kept))
@@ -208,7 +218,8 @@ class RowWindow:
         tables.evicts_outcomes = True
 
     def _close_block(self, time: int, *, ends_segment: bool) -> None:
-        transfers, last = self._tables.transfers, self.boundaries[-1]
+        transfers = self._tables.transfers
+        last = self.boundaries[-1]
         self._digest.fold_block(transfers.open)
         transfers.add_block(transfers.open.next_block())
         entries = len(transfers) - last.row + transfers.failed_count - last.failed
@@ -216,7 +227,8 @@ class RowWindow:
         entries = max(entries, sum(block.metadata_bytes for block in closed) // _METADATA_BYTES_PER_ENTRY)
         if ends_segment or entries >= self.sizes.segment_entries:
             self.boundaries.append(self._new_boundary(number=last.number + 1, time=time))
-            self._measured_accounts, self._opened_bytes = self.boundaries[-1].accounts, 0
+            self._measured_accounts = self.boundaries[-1].accounts
+            self._opened_bytes = 0
 
     def segments(self) -> list[Segment]:
         """Return the complete segments that have not been dropped, oldest first."""
@@ -227,7 +239,8 @@ class RowWindow:
 
     def open_segment(self, time: int) -> Segment:
         """Return the rows since the last boundary as a segment. No command may be applied while it is in use."""
-        transfers, begin = self._tables.transfers, self.boundaries[-1]
+        transfers = self._tables.transfers
+        begin = self.boundaries[-1]
         blocks = transfers.blocks[begin.block - transfers.dropped_blocks :]
         return Segment(begin, self._new_boundary(number=begin.number + 1, time=time), blocks, self._tables.accounts)
 
@@ -248,7 +261,8 @@ class RowWindow:
 
         At a slower rate, memory would nearly always contain an old segment as well as the current one.
         """
-        transfers, left = self._tables.transfers, 4 * entered
+        transfers = self._tables.transfers
+        left = 4 * entered
         while transfers.dropped_blocks < self.boundaries[0].block:
             left -= len(transfers.blocks[0].ids) + len(transfers.blocks[0].failed)
             self._drop_block()
@@ -285,7 +299,8 @@ class RowWindow:
         `first_slot` and `last_slot` give the half-open range of hold numbers that `part` covers.
         """
         is_open = self._tables.pendings.open_among(part.cells)
-        transfers, gone = self._tables.transfers, (part.cells.ids, part.rows)
+        transfers = self._tables.transfers
+        gone = (part.cells.ids, part.rows)
         if 1 in is_open:
             is_gone = is_open.translate(_INVERTED)
             gone = selected(part.cells.ids, is_gone), selected(part.rows, is_gone)

@@ -90,7 +90,9 @@ class LedgerSnapshot:
         files: TableFiles | None,
         layout: FileLayout,
     ) -> None:
-        accounts, transfers, pendings = tables.accounts, tables.transfers, tables.pendings
+        accounts = tables.accounts
+        transfers = tables.transfers
+        pendings = tables.pendings
         self._columns = accounts
         left_out = window.count_needless_blocks()
         self._v4_start = (
@@ -120,7 +122,8 @@ class LedgerSnapshot:
         )
         # Copy the data that changes in place. Everything else is append-only, or is copied before it changes.
         self._pendings = PendingTable(0)
-        self._pendings.statuses, self._pendings.slots = pendings.statuses[:], pendings.slots[:]
+        self._pendings.statuses = pendings.statuses[:]
+        self._pendings.slots = pendings.slots[:]
         self._access = [*tables.access.values()]
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
@@ -129,8 +132,11 @@ class LedgerSnapshot:
         self._first_status = place_of(pendings.slots, self._blocks[0].first_slot) if self._v4_start else 0
         # These are the accounts at the oldest segment boundary, and now.
         self._views = [window.boundaries[0].balances, accounts.view()]
-        self._files, self._ledger_layout, self._measured = files, layout, window.measured
-        self._old_layout, self._layout = FileLayout(layout.accounts, layout.holds), FileLayout()
+        self._files = files
+        self._ledger_layout = layout
+        self._measured = window.measured
+        self._old_layout = FileLayout(layout.accounts, layout.holds)
+        self._layout = FileLayout()
 
     def write_tables(self) -> Iterator[None]:
         """Write the table files that this snapshot lacks, in steps. This may run in any thread, before `chunks`."""
@@ -151,12 +157,14 @@ class LedgerSnapshot:
 
     def note_stored(self) -> None:
         """Let later snapshots build on the table files of this one, which is durable. Call this between commands."""
-        self._ledger_layout.accounts, self._ledger_layout.holds = self._layout.accounts, self._layout.holds
+        self._ledger_layout.accounts = self._layout.accounts
+        self._ledger_layout.holds = self._layout.holds
 
     def release(self) -> None:
         """Free the memory that only this snapshot needs. `chunks` must not be called afterwards."""
         self._views = []
-        self._blocks, self._retained = [], []
+        self._blocks = []
+        self._retained = []
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the snapshot's bytes, a few hundred kilobytes at a time. May run in any thread, and more than once."""
@@ -196,7 +204,8 @@ class LedgerSnapshot:
             yield from self._block(block, row_version)
 
     def _files_messages(self) -> Iterator[Struct]:
-        accounts, holds = self._layout.accounts, [file.message for file in self._layout.holds]
+        accounts = self._layout.accounts
+        holds = [file.message for file in self._layout.holds]
         size = self._columns.details.group_accounts
         yield FilesPart(size, [*accounts.groups], {**accounts.changes}, holds, self._measured)
         yield from map(self._account_writer().replayed, range(len(accounts.groups)))
@@ -207,17 +216,20 @@ class LedgerSnapshot:
         There may be a million of them, so they are encoded straight from their columns, without LedgerRow objects.
         """
         first = self._layout.holds[-1].slots[-1] + 1 if self._layout.holds else 0
-        pieces, count = list[bytes](), 0
+        pieces = list[bytes]()
+        count = 0
         for part, is_open in open_holds_between(self._retained, self._pendings, first, self._pendings.next_slot):
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
             places = array("q", compress(range(len(part)), is_open))
             while places:
-                some, places = places[: PART_ROWS - count], places[PART_ROWS - count :]
+                some = places[: PART_ROWS - count]
+                places = places[PART_ROWS - count :]
                 pieces.append(_packed_rows(columns, some))
                 count += len(some)
                 if count == PART_ROWS:
                     yield _retained_holds_part(pieces, count)
-                    pieces, count = [], 0
+                    pieces = []
+                    count = 0
         if count:
             yield _retained_holds_part(pieces, count)
 

@@ -112,7 +112,8 @@ def pack_texts(texts: list[str]) -> tuple[bytes, bytes]:
 
 def unpack_texts(utf8: bytes, packed_ends: bytes) -> list[str]:
     """Return the column that `pack_texts` encoded. Raises ValueError if the offsets do not fit the bytes."""
-    texts, ends = new_texts(), unpack_numbers("q", packed_ends)
+    texts = new_texts()
+    ends = unpack_numbers("q", packed_ends)
     if (ends[-1] if ends else 0) != len(utf8):
         raise ValueError("the last text does not end where the data ends")
     if native.IS_COMPILED and isinstance(texts, native.TextColumn):
@@ -190,5 +191,6 @@ class SparseColumn(Generic[Cell]):
 
     def copy(self) -> "SparseColumn[Cell]":
         copy = SparseColumn[Cell]()
-        copy._parts, self._owned = self._parts.copy(), set()
+        copy._parts = self._parts.copy()
+        self._owned = set()
         return copy

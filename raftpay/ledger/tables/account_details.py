@@ -42,7 +42,8 @@ class AccountDetails:
     __slots__ = ("_files", "_groups", "_prefetched", "group_accounts")
 
     def __init__(self, files: TableFiles | None = None, group_accounts: int = GROUP_ACCOUNTS) -> None:
-        self._files, self.group_accounts = files, group_accounts
+        self._files = files
+        self.group_accounts = group_accounts
         # The groups in files come first. The last group is in memory, and is never full.
         self._groups: list[_Group | TableRef] = [_Group(new_texts(), new_texts())]
         # The details that were read for the command that is being applied, by account number.
@@ -127,7 +128,8 @@ class AccountDetails:
 
     def between(self, first: int, last: int) -> tuple[list[str], list[str]]:
         """Return the references and the metadata of the accounts [first, last), as columns like `new_texts`."""
-        references, metadata = new_texts(), new_texts()
+        references = new_texts()
+        metadata = new_texts()
         for group, start, end in self._pieces(first, last):
             if isinstance(group, _Group):
                 if end - start == last - first:

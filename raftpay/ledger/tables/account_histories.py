@@ -133,7 +133,8 @@ class AccountHistories:
 
     def trim(self, count: int) -> None:
         """Look at up to `count` more histories, and remove those whose rows are on disk. Call only between commands."""
-        rows, base = self.rows, self._transfers.base
+        rows = self.rows
+        base = self._transfers.base
         if not rows.untrimmed and self._trimmed_base != base:
             self._trimmed_base = base
             rows.begin_trimming()
@@ -144,12 +145,14 @@ class AccountHistories:
 
     def first_live(self, account: int) -> int:
         """Return the position, in the account's history, of the first row that is still read from memory."""
-        rows, base = self.rows[account], self._transfers.base
+        rows = self.rows[account]
+        base = self._transfers.base
         return bisect_left(rows, base) if rows and rows[0] < base else 0
 
     def last_not_after(self, account: int, time: int) -> int | None:
         """Return the position of the account's last row in memory at or before `time`, or None if there is none."""
-        positions, first = range(len(self.rows[account])), self.first_live(account)
+        positions = range(len(self.rows[account]))
+        first = self.first_live(account)
         end = bisect_right(positions, time, first, key=lambda position: self._sort_time(account, position))
         return end - 1 if end > first else None
 
@@ -158,7 +161,8 @@ class AccountHistories:
 
         The key equals the row's own timestamp, unless a transfer was imported with a time before an existing expiry.
         """
-        transfers, rows = self._transfers, self.rows[account]
+        transfers = self._transfers
+        rows = self.rows[account]
         block = transfers.block_of(rows[position])
         timestamp = block.timestamps[rows[position] - block.first]
         if transfers.is_out_of_order:
@@ -170,15 +174,20 @@ class AccountHistories:
 
     def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
         """Return the account's balances after the rows at `positions`, ascending indexes into its row list."""
-        rows, answers = self.rows[account], list[Balances]()
+        rows = self.rows[account]
+        answers = list[Balances]()
         # `balances` are those after the first `done` rows.
-        balances, done = (0, 0, 0, 0), -CHECKPOINT_ROWS
+        balances = (0, 0, 0, 0)
+        done = -CHECKPOINT_ROWS
         for position in positions:
-            count, sign = position + 1, 1
+            count = position + 1
+            sign = 1
             # Go on from the previous answer, or go back from the next checkpoint if that is nearer.
             known = min(count + -count % CHECKPOINT_ROWS, len(rows))
             if known - count < count - done:
-                balances, done, sign = self._stored(account, known), known, -1
+                balances = self._stored(account, known)
+                done = known
+                sign = -1
             for block, offset in self._transfers.places(rows[min(done, count) : max(done, count)]):
                 balances = _moved(balances, account, block, offset, sign)
             done = count

@@ -77,7 +77,8 @@ class AccountsView:
         self.number = number
         self._count = count
         self._columns = columns
-        self._saved, self._start = saved, len(saved.accounts)
+        self._saved = saved
+        self._start = len(saved.accounts)
         self.first_limits, self.changed_metadata = sparse
 
     def __len__(self) -> int:

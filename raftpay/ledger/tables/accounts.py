@@ -227,7 +227,8 @@ class Accounts:
 
         Raises ValueError if the columns do not fit together or an id is taken. The table is then unusable.
         """
-        first, ids = len(self), unpack_texts(*packed.ids)
+        first = len(self)
+        ids = unpack_texts(*packed.ids)
         if not packed.ids[0].isascii():
             raise ValueError("the id of a stored account has a character that no id can have")
         self.ids.extend(ids)

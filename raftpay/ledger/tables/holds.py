@@ -66,7 +66,8 @@ class Deadlines:
     """
 
     def __init__(self, statuses: "array[int]", slots: "array[int]") -> None:
-        self._statuses, self._slots = statuses, slots
+        self._statuses = statuses
+        self._slots = slots
         self._heap: list[tuple[int, int]] = []
 
     def __len__(self) -> int:
@@ -78,7 +79,8 @@ class Deadlines:
     def roll_back(self, slot: int) -> None:
         """Undo the last `add`, which added the hold `slot`, by reversing the swaps that `heappush` made."""
         heap = self._heap
-        moved, place = heap.pop(), len(heap)
+        moved = heap.pop()
+        place = len(heap)
         while moved[1] != slot:
             assert place
             place = (place - 1) // 2
@@ -123,7 +125,8 @@ class PendingTable:
         # `statuses` has one entry per hold in memory. An entry changes once, from PENDING_OPEN to its final value.
         # `slots` gives the hold numbers of the first entries, ascending. The remaining entries are numbered
         # consecutively after the last of those.
-        self.statuses, self.slots = array("B"), array("q", [first_slot])
+        self.statuses = array("B")
+        self.slots = array("q", [first_slot])
         # The statuses, by hold number, that were read from disk because the current command names those holds.
         self.prefetched: dict[int, int] = {}
         self.open_count = 0
@@ -197,13 +200,15 @@ class PendingTable:
         `statuses` has the status of each kept hold. Each hold before `first` that is still in memory must already have
         its own entry in `self.slots`.
         """
-        start, dense = bisect_left(self.slots, first), self.slots[-1]
+        start = bisect_left(self.slots, first)
+        dense = self.slots[-1]
         if last > dense:
             self.statuses[start : place_of(self.slots, last)] = array("B", statuses)
             self.slots[start:] = kept + array("q", [last])
         else:
             end = bisect_left(self.slots, last)
-            self.statuses[start:end], self.slots[start:end] = array("B", statuses), kept
+            self.statuses[start:end] = array("B", statuses)
+            self.slots[start:end] = kept
 
     def open_among(self, cells: RowColumns) -> bytearray:
         """Return one byte for each row: 1 if the row is an open hold, and otherwise 0."""

@@ -197,10 +197,14 @@ class LedgerTables:
         `debit` and `credit` are account numbers, and `amount` is what actually moves. `target` is the transfer being
         posted, voided, reversed or expired. If the new row reserves the rest of a hold, `target` is that hold.
         """
-        transfers, accounts, flags = self.transfers, self.accounts, event.flags & ~TAKE_REST
+        transfers = self.transfers
+        accounts = self.accounts
+        flags = event.flags & ~TAKE_REST
         block = transfers.open
         row = block.first + len(block.ids)
-        link, target_id, target_amount = NO_LINK, "", 0
+        link = NO_LINK
+        target_id = ""
+        target_amount = 0
         assert debit != credit
         assert amount >= 0
         accounts.save(debit)
@@ -248,7 +252,8 @@ class LedgerTables:
 
     def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
         """Add a row that reserves the rest of a hold. Call it right after adding the adjustment or partial capture."""
-        block, time = self.transfers.open, self.transfers.last_timestamp
+        block = self.transfers.open
+        time = self.transfers.last_timestamp
         flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
         timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
         event = Transfer(
@@ -274,8 +279,10 @@ class LedgerTables:
 
         For a transaction, `of` is the transaction's id and the row number of its first leg.
         """
-        transfers, (id_, link) = self.transfers, of
-        row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
+        transfers = self.transfers
+        (id_, link) = of
+        row = len(transfers)
+        timestamp = max(transfers.last_timestamp, transfers.last_expiry_at)
         reference = encode_note_details(found)
         note = LedgerRow(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
         transfers.open.extend([replace(note, caller=self.caller, metadata=metadata)])
@@ -354,7 +361,9 @@ class LedgerTables:
         transfers = self.transfers
         row = len(transfers) - 1
         ledger_row = transfers.ledger_row(row)
-        flags, debit, credit = ledger_row.flags, ledger_row.debit, ledger_row.credit
+        flags = ledger_row.flags
+        debit = ledger_row.debit
+        credit = ledger_row.credit
         assert not flags & EXPIRY, "a sweep is not part of a chain"
         self.histories.rows.roll_back(credit)
         self.histories.rows.roll_back(debit)

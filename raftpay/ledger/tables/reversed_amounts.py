@@ -100,7 +100,8 @@ class ReversedAmounts:
 
     def begin_with(self, blocks: Iterable[RowBlock]) -> None:
         """Discard all refunded amounts, and recompute them from the reversals in these blocks of rows."""
-        self._parts, self._shared = {}, set()
+        self._parts = {}
+        self._shared = set()
         for block in blocks:
             self.add_block(block, 1)
 

@@ -114,7 +114,9 @@ class RowStore:
     def __init__(self, first_number: int) -> None:
         ids = _Ids()
         # `blocks` is ordered oldest first and is never empty. `firsts` has the first row number of each block.
-        self.blocks, self.firsts, self.retained = ids.blocks, ids.firsts, ids.retained
+        self.blocks = ids.blocks
+        self.firsts = ids.firsts
+        self.retained = ids.retained
         # For each block, the number of its first hold, counted over all holds of the ledger.
         self.first_slots: list[int] = []
         self.begin_with([RowBlock(first_number, first_number, first_number)], dropped_blocks=0)
@@ -245,7 +247,8 @@ class RowStore:
         for row in rows:
             if not first <= row < end:
                 block = self.block_of(row)
-                first, end = block.first, block.end
+                first = block.first
+                end = block.end
             yield block, row - first
 
     def pop(self) -> None:

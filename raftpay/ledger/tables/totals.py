@@ -50,7 +50,8 @@ class GroupSums:
     """Accumulates balances by group and currency. native/tables/sums.pxi has a compiled version of this class."""
 
     def __init__(self, accounts: Accounts, groups: AccountGroups) -> None:
-        self._accounts, self._groups = accounts, groups
+        self._accounts = accounts
+        self._groups = groups
         self._lines: dict[tuple[str, str], list[int]] = {}
 
     def __len__(self) -> int:
@@ -109,7 +110,8 @@ def trial_balance(accounts: Accounts, transfers: RowStore) -> Slices[list[Curren
 
     Rows that arrive later are subtracted. Raises NotCommitted if such a row leaves memory before it was subtracted.
     """
-    count, sums = len(accounts), new_sums(accounts, AccountGroups())
+    count = len(accounts)
+    sums = new_sums(accounts, AccountGroups())
     for first in range(0, count, _ACCOUNTS_AT_ONCE):
         if first:
             seen = len(transfers)

@@ -74,14 +74,19 @@ class TableSurvey:
         self.skipped_rows |= self._trailing
 
     def _read(self, rows: Iterable[TableRow]) -> None:
-        places, cents = self._columns.places, 0
-        amount, given_id = places.get(self._columns.amount), places.get("id")
+        places = self._columns.places
+        cents = 0
+        amount = places.get(self._columns.amount)
+        given_id = places.get("id")
         parties = [places[name] for name in ("debit_account", "credit_account") if name in places]
         one, other = (parties[0], parties[-1]) if parties else (places["id"], places["id"])
-        width, is_paired = max(one, other, amount or 0) + 1, one != other
+        width = max(one, other, amount or 0) + 1
+        is_paired = one != other
         payee = None
         for record in rows:
-            self._before, self.last, fields = self.last, record, record.fields
+            self._before = self.last
+            self.last = record
+            fields = record.fields
             # The fast path handles the usual row, which has both accounts and an amount like 12.34.
             is_common = is_paired and len(fields) >= width and fields[one].strip() and fields[other].strip()
             if is_common and _CENTS(fields[amount or 0]) and type(fields[amount or 0]) is str:
@@ -116,7 +121,8 @@ class TableSurvey:
             self.has_thousandths |= len(reading.partition(".")[2]) == 3
 
     def _is_skipped(self, record: TableRow, *, is_payment: bool) -> bool:
-        columns, cells = self._columns, [cell.strip() for cell in record.fields]
+        columns = self._columns
+        cells = [cell.strip() for cell in record.fields]
         if len(self.skipped_rows) + len(self._trailing) >= _SKIPPED_ROWS_MAX:
             return False
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
@@ -142,7 +148,8 @@ class TableSurvey:
 
     def _is_total(self, record: TableRow, cells: list[str]) -> bool:
         places = self._columns.places
-        place, payee = places[self._columns.amount], places.get("credit_account", places.get("id", 0))
+        place = places[self._columns.amount]
+        payee = places.get("credit_account", places.get("id", 0))
         # If the payee cell is filled, only that cell can label the row as a total. A reference may say "Total" too.
         labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
         if any(map(_TOTAL, labels)):
@@ -180,7 +187,9 @@ class AmountReader:
     """
 
     def __init__(self, columns: ColumnMapping, survey: TableSurvey, options: PayOptions, separator: str) -> None:
-        self._columns, self._survey, self._separator = columns, survey, separator
+        self._columns = columns
+        self._survey = survey
+        self._separator = separator
         self._exponents = options.exponents
         self._is_mark_given = bool(options.layout.decimal)
         marks = survey.marks
@@ -197,7 +206,9 @@ class AmountReader:
 
         A cell that is not an amount at all is returned unchanged, so that `money.parse` reports the error.
         """
-        found, columns, places = notation.split_amount(cell), self._columns, self.places(currency)
+        found = notation.split_amount(cell)
+        columns = self._columns
+        places = self.places(currency)
         if found is None:
             return cell
         if columns.unit and currency not in notation.currencies_of(columns.unit):
@@ -236,7 +247,8 @@ class AmountReader:
             return next(iter(found.readings))
         if self._is_mark_given:
             return self.mark
-        has_thousandths, marks = self.places(currency) >= 3, self._survey.marks
+        has_thousandths = self.places(currency) >= 3
+        marks = self._survey.marks
         if len(marks) == 1:
             # Use the file's separator only if the result is plausible for the currency. Even in a file that has 12.34,
             # 1.000 may mean a thousand euros, and 1,234 may mean 1.234 in a currency with three decimals.
@@ -259,7 +271,8 @@ class AmountReader:
         rest = REST_OF_AMOUNT(beside.rstrip(" €$£"))
         if not (rest and _WHOLE(cell)) or self._separator != "," or column in ("id", "debit_account", "credit_account"):
             return
-        digits, is_even = sum(map(str.isdigit, cell)), self._survey.widths == {len(self._columns.names)}
+        digits = sum(map(str.isdigit, cell))
+        is_even = self._survey.widths == {len(self._columns.names)}
         if len(rest[0]) >= 3 and (digits > 3 or "." in cell):
             return
         if len(rest[0]) < 3 and (self.places(currency) == 0 or ("." in cell and self.places(currency) >= 3)):
@@ -319,7 +332,8 @@ def find_subtotals(
     Such a row contains a word like "total", and its amount is the sum of lines above it: of all of them, of those since
     the previous subtotal, or of those for the same payee.
     """
-    found, payee = set[int](), ""
+    found = set[int]()
+    payee = ""
     overall = section = of_payee = Decimal()
     for line, cells, _, _ in rows if survey.labelled else ():
         fields = {ours: cells[place] for ours, place in columns.places.items() if place < len(cells)}
@@ -331,7 +345,9 @@ def find_subtotals(
             section = of_payee = Decimal()
         elif line not in survey.skipped_rows:
             of_payee = value + (of_payee if fields.get("credit_account", "") == payee else 0)
-            overall, section, payee = overall + value, section + value, fields.get("credit_account", "")
+            overall = overall + value
+            section = section + value
+            payee = fields.get("credit_account", "")
     return found
 
 

@@ -100,17 +100,22 @@ def formatted(digits: str, code: str) -> str:
     places = [at for at, token in enumerate(tokens) if token in _DIGITS]
     if any(token.upper() in ("E+", "E-") for token in tokens) or {"?", "/"} <= set(tokens):
         return digits
-    sign, number, digits = "-" * (number < 0 and len(_sections(code)) == 1), abs(number), digits.removeprefix("-")
+    sign = "-" * (number < 0 and len(_sections(code)) == 1)
+    number = abs(number)
+    digits = digits.removeprefix("-")
     text = [digits if token.lower() in ("general", "@") else _literal(token) for token in tokens]
     if not places:
         return sign + "".join(text).strip()
     point = tokens.index(".") if "." in tokens else len(tokens)
-    before, after = [at for at in places if at < point], [at for at in places if at > point]
+    before = [at for at in places if at < point]
+    after = [at for at in places if at > point]
     number = number.scaleb(2 * tokens.count("%") - 3 * tokens[(before or places)[-1] :].count(","))
     whole, _, decimals = f"{_ROUNDING.quantize(number, Decimal(1).scaleb(-len(after))):f}".partition(".")
-    whole, decimals = whole.lstrip("0"), decimals.rstrip("0")
+    whole = whole.lstrip("0")
+    decimals = decimals.rstrip("0")
     for at in reversed(before):
-        text[at], whole = whole[-1:] or text[at], whole[:-1]
+        text[at] = whole[-1:] or text[at]
+        whole = whole[:-1]
     for at, digit in zip(after, decimals, strict=False):
         text[at] = digit
     text.insert(min(places[0], point), whole)
@@ -159,7 +164,8 @@ class WorkbookCell(str):
 
     def __new__(cls, held: str, shown: str, flaw: str) -> Self:
         cell = super().__new__(cls, held)
-        cell.shown, cell.flaw = shown, flaw
+        cell.shown = shown
+        cell.flaw = flaw
         return cell
 
 

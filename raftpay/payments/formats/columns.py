@@ -184,7 +184,8 @@ def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> Co
             problem = record.problem or ("" if names else f"it has more than {COLUMNS_MAX:,} columns")
             columns = ColumnMapping(rows, form, record.line, names, first[:place], problem)
             if place == 0 and (implied := _implied_header(names, options)):
-                columns.line, columns.names = 0, implied
+                columns.line = 0
+                columns.names = implied
             _match(columns, options)
             if not columns.missing and (columns.line == 0 or not _has_number(columns)):
                 return columns
@@ -233,7 +234,9 @@ def _check_options(form: Form, options: PayOptions) -> None:
 
 def _match(columns: ColumnMapping, options: PayOptions) -> None:
     """Find each of raftpay's columns in the header: first by --map, then by its own name, then by its aliases."""
-    layout, places, form = options.layout, columns.places, columns.form
+    layout = options.layout
+    places = columns.places
+    form = columns.form
     keys = [column_key(_OPTIONAL.sub("", name)) for name in columns.names]
     exact = [name.strip().lower() for name in columns.names]
     columns.is_documented = set(form.required) <= set(exact)
@@ -287,13 +290,15 @@ def _strip_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple
     for place, name in enumerate(names):
         bare, unit = _name_and_unit(name)
         if unit and column_key(bare) in ("amount", "overdraftlimit", *aliases.get("amount", ())):
-            keys[place], units[place] = column_key(bare), unit
+            keys[place] = column_key(bare)
+            units[place] = unit
     return units
 
 
 def check_header(columns: ColumnMapping, options: PayOptions) -> None:
     """Raise ConfigError if the header is unusable. It may lack a currency, since amounts like €5 can give one."""
-    form, layout = columns.form, options.layout
+    form = columns.form
+    layout = options.layout
     where = f"{options.path}, line {columns.line or 1}"
     if columns.problem:
         raise ConfigError(f"{where}, the header: {columns.problem}")

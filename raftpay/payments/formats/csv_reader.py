@@ -120,7 +120,8 @@ def encoding_of(file: BinaryIO, name: str) -> str:
 
 def _readings(sample: bytes, head: bytes) -> dict[str, str]:
     """Decode the sample in each candidate encoding, and return the plausible results by encoding."""
-    readings, favoured = dict[str, str](), dict[str, str]()
+    readings = dict[str, str]()
+    favoured = dict[str, str]()
     for encoding, test, currencies in _CANDIDATES:
         text = _try_decode(sample, encoding)
         # Keep each plausible encoding, but skip the rare ones (no currencies) once a currency favours another.
@@ -205,7 +206,8 @@ class CsvReader:
     has_padded_quotes: bool = False
 
     def __iter__(self) -> Iterator[TableRow]:
-        separator, lines = self.separator, self._lines()
+        separator = self.separator
+        lines = self._lines()
         quotes = _Quotes(separator, is_plain=self.is_plain)
         for number, text, end, is_simple in lines:
             if is_simple and len(text) <= RECORD_MAX:
@@ -220,7 +222,9 @@ class CsvReader:
 
     def _parse_record(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
         """Parse a record that has quotes or bad bytes, reading lines until its quotes close."""
-        last, size, is_open = first, len(text), '"' in text and not quotes.closed.fullmatch(text)
+        last = first
+        size = len(text)
+        is_open = '"' in text and not quotes.closed.fullmatch(text)
         while is_open and (following := next(lines, None)):
             # `_lines` can omit empty lines. Count them here, because they are part of the quoted field.
             skipped = following[0] - last - 1
@@ -249,7 +253,9 @@ class CsvReader:
             return TableRow(first, [], f"{span} not valid CSV ({error}): double a quote inside a quoted field")
 
     def _lines(self) -> Iterator["_Line"]:
-        number, rest, end = 0, "", ""
+        number = 0
+        rest = ""
+        end = ""
         for piece in self._pieces():
             text = rest + piece
             if not end and (found := re.search(r"\r*\n|\r(?=[^\r])", text[:LINE_MAX].replace("\r\r", "\r"))):
@@ -299,7 +305,8 @@ class _Quotes:
     """The regular expressions that handle quoted CSV fields for one separator."""
 
     def __init__(self, separator: str, *, is_plain: bool) -> None:
-        mark, pad = re.escape(separator), "" if is_plain else " *"
+        mark = re.escape(separator)
+        pad = "" if is_plain else " *"
         field = rf'(?:{pad}"{_INSIDE}"(?!")|(?!{pad}"))[^{mark}]*'
         # Matches a line that is a complete record, because every quote that it opens is closed.
         self.closed = re.compile(rf"{field}(?:{mark}{field})*")
@@ -310,7 +317,8 @@ class _Quotes:
 
     def split_padded(self, text: str) -> list[str]:
         """Split a record whose quoted fields have spaces around them. Raises csv.Error."""
-        fields, position = [], 0
+        fields = []
+        position = 0
         text += self._separator
         while position < len(text):
             found = self._field.match(text, position)

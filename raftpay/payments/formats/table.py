@@ -100,7 +100,8 @@ class TableSource(LineSource):
         return self._columns.unit == "元" and any("额" in name or "资" in name for name in self._columns.names)
 
     def legacy_reading(self) -> LineSource | None:
-        columns, text = self._columns, self._text
+        columns = self._columns
+        text = self._text
         if not (text and text.separator == "," and columns.is_documented and not columns.titles):
             return None
         known = (*columns.form.required, *columns.form.optional)
@@ -124,7 +125,9 @@ class TableSource(LineSource):
     def read(self, form: Form) -> Iterator[ParsedLine]:
         skipped_rows, subtotals = ({}, set()) if self._is_plain else (self._survey.skipped_rows, self._subtotals)
         columns = self._columns
-        places, width, amount = list(columns.places.items()), len(columns.names), columns.amount
+        places = list(columns.places.items())
+        width = len(columns.names)
+        amount = columns.amount
         nameless = [place for place, name in enumerate(columns.names) if not name.strip()]
         nameless = [place for place in nameless if place not in columns.places.values()]
         is_plain = self._amounts.is_plain and not (columns.values or "source_currency" in columns.places)
@@ -163,7 +166,8 @@ class TableSource(LineSource):
         """Pad or trim a row to the header's width. Raises LineError if that could lose or misplace a value."""
         if problem:
             raise malformed(problem)
-        columns, width = self._columns, len(self._columns.names)
+        columns = self._columns
+        width = len(self._columns.names)
         omitted = {name for name, place in columns.places.items() if place >= len(cells)}
         is_short = bool(omitted & {*columns.form.required, "id", MINOR}) and columns.line > 0
         # A short row that ends in "true" probably lacks an earlier cell. Padding it could turn a hold into a payment.
@@ -203,7 +207,8 @@ class TableSource(LineSource):
                 self.is_read_differently |= fields[name] != cell
 
     def _has_payment(self, cell: str, separator: str) -> bool:
-        places, pieces = self._columns.places, re.split(f"[\r\n{separator}]", cell)
+        places = self._columns.places
+        pieces = re.split(f"[\r\n{separator}]", cell)
         needed = sum(name in places for name in (*self._columns.form.required, MINOR))
         has_amount = "credit_account" not in places or any(map(notation.split_amount, pieces))
         has_currency = "currency" not in places or any(
@@ -218,7 +223,8 @@ class TableSource(LineSource):
         cell = fields.get(columns.amount, "")
         if not self._is_plain:
             self._tidy(fields, cell)
-        place, currency = columns.places.get(columns.amount, len(cells)) + 1, fields["currency"].strip()
+        place = columns.places.get(columns.amount, len(cells)) + 1
+        currency = fields["currency"].strip()
         try:
             if place < len(cells):
                 beside = next((name for name, at in columns.places.items() if at == place), "")
@@ -234,7 +240,8 @@ class TableSource(LineSource):
         # Strip the reference's leading space only if other cells have one too, as in a file with ", " separators.
         reference = fields.get("reference", "")
         if reference.startswith(" ") and any(fields.get(name, "").startswith(" ") for name in ("currency", *_IDS)):
-            fields["reference"], self.is_read_differently = reference.strip(), True
+            fields["reference"] = reference.strip()
+            self.is_read_differently = True
         for name in _IDS:
             if _IBAN.fullmatch(fields.get(name, "").strip()):
                 fields[name] = fields[name].replace(" ", "")
@@ -304,13 +311,15 @@ class TableSource(LineSource):
 
     def _has_all_decimals(self, cells: list[str]) -> bool:
         """Return whether the last cell ends in two decimals, with the same decimal mark as the other amounts."""
-        mark, place = self._amounts.mark, self._columns.places.get("currency")
+        mark = self._amounts.mark
+        place = self._columns.places.get("currency")
         currency = self._columns.values.get("currency", "") if place is None else "".join(cells[place : place + 1])
         is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
         return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
 
     def _check_units(self) -> None:
-        columns, layout = self._columns, self.options.layout
+        columns = self._columns
+        layout = self.options.layout
         is_settled = self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)
         if columns.is_stripe and not is_settled:
             name = columns.names[columns.places["amount"]].strip()
@@ -320,7 +329,8 @@ class TableSource(LineSource):
             )
 
     def _described(self) -> Iterator[str]:
-        columns, text = self._columns, self._text
+        columns = self._columns
+        text = self._text
         if text:
             yield f"{text.encoding}, separated by {_SEPARATORS[text.separator]}"
         if self._amounts.mark:

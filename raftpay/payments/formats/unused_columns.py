@@ -190,7 +190,9 @@ def _is_future_date(cell: str, today: datetime.date) -> bool:
     found = _DATE(cell)
     if found is None:
         return False
-    one, two, three = int(found[1]), int(found[3]), int(found[4])
+    one = int(found[1])
+    two = int(found[3])
+    three = int(found[4])
     year = three + 2000 * (three < 100)
     days = [(one, two, three)] if one > 31 else [(year, two, one), (year, one, two)][: 1 + (found[2] == "/")]
     return min((day for day in days if day[1] <= 12), default=()) > today.timetuple()[:3]

@@ -114,7 +114,8 @@ def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> 
 
     The option --hidden allows hidden rows and columns. The result then has notes for the user on how they were treated.
     """
-    choice, lines = options.layout.hidden, list[str]()
+    choice = options.layout.hidden
+    lines = list[str]()
     for (line, fields, _, _), is_hidden in sheet.rows():
         if is_hidden and line > columns.line:
             lines.append(str(line))

@@ -50,7 +50,8 @@ def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: Sh
     calamine omits or blanks the cells with uncalculated formulas, so rows are padded to include those cells.
     """
     for number, (found, _) in enumerate(zip_longest(rows, range(max(display.flaws, default=-1) + 1))):
-        row, flaws = found or (), display.flaws.get(number, {})
+        row = found or ()
+        flaws = display.flaws.get(number, {})
         if row.count("") < len(row) or {ERROR, UNCALCULATED} & set(flaws.values()):
             row = [*[""] * first_column, *row, *[""] * (max(flaws, default=0) + 1 - first_column - len(row))]
             cells = [_cell(value, display, number, at, flaws.get(at, "")) for at, value in enumerate(row)]

@@ -52,7 +52,8 @@ class WorkbookPackage:
         """Stream the XML events of one zip member, with namespace prefixes removed. A missing member yields nothing."""
         if not self.has(name):
             return
-        events, parser = list[_Event](), expat.ParserCreate()
+        events = list[_Event]()
+        parser = expat.ParserCreate()
         local = cache(lambda tag, mark: mark + tag.rpartition(":")[2])
         parser.buffer_text = True
         parser.StartElementHandler = lambda tag, attributes: events.append((local(tag, ""), attributes))
@@ -69,7 +70,8 @@ class WorkbookPackage:
 
 
 def read_xlsx(package: WorkbookPackage) -> list[SheetDisplay]:
-    links, book = package.links(package.book), list(package.events(package.book))
+    links = package.links(package.book)
+    book = list(package.events(package.book))
     styles = _xlsx_styles(package.events(links.get("styles", "xl/styles.xml")))
     # A program that cannot calculate formulas stores 0 as their result and sets this flag to request recalculation.
     is_stale = any(name == "calcPr" and found.get("fullCalcOnLoad") in _TRUE for name, found in book)
@@ -78,7 +80,10 @@ def read_xlsx(package: WorkbookPackage) -> list[SheetDisplay]:
 
 
 def _xlsx_styles(events: Iterator[_Event]) -> dict[int, CellStyle]:
-    used, codes, struck, within = [], {}, [], ""
+    used = []
+    codes = {}
+    struck = []
+    within = ""
     for name, found in events:
         if name.removeprefix("/") in ("numFmts", "fonts", "cellXfs"):
             within = name
@@ -94,7 +99,9 @@ def _xlsx_styles(events: Iterator[_Event]) -> dict[int, CellStyle]:
 
 
 def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_stale: bool) -> SheetDisplay:
-    display, row, column = SheetDisplay(), -1, -1
+    display = SheetDisplay()
+    row = -1
+    column = -1
     for name, found in events:
         if name == "c":
             row, column = _place(found["r"]) if "r" in found else (row, column + 1)
@@ -105,7 +112,8 @@ def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_st
             if "f" in parts and (is_missing or (is_stale and value == "0")):
                 display.flaws[row][column] = UNCALCULATED
         elif name == "row":
-            row, column = int(found.get("r", row + 2)) - 1, -1
+            row = int(found.get("r", row + 2)) - 1
+            column = -1
             if _is_hidden(found, "ht"):
                 display.hidden_rows.add(row)
         elif name == "col" and _is_hidden(found, "width"):
@@ -132,13 +140,16 @@ def _column(letters: str) -> int:
 
 def _parts(events: Iterator[_Event], end: str) -> dict[str, str]:
     """Consume the XML events of one cell, up to its closing tag `end`. Return each child element's text by name."""
-    parts, child, depth = dict[str, str](), "", 0
+    parts = dict[str, str]()
+    child = ""
+    depth = 0
     for name, found in events:
         if not name:
             if depth:
                 parts[child] += found[""]
         elif name[0] != "/":
-            child, depth = child if depth else name, depth + 1
+            child = child if depth else name
+            depth = depth + 1
             parts.setdefault(child, "")
         elif name == end and not depth:
             break
@@ -148,7 +159,10 @@ def _parts(events: Iterator[_Event], end: str) -> dict[str, str]:
 
 
 def read_ods(package: WorkbookPackage) -> list[SheetDisplay]:
-    looks, struck, style, events = list[SheetDisplay](), set[str](), "", package.events("content.xml")
+    looks = list[SheetDisplay]()
+    struck = set[str]()
+    style = ""
+    events = package.events("content.xml")
     for name, found in events:
         if name == "style":
             style = found.get("style:name", "")
@@ -160,12 +174,17 @@ def read_ods(package: WorkbookPackage) -> list[SheetDisplay]:
 
 
 def _ods_sheet(events: Iterator[_Event], struck: set[str]) -> SheetDisplay:
-    display, rows, columns, is_hidden, defaults = SheetDisplay(), range(0), range(0), False, dict[int, str]()
+    display = SheetDisplay()
+    rows = range(0)
+    columns = range(0)
+    is_hidden = False
+    defaults = dict[int, str]()
     for name, found in events:
         if name == "/table":
             break
         if name == "table-row":
-            rows, columns = _following(rows, found.get("table:number-rows-repeated")), range(0)
+            rows = _following(rows, found.get("table:number-rows-repeated"))
+            columns = range(0)
             is_hidden = found.get("table:visibility", "visible") != "visible"
         elif name == "table-column":
             columns = _following(columns, found.get("table:number-columns-repeated"))
@@ -238,7 +257,10 @@ class _Xlsb(IntEnum):
 
 def read_xls(data: bytes) -> list[SheetDisplay]:
     stream = _workbook_stream(data)
-    used, codes, struck, starts = [], {}, list[bool](), []
+    used = []
+    codes = {}
+    struck = list[bool]()
+    starts = []
     for kind, body in _xls_records(stream, 0):
         if kind == _Xls.SHEET:
             starts.append(unpack_from("<I", body)[0])
@@ -284,7 +306,8 @@ def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:
     depth = 0
     while at + 4 <= len(stream):
         kind, size = unpack_from("<HH", stream, at)
-        depth, at = depth + (kind == _Xls.BOF) - (kind == _Xls.EOF), at + 4 + size
+        depth = depth + (kind == _Xls.BOF) - (kind == _Xls.EOF)
+        at = at + 4 + size
         if depth <= 0:
             return
         if depth == 1:
@@ -294,7 +317,8 @@ def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:
 def _workbook_stream(data: bytes) -> bytes:
     shift, directory, small_max, small_table, more, more_count = unpack_from("<30xH16xI4xII4xII", data)
     size = 1 << shift
-    sectors, table_at = data[size:], _numbers(data[76:512])
+    sectors = data[size:]
+    table_at = _numbers(data[76:512])
     for _ in range(min(more_count, len(sectors) // size)):
         *some, more = _numbers(sectors[more * size : (more + 1) * size]) or [more]
         table_at += some
@@ -326,7 +350,10 @@ def _chain(sectors: bytes, size: int, table: Sequence[int], at: int) -> bytes:
 
 
 def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
-    links, used, codes, struck = package.links(package.book), list[tuple[int, int]](), {}, []
+    links = package.links(package.book)
+    used = list[tuple[int, int]]()
+    codes = {}
+    struck = []
     for kind, body in _xlsb_records(package.read(links.get("styles", ""))):
         if kind == _Xlsb.FONT:
             struck.append(bool(body[2] & _STRIKE))
@@ -343,7 +370,8 @@ def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
 
 
 def _xlsb_sheet(data: bytes, styles: dict[int, CellStyle]) -> SheetDisplay:
-    display, row = SheetDisplay(), 0
+    display = SheetDisplay()
+    row = 0
     for kind, body in _xlsb_records(data):
         if _Xlsb.RK <= kind <= _Xlsb.FORMULA_ERROR:
             column, style = unpack_from("<II", body)
@@ -373,7 +401,9 @@ def _xlsb_records(data: bytes) -> Iterator[tuple[int, bytes]]:
 def _varint(data: bytes, at: int) -> tuple[int, int]:
     number = shift = 0
     while data[at] & 0x80 and shift < 21:
-        number, shift, at = number | (data[at] & 0x7F) << shift, shift + 7, at + 1
+        number = number | (data[at] & 0x7F) << shift
+        shift = shift + 7
+        at = at + 1
     return number | (data[at] & 0x7F) << shift, at + 1
 
 

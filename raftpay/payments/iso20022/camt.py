@@ -55,18 +55,20 @@ def camt_head(found: StatementState, units: Units = NO_UNITS, *, now_ns: int = 0
     has no end, it ends at the ledger time `now_ns`, which defaults to this machine's time. Raises ConfigError if ISO
     20022 cannot express the currency or a balance.
     """
-    account, period, now_ns = found.account, found.period, now_ns or time.time_ns()
+    account = found.account
+    period = found.period
+    now_ns = now_ns or time.time_ns()
     if (period.first, period.last) == (_ALWAYS.first, _ALWAYS.last):
         # An unlimited period implies no time zone, so use the ledger's. With UTC, the closing balance could get an
         # earlier date than the last entry.
         zone = timezone(timedelta(minutes=period.offset_minutes))
         period = replace(period, zones=(zone, zone))
     last = min(period.last, max(now_ns, found.closing.timestamp))
-    opening, closing = (
-        (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance),
-        (last, found.closing.balance),
-    )
-    currency, begin, end = account.currency, period.local(opening[0]), period.local(last)
+    opening = (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance)
+    closing = (last, found.closing.balance)
+    currency = account.currency
+    begin = period.local(opening[0])
+    end = period.local(last)
     if not re.fullmatch("[A-Z]{3}", currency):
         raise ConfigError(f"{account.id} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
     if units.get(currency, 0) > _DECIMALS_MAX:
@@ -91,7 +93,8 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
     time = period.local(transfer.timestamp)
     day = period.value_date(transfer) or time[:10]
     amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
-    is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
+    is_reversal = transfer.flags & TransferFlag.REVERSAL
+    metadata = transfer.metadata
     # A reversal is shown with the debtor and creditor of the original payment, so its two accounts are swapped.
     debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
     family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
@@ -118,7 +121,8 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
 
 def _further_metadata(metadata: dict[str, str]) -> str:
     """Return the metadata that has no XML element of its own as a JSON object. Pairs that do not fit are left out."""
-    shown, text = dict[str, str](), ""
+    shown = dict[str, str]()
+    text = ""
     for key, value in metadata.items():
         if (key == values.END_TO_END_ID and len(value) <= values.ID_LENGTH_MAX) or (
             key == values.UETR and values.UUID4.fullmatch(value)
@@ -126,7 +130,8 @@ def _further_metadata(metadata: dict[str, str]) -> str:
             continue
         longer = json.dumps(shown | {key: value}, ensure_ascii=False, separators=(",", ":"))
         if len(longer) <= _INFORMATION_LENGTH_MAX:
-            shown[key], text = value, longer
+            shown[key] = value
+            text = longer
     return text
 
 

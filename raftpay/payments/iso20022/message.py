@@ -115,13 +115,15 @@ class IsoMessage:
         self.record_ids: list[str] = []
         # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
         self.day = ""
-        self._now, self._zone = clock.now, clock.zone
+        self._now = clock.now
+        self._zone = clock.zone
         self._due_zone = due_clock(clock).zone
         self._created = self._now
         self._digest = ""
         # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
         self._content = blake2b(digest_size=16)
-        self._all, self._block = _Tally(), _Tally()
+        self._all = _Tally()
+        self._block = _Tally()
         self._block_number = 0
         # The current PmtInf block's id, debtor account and future due date, which apply to all its payments.
         self._shared = ("", "", "")
@@ -173,7 +175,8 @@ class IsoMessage:
             refuse("AM18", header, "GrpHdr/NbOfTxs", "the number of payments")
 
     def _check_totals(self) -> None:
-        header, total = self.parser.header, self.layout.total
+        header = self.parser.header
+        total = self.layout.total
         if not self.count:
             raise MessageError("FF01", f"it has no payment: expected at least one {self.layout.payment_element}")
         self._all.check(header, count="GrpHdr/NbOfTxs", total="GrpHdr/CtrlSum")
@@ -252,7 +255,8 @@ class IsoMessage:
 
     def _return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
         header = self.parser.header
-        uetr, end_to_end_id = read_uetr(fields, "OrgnlUETR"), read_id(fields, "OrgnlEndToEndId")
+        uetr = read_uetr(fields, "OrgnlUETR")
+        end_to_end_id = read_id(fields, "OrgnlEndToEndId")
         message_id = read_id(fields, "OrgnlGrpInf/OrgnlMsgId") or read_id(header, "OrgnlGrpInf/OrgnlMsgId")
         bank = read_agent(fields, "OrgnlTxRef/DbtrAgt", "RtrChain/CdtrAgt", "InstdAgt")
         target = uetr or _id_from_bank(bank or read_agent(header, "GrpHdr/InstdAgt"), read_id(fields, "OrgnlTxId"))
@@ -340,7 +344,8 @@ def _metadata(names: PaymentIdentifiers) -> dict[str, str]:
 
 
 def _credit_transfer(names: PaymentIdentifiers, debtor: str, fields: Fields, amount: int, currency: str) -> Transfer:
-    creditor, metadata = read_account(fields, "CdtrAcct"), _metadata(names)
+    creditor = read_account(fields, "CdtrAcct")
+    metadata = _metadata(names)
     reference = " ".join([fields[path] for path in REMITTANCE if fields.get(path)])
     if len(reference) > REFERENCE_LENGTH_MAX:
         metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
@@ -373,7 +378,8 @@ class _Repeats:
         if not identity:
             return
         if self._constant is None or self._constant == identity:
-            self._constant, self._constant_count = identity, self._constant_count + 1
+            self._constant = identity
+            self._constant_count = self._constant_count + 1
             self._seen.add((what,))
             return
         if self._constant:

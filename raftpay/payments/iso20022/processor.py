@@ -51,8 +51,11 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
         clock = await client.clock(read="linearizable", deadline_s=deadline_s)
     except ClientError as error:
         # Validate by this machine's clock, so that the sender still gets a status report. No payment will be sent.
-        clock, clock_error = machine_clock(), error
-    message, record, created = IsoMessage(clock), submission.MessageRecord(), 0
+        clock = machine_clock()
+        clock_error = error
+    message = IsoMessage(clock)
+    record = submission.MessageRecord()
+    created = 0
     statuses = PaymentStatuses(message, io.BytesIO())
     try:
         numbers, parts = await asyncio.to_thread(_read, data, message, statuses)
@@ -78,7 +81,8 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
 
 def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[Iterator[int], list[list[Transfer]]]:
     """Parse the message. Return the positions (from 1) of the payments that are due, and those payments in batches."""
-    numbers, payments = [], []
+    numbers = []
+    payments = []
     for number, (payment, names) in enumerate(message.read(io.BytesIO(data)), 1):
         statuses.add(names)
         if not names.due:

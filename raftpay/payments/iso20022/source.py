@@ -45,7 +45,8 @@ class MessageSource(LineSource):
         self._is_read = False
 
     def read(self, form: Form) -> Iterator[ParsedLine]:
-        message, statuses = self.message, self._statuses
+        message = self.message
+        statuses = self._statuses
         try:
             for number, (payment, names) in enumerate(message.read(self.copy.file), 1):
                 if statuses is not None:
@@ -67,7 +68,9 @@ class MessageSource(LineSource):
 
     def restart(self, clock: LedgerClock) -> None:
         """Discard what has been read, so that the message can be read again with dates judged by `clock`."""
-        self.message, self.not_due, self._is_read = IsoMessage(clock), {}, False
+        self.message = IsoMessage(clock)
+        self.not_due = {}
+        self._is_read = False
         self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         self.understood.clear()
         self.copy.file.seek(0)
@@ -86,7 +89,8 @@ class MessageSource(LineSource):
             self._statuses.forget()
             raise
         finally:
-            statuses, time_ns = self._statuses, self.record.done_at or self.record.begun_at
+            statuses = self._statuses
+            time_ns = self.record.done_at or self.record.begun_at
             try:
                 if self._is_read:
                     summary.answer = self._write(lambda file: statuses.write(file, time_ns))

@@ -31,7 +31,8 @@ NOT_DUE: Final = "not_due"
 
 _R: Final = CreateTransferResult
 # Status bytes for a payment whose outcome is unknown, and for one that is not yet due. No ledger result has them.
-_UNKNOWN, _NOT_DUE = 255, 254
+_UNKNOWN = 255
+_NOT_DUE = 254
 _EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
 _INFORMATION_LENGTH_MAX: Final = 105
 _KEPT_AT_A_TIME: Final = 1000
@@ -57,9 +58,11 @@ def rejection_reason(number: int) -> RejectionReason:
         )
     if result is _R.ID_ALREADY_FAILED:
         # Use NARR instead of the result's own code, AM05 (duplication), which senders would take to mean "paid".
-        code, cause = "NARR", "The ledger refused this payment before"
+        code = "NARR"
+        cause = "The ledger refused this payment before"
     elif result is _R.REVERSED_TRANSFER_NOT_FOUND:
-        code, cause = "AG09", "No payment in the ledger, or more than one, has the original ids"
+        code = "AG09"
+        cause = "No payment in the ledger, or more than one, has the original ids"
     return RejectionReason(result.wire_name, code, f"{cause}. It was not paid. {_IN_A_NEW_MESSAGE}")
 
 

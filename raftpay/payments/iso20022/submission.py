@@ -71,7 +71,8 @@ async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | 
     # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
-    ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
+    ids = message.record_ids
+    text = f"{message.content} {message.layout.kind} {message.id}"
     # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
     last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
     chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
@@ -177,9 +178,9 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
 
     A return whose original is not found is left unchanged, and the ledger will refuse it.
     """
-    made, named = (
-        await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s),
-        await client.lookup_transfers([each.target_id for each in returns], read="linearizable", deadline_s=deadline_s),
+    made = await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s)
+    named = await client.lookup_transfers(
+        [each.target_id for each in returns], read="linearizable", deadline_s=deadline_s
     )
     aimed = []
     for each, earlier, original in zip(returns, made, named, strict=True):

@@ -76,7 +76,8 @@ def is_iban(text: str) -> bool:
 
 def read_account(fields: Fields, element: str) -> str:
     """Return the IBAN or other id of the account in the XML `element`, which is used unchanged as its ledger id."""
-    iban, other = f"{element}/Id/IBAN", f"{element}/Id/Othr/Id"
+    iban = f"{element}/Id/IBAN"
+    other = f"{element}/Id/Othr/Id"
     if iban in fields:
         if other in fields:
             refuse("FF01", fields, other, "either that or an IBAN")

@@ -216,7 +216,9 @@ class MessageParser:
         self._own = ""
         # Placeholders for three kinds of unread element: those outside the Document, those inside it that the layout
         # does not list, and those inside SplmtryData, where anything is allowed.
-        self._outside, self._skipped, self._free = _Element(), _Element(), _Element()
+        self._outside = _Element()
+        self._skipped = _Element()
+        self._free = _Element()
         self._open = [self._outside]
         self._blank_lines = 0
 
@@ -255,7 +257,8 @@ class MessageParser:
         parser.StartDoctypeDeclHandler = lambda *_: self._refuse("it has a DOCTYPE, which is not accepted: remove it")
         # This empty handler makes expat add namespace prefixes to `_names`, so that they count towards NAMES_MAX.
         parser.StartNamespaceDeclHandler = lambda *_: None
-        parser.StartElementHandler, parser.EndElementHandler = self._start, self._end
+        parser.StartElementHandler = self._start
+        parser.EndElementHandler = self._end
         return piece
 
     def _feed(self, piece: bytes) -> None:
@@ -281,7 +284,8 @@ class MessageParser:
         if element.rank <= parent.last and not (element.may_repeat and element.rank == parent.last):
             how = "repeated" if element.rank == parent.last else "out of the schema's order"
             self._refuse(f"{element.name} is {how} in {parent.name}")
-        parent.last, element.last = element.rank, -1
+        parent.last = element.rank
+        element.last = -1
         self._open.append(element)
         if element.path:
             # Collect text only inside the elements that are read, so that whitespace elsewhere costs no callbacks.
@@ -295,7 +299,8 @@ class MessageParser:
         element = self._open.pop()
         if path := element.path:
             self._expat.CharacterDataHandler = None
-            text, fields = "".join(self._text).strip(), element.fields
+            text = "".join(self._text).strip()
+            fields = element.fields
             self._text.clear()
             fields[path] = f"{fields[path]} {text}" if path in fields else text
         elif element.part is not None:
@@ -327,7 +332,8 @@ class MessageParser:
     def _document(self, namespace: str) -> _Element:
         if self.layout is not None:
             self._refuse("there is a second Document: send each message by itself")
-        self.name, self._own = name_in(namespace), f"{namespace} "
+        self.name = name_in(namespace)
+        self._own = f"{namespace} "
         layout = self.layout = LAYOUTS.get(self.name)
         if layout is None:
             self._refuse(f"it is {self.name or f'in the namespace {namespace[:80]!r}'}: expected {EXPECTED}")
@@ -346,7 +352,8 @@ class MessageParser:
     def _add_values(self, parent: _Element, paths: tuple[str, ...], fields: Fields) -> None:
         for path in paths:
             element = self._add(parent, path)
-            element.path, element.fields = path.replace("*", ""), fields
+            element.path = path.replace("*", "")
+            element.fields = fields
 
     def _add(self, parent: _Element, path: str) -> _Element:
         for step in path.split("/"):

@@ -36,7 +36,10 @@ class Driver:
     def __init__(
         self, engine: Engine, journal: Journal, on_tick: Callable[[], None], on_fsync: Callable[[float], None]
     ) -> None:
-        self._engine, self._journal, self._on_tick, self._on_fsync = engine, journal, on_tick, on_fsync
+        self._engine = engine
+        self._journal = journal
+        self._on_tick = on_tick
+        self._on_fsync = on_fsync
         self._now = engine.now
         self._sync_begun_s = 0.0
         self._ticked_s = self._now()
@@ -80,7 +83,8 @@ class Driver:
             return
         if self._is_step_due:
             return
-        journal, engine = self._journal, self._engine
+        journal = self._journal
+        engine = self._engine
         needs_sync = not self._is_syncing and journal.synced_index < journal.last_index
         if needs_sync or self._waiters or engine.reads.is_waiting or engine.is_behind:
             self._step_soon()
@@ -93,7 +97,8 @@ class Driver:
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self._engine.options.heartbeat_s / 4, self._tick)
         # The event loop reads its sockets between any two ticks, but it may have been blocked since.
-        self._engine.elections.read_until_s, self._ticked_s = self._ticked_s, self._now()
+        self._engine.elections.read_until_s = self._ticked_s
+        self._ticked_s = self._now()
         self._step(is_timer=True)
 
     def _step(self, *, is_timer: bool = False) -> None:

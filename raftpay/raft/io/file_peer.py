@@ -108,7 +108,8 @@ class FilePeer:
 
     async def wait_for_news(self, timeout_s: float) -> None:
         """Serve the peers until one connects or turns out to run, but no longer than this."""
-        before, loop = (self.reached, len(self._running)), asyncio.get_running_loop()
+        before = (self.reached, len(self._running))
+        loop = asyncio.get_running_loop()
         end_s = loop.time() + timeout_s
         await self._serve_until(lambda: (self.reached, len(self._running)) != before or loop.time() > end_s)
 

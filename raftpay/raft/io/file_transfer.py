@@ -235,7 +235,8 @@ class FileTransfers:
             return
         if not chunk.offset:
             download.following = chunk.following[: download.following_count]
-        download.have_bytes, download.total_bytes = end, chunk.total_bytes
+        download.have_bytes = end
+        download.total_bytes = chunk.total_bytes
         download.asked_bytes = max(download.asked_bytes, end)
         if end == chunk.total_bytes:
             self._end(download, peer)
@@ -272,7 +273,8 @@ class FileTransfers:
         try:
             data, size = self._read(message) if entry is None else self._entry(message, int(entry[1]), int(entry[2]))
         except StorageError as error:
-            data, size = b"", 0
+            data = b""
+            size = 0
             if isinstance(error, CorruptionError):
                 self._report_damaged(message.name)
         if entry is None or not size or message.offset:

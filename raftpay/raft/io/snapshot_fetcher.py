@@ -118,7 +118,8 @@ class SnapshotFetcher:
                 self.files.cancel(obsolete)
                 self.downloads = [download for download in self.downloads if download not in obsolete]
                 self.lacking.clear()
-        self.leader, self.offer = leader, offer
+        self.leader = leader
+        self.offer = offer
         name = snapshot_name(offer.index, offer.snapshot_term)
         have = self.store.part_bytes(part_name(offer.digest))
         logger.info("fetching snapshot index=%d from=%s bytes=%d have=%d", offer.index, leader, offer.size_bytes, have)
@@ -217,7 +218,8 @@ class SnapshotFetcher:
 
     def _note_disk_full(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
-        self.not_before_s, self.full_until_s = self.files.now() + RETRY_S, self.files.now() + 2 * RETRY_S
+        self.not_before_s = self.files.now() + RETRY_S
+        self.full_until_s = self.files.now() + 2 * RETRY_S
 
     def _abandon_until_space(self, error: DiskFullError) -> None:
         self._note_disk_full(error)
@@ -227,7 +229,10 @@ class SnapshotFetcher:
 
     def _read(self) -> None:
         """Read the snapshot's list of files. Fetch the missing ones, or load the state if none is missing."""
-        offer, lacking, written, loaded = self.offer, list[StateFile](), SnapshotResult(), _Loaded()
+        offer = self.offer
+        lacking = list[StateFile]()
+        written = SnapshotResult()
+        loaded = _Loaded()
         assert offer is not None
         self.is_reading = True
 

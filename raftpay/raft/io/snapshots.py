@@ -58,7 +58,8 @@ class Compaction:
         """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet."""
         info = self.pinned or self.store.newest
         if info is not None and info.index >= self.journal.first_index - 1:
-            self.pinned, self.offered_s = info, self.now()
+            self.pinned = info
+            self.offered_s = self.now()
             send(peer, SnapshotOffer(term, info.index, info.term, info.size_bytes, info.digest))
 
     def compact(self) -> None:
@@ -101,10 +102,13 @@ class Snapshotter:
         is_voter: Callable[[], bool],
         cluster_id: str,
     ) -> None:
-        self.store, self.options = parts.store, parts.options
+        self.store = parts.store
+        self.options = parts.options
         self._now = files.now
-        self._machine, self._run = parts.machine, parts.background.run
-        self._members, self._cluster = members, cluster_hash(cluster_id)
+        self._machine = parts.machine
+        self._run = parts.background.run
+        self._members = members
+        self._cluster = cluster_hash(cluster_id)
         self._term_starts = term_starts
         self.compaction = Compaction(files.journal, parts.store, parts.options, files.now)
         self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install, is_voter)
@@ -132,7 +136,8 @@ class Snapshotter:
     @property
     def log_bytes(self) -> int:
         """Return the bytes of log that a restart would replay, plus `entry_bytes` for each entry."""
-        journal, index = self.compaction.journal, self.index
+        journal = self.compaction.journal
+        index = self.index
         return journal.bytes_after(index) + (journal.last_index - index) * self.options.entry_bytes
 
     @property
@@ -164,7 +169,8 @@ class Snapshotter:
         self.compaction.tick(now_s)
         if self.store.is_sweep_due and not self.is_writing:
             self._sweep()
-        has_shrunk, self._has_shrunk = self._has_shrunk, False
+        has_shrunk = self._has_shrunk
+        self._has_shrunk = False
         # An attempt that fails fills the disk for a moment. So an optional one also waits for the log to grow.
         is_worthwhile = now_s >= self.not_before_s and self.is_worthwhile() and self.log_bytes > self._retry_bytes
         if applied_index == self._short_index and not (self.is_wanted or has_shrunk or is_worthwhile):

@@ -125,7 +125,9 @@ class _Connection(asyncio.Protocol):
         throttle: LogThrottle,
     ) -> None:
         self.decoder = FrameDecoder(frame_bytes_max)
-        self._on_message, self._on_lost, self._on_part = on_message, on_lost, on_part
+        self._on_message = on_message
+        self._on_lost = on_lost
+        self._on_part = on_part
         # Throttles the log lines about connections that broke the protocol before their hello.
         self._unauthenticated = throttle
         self._outbox = Outbox()
@@ -223,8 +225,11 @@ class _Dialler:
     def __init__(
         self, options: RaftOptions, peer: str, address: str, events: PeerEvents, cut_to: Container[str]
     ) -> None:
-        self._options, self._peer, self.address = options, peer, address
-        self._events, self._cut_to = events, cut_to
+        self._options = options
+        self._peer = peer
+        self.address = address
+        self._events = events
+        self._cut_to = cut_to
         # The host that the peer is expected to call from: the IP address last dialled, or else the configured host.
         self.host, _ = split_address(address)
         # The connection on which messages are sent, once the peer has accepted our hello.
@@ -277,7 +282,8 @@ class _Dialler:
     async def _serve_one_connection(self, address: str) -> bool:
         """Dial the peer once, and wait until the connection ends. Return whether the peer accepted our hello."""
         loop = asyncio.get_running_loop()
-        self._accepted, self._ended = loop.create_future(), loop.create_future()
+        self._accepted = loop.create_future()
+        self._ended = loop.create_future()
         connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, throttle=self._unauthenticated)
         self._attempt = connection
         # Dial from the address that we listen on, because firewalls and operators know this node by it.
@@ -306,7 +312,8 @@ class _Dialler:
         self.refusal = ""
         assert connection.transport is not None
         self.host = connection.transport.get_extra_info("peername", (self.host,))[0]
-        connection.peer, self.connection = self._peer, connection
+        connection.peer = self._peer
+        self.connection = connection
         self._events.connected(self._peer)
         try:
             await self._ended
@@ -367,7 +374,8 @@ class PeerTransport:
     """Manages all TCP connections between one node and its peers."""
 
     def __init__(self, options: RaftOptions, events: PeerEvents) -> None:
-        self._options, self._events = options, events
+        self._options = options
+        self._events = events
         self.sent_bytes = 0
         self._unsent_bytes_max = options.window_bytes_max + 2 * options.frame_bytes_max
         self._server: Listener | None = None

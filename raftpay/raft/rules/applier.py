@@ -26,7 +26,11 @@ class Applier:
         prepare: Callable[[int, bytes], bool],
         apply: Callable[[int, bytes], object],
     ) -> None:
-        self._log, self._state, self._gate, self.prepare, self.apply = log, state, gate, prepare, apply
+        self._log = log
+        self._state = state
+        self._gate = gate
+        self.prepare = prepare
+        self.apply = apply
         # The commit index when `advance` last ran. Entries up to this index are applied without waiting for a tick.
         self.due_index = 0
         # True while the state machine is preparing the next entry, which can take several calls of `advance`.
@@ -45,7 +49,8 @@ class Applier:
 
         The next leader may or may not commit these entries, so "failed" would be wrong (PySyncObj defects S11, S14).
         """
-        proposals, self._proposals = self._proposals, {}
+        proposals = self._proposals
+        self._proposals = {}
         for index, done in proposals.items():
             done(None, LeadershipLostError(f"entry {index} was sent, then this node lost leadership"))
 
@@ -58,7 +63,8 @@ class Applier:
         Unlike in PySyncObj (defects S8, S18), an entry that failed is never applied again.
         """
         state = self._state
-        first, last = state.applied_index + 1, state.commit_index
+        first = state.applied_index + 1
+        last = state.commit_index
         # Ask the gate even during a pause. The followers can then apply the entry, and show that this node is stuck.
         if first > last or not self._gate.admits(first) or self.is_paused:
             return
@@ -66,7 +72,8 @@ class Applier:
         for entry in self._log.committed(first, first if self._is_preparing else last):
             if entry.index > first and not self._gate.admits(entry.index):
                 return
-            kind, command = entry.payload[:1], entry.payload[1:]
+            kind = entry.payload[:1]
+            command = entry.payload[1:]
             # An entry of type MEMBERS is accepted but not applied: its configuration took effect when it was appended.
             if kind not in (REGULAR, NO_OP, MEMBERS):
                 raise EngineStoppedError(

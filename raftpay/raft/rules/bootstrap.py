@@ -41,8 +41,12 @@ class Bootstrapper:
         on_members: Callable[[], None],
         on_hello_changed: Callable[[], None],
     ) -> None:
-        self._options, self._log, self._membership = options, log, membership
-        self._send, self._on_members, self._on_hello_changed = send, on_members, on_hello_changed
+        self._options = options
+        self._log = log
+        self._membership = membership
+        self._send = send
+        self._on_members = on_members
+        self._on_hello_changed = on_hello_changed
 
     # ---- the operator's request
 
@@ -55,7 +59,8 @@ class Bootstrapper:
         """
         if self._membership.members:
             return False
-        name, expected = self._options.name, sorted(self._options.founders)
+        name = self._options.name
+        expected = sorted(self._options.founders)
         if sorted(founders) != expected:
             raise MembershipError(
                 f"the cluster file of {name} lists the initial members {', '.join(expected)}, but this request lists "
@@ -110,7 +115,8 @@ class Bootstrapper:
 
     def notify(self, peer: str) -> None:
         """Send the first configuration to a peer that is an initial member and has no configuration yet."""
-        hello, member = self._membership.hellos.get(peer), self._membership.members.get(peer)
+        hello = self._membership.hellos.get(peer)
+        member = self._membership.members.get(peer)
         if (
             self._membership.index == BOOTSTRAP_INDEX
             and hello is not None

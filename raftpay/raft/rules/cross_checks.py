@@ -66,7 +66,10 @@ class ClusterClock:
     """Tracks the clocks of all members, as seen by the node `name`, and derives the cluster's time from them."""
 
     def __init__(self, name: str, reach_ns: int, wall_ns: Callable[[], int], steady_ns: Callable[[], int]) -> None:
-        self._name, self.reach_ns, self._wall_ns, self._steady_ns = name, reach_ns, wall_ns, steady_ns
+        self._name = name
+        self.reach_ns = reach_ns
+        self._wall_ns = wall_ns
+        self._steady_ns = steady_ns
         self._offsets: dict[str, ClockOffset] = {}
         # Add this offset to our monotonic clock to get the cluster's time. None until a majority has agreed on a time.
         self._agreed: int | None = None
@@ -89,12 +92,14 @@ class ClusterClock:
         now_ns = self._steady_ns()
         if not 0 < sent_ns <= now_ns:
             return
-        low, high = clock_ns - now_ns, clock_ns - sent_ns
+        low = clock_ns - now_ns
+        high = clock_ns - sent_ns
         if peer in self._offsets:
             # Narrow the new bounds with the old ones. If they do not overlap, the peer's clock was set: keep the new.
             old_low, old_high = self._offsets[peer].at(now_ns)
             if old_low <= high and low <= old_high:
-                low, high = max(low, old_low), min(high, old_high)
+                low = max(low, old_low)
+                high = min(high, old_high)
         self._offsets[peer] = ClockOffset(low, high, now_ns)
 
     def forget(self, peer: str) -> None:
@@ -114,7 +119,8 @@ class ClusterClock:
         If no majority agrees on any time, return the last agreed time plus the monotonic time since. Raises ClockError
         if no majority has agreed yet.
         """
-        steady_ns, clocks = self._steady_ns(), self._shown()
+        steady_ns = self._steady_ns()
+        clocks = self._shown()
         time = agreed_time(clocks[self._name][0], clocks, self.reach_ns, is_majority)
         if time is not None:
             self._agreed = time - steady_ns
@@ -147,7 +153,8 @@ class ClusterClock:
 
     def _shown(self) -> dict[str, tuple[int, int]]:
         """Return the earliest and the latest time that each member's clock may show now."""
-        now_ns, wall_ns = self._steady_ns(), self.wall_ns()
+        now_ns = self._steady_ns()
+        wall_ns = self.wall_ns()
         shown = {self._name: (wall_ns, wall_ns)}
         for peer, reading in self._offsets.items():
             low, high = reading.at(now_ns)
@@ -182,7 +189,8 @@ class DivergenceDetector:
 
     def __init__(self, name: str, is_majority: IsMajority, now: Clock) -> None:
         self._now = now
-        self._name, self._is_majority = name, is_majority
+        self._name = name
+        self._is_majority = is_majority
         # Digests by log index: this node's own, the majority's, and (on a leader) those that each member reported.
         self._own: dict[int, int] = {}
         self._majority: dict[int, int] = {}
@@ -205,7 +213,8 @@ class DivergenceDetector:
 
     def from_leader(self, index: int, digest: int, is_in_doubt: bool) -> None:
         """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
-        self._dispute, self._is_leader_in_doubt = None, is_in_doubt
+        self._dispute = None
+        self._is_leader_in_doubt = is_in_doubt
         self._reported.clear()
         if index and self._majority.get(index) != digest:
             self._keep(self._majority, index, digest)
@@ -245,7 +254,8 @@ class DivergenceDetector:
             self._dispute = DigestDispute(index, sorted(digests), since_s, self._turns)
 
     def _keep(self, samples: dict[int, int], index: int, digest: int) -> None:
-        samples[index], self._is_check_due = digest, True
+        samples[index] = digest
+        self._is_check_due = True
         _forget(samples)
 
     def _check(self) -> None:
@@ -299,7 +309,8 @@ class CrossChecks:
 
     def __init__(self, options: RaftOptions, membership: Membership, now: Clock, wall_ns: Callable[[], int]) -> None:
         self._now = now
-        self._name, self._membership = options.name, membership
+        self._name = options.name
+        self._membership = membership
         self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, self._steady_ns)
         self._has_heard = False
         # The result of the last clock comparison: (its monotonic time, the cluster's time minus the monotonic time).

@@ -42,9 +42,13 @@ class Elections:
         events: RaftEventLog,
         forks: Forks,
     ) -> None:
-        self._state, self._log, self._membership, self._reads = state, log, membership, reads
+        self._state = state
+        self._log = log
+        self._membership = membership
+        self._reads = reads
         self._now = state.now
-        self._timeouts, self._rng = membership.timeouts, rng
+        self._timeouts = membership.timeouts
+        self._rng = rng
         self._events = events
         self._forks = forks
         # Why this node will campaign next. This is only logged.
@@ -111,7 +115,9 @@ class Elections:
             state.follow(peer)
             self._reason = _TIMED_OUT
             self._events.note("follows", f"follows {peer}")
-        self._leader_contact_s, self._pre_vote, self._refusals = self._now(), None, 0
+        self._leader_contact_s = self._now()
+        self._pre_vote = None
+        self._refusals = 0
         self._restart_timer()
         return True
 
@@ -143,7 +149,8 @@ class Elections:
 
     def try_count_reply(self, peer: str, term: int) -> bool:
         """Record a reply to this leader in its term, and return whether it is one. A later term deposes the leader."""
-        state, membership = self._state, self._membership
+        state = self._state
+        membership = self._membership
         if not membership.is_member(peer):
             return False  # A removed node must not depose a leader (Raft thesis 4.2.3).
         if term > state.term:
@@ -207,7 +214,8 @@ class Elections:
 
     def _ask_for_pre_votes(self) -> Outgoing:
         """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear."""
-        term, journal = self._state.term + 1, self._log.journal
+        term = self._state.term + 1
+        journal = self._log.journal
         self._pre_vote = (term, set())
         request = PreVote(term, journal.last_index, journal.last_term)
         # The only voter asks the learners. They would object if its disk were an old copy from before they got votes.
@@ -218,7 +226,8 @@ class Elections:
         return [(peer, request) for peer in peers]
 
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
-        term, journal = self._state.term, self._log.journal
+        term = self._state.term
+        journal = self._log.journal
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (journal.last_term, journal.last_index)
         # The only voter has every committed entry, even if a power cut has taken later ones that it had sent.
         is_up_to_date |= len(voters(self._membership.members)) == 1 and not self._membership.counts_self
@@ -241,7 +250,8 @@ class Elections:
 
     def _objection(self, peer: str, message: PreVote | RequestVote) -> str:
         """Return the reason for refusing a candidate's vote or pre-vote request, as text for a log line."""
-        journal, voted_for = self._log.journal, self._log.hard_state.voted_for
+        journal = self._log.journal
+        voted_for = self._log.hard_state.voted_for
         if (message.last_log_term, message.last_log_index) < (journal.last_term, journal.last_index):
             return f"the log of {peer} is behind"
         if self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index):
@@ -272,7 +282,8 @@ class Elections:
 
     def _campaign(self) -> Outgoing:
         """Become a candidate and return the vote requests. Do nothing if no majority of the voters is connected."""
-        self._pre_vote, self._votes = None, set()
+        self._pre_vote = None
+        self._votes = set()
         requests: Outgoing = []
         if self._membership.is_majority(()):
             self._lead_alone("voter")

@@ -26,7 +26,10 @@ class FullDisks:
     """Tracks whether this node's disk is full and, on a leader, which followers' disks are."""
 
     def __init__(self, name: str, journal: Journal, state: RaftState, membership: Membership) -> None:
-        self._name, self._journal, self._state, self._membership = name, journal, state, membership
+        self._name = name
+        self._journal = journal
+        self._state = state
+        self._membership = membership
         self._now = state.now
         # The followers whose latest reply in this term said that their disk is full.
         self.followers: set[str] = set()

@@ -18,10 +18,15 @@ class NodeInvariants:
     """
 
     def __init__(self, name: str, log: RaftLog, state: RaftState, replication: Replication) -> None:
-        self._name, self._log, self._state, self._replication = name, log, state, replication
-        self._journal, self._hard_state = log.journal, log.hard_state
+        self._name = name
+        self._log = log
+        self._state = state
+        self._replication = replication
+        self._journal = log.journal
+        self._hard_state = log.hard_state
         # The term, vote, commit index and applied index at the previous check.
-        self._term, self._voted_for = state.term, log.hard_state.voted_for
+        self._term = state.term
+        self._voted_for = log.hard_state.voted_for
         self._commit_index = self._applied_index = 0
         # The term of the entry at `_commit_index`, or None if that entry was not in the log.
         self._commit_term: int | None = None
@@ -37,16 +42,21 @@ class NodeInvariants:
 
         This runs seven times for each entry in a cluster of three, so it avoids calls.
         """
-        state, journal = self._state, self._journal
-        term, (saved_term, voted_for) = state.term, self._hard_state.term_and_vote
+        state = self._state
+        journal = self._journal
+        term = state.term
+        (saved_term, voted_for) = self._hard_state.term_and_vote
         assert term >= self._term, f"the term went back from {self._term} to {term}"
         assert term == saved_term, f"the term is {term}, but {saved_term} is saved"
         assert voted_for == self._voted_for or term > self._term or self._voted_for is None, (
             f"the vote in term {term} changed from {self._voted_for} to {voted_for}"
         )
-        self._term, self._voted_for = term, voted_for
+        self._term = term
+        self._voted_for = voted_for
 
-        commit, applied, last = state.commit_index, state.applied_index, journal.last_index
+        commit = state.commit_index
+        applied = state.applied_index
+        last = journal.last_index
         assert commit >= self._commit_index, f"the commit index went back from {self._commit_index} to {commit}"
         assert applied >= self._applied_index, f"the applied index went back from {self._applied_index} to {applied}"
         assert applied <= commit, f"entry {applied} is applied, but the commit index is {commit}"
@@ -65,7 +75,9 @@ class NodeInvariants:
 
     def _check_committed_entry(self) -> None:
         """Check that no committed entry was replaced. Checking the last one is enough (Raft paper 5.3)."""
-        journal, index, term = self._journal, self._commit_index, self._commit_term
+        journal = self._journal
+        index = self._commit_index
+        term = self._commit_term
         # Nothing can be checked if a snapshot has replaced that entry.
         assert term is None or index < journal.first_index or journal.term_at(index) == term, (
             f"the committed entry {index} of term {term} was replaced"
@@ -78,7 +90,8 @@ class NodeInvariants:
             f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
         )
         assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"
-        self._led_term, self._led_last_index = term, last
+        self._led_term = term
+        self._led_last_index = last
         # This does not check that match indexes only grow, because one drops when a follower's disk is replaced.
         for peer, progress in self._replication.followers.items():
             assert progress.match_index < progress.next_index <= last + 1, (
@@ -105,7 +118,8 @@ class NodeInvariants:
 
     def check_commit(self, index: int) -> None:
         """Check that entry `index` exists and, on a leader, is from the current term (Raft paper 5.4.2)."""
-        journal, state = self._journal, self._state
+        journal = self._journal
+        state = self._state
         assert index <= journal.last_index, f"entry {index} is committed, but the log ends at {journal.last_index}"
         assert state.role != LEADER or journal.term_at(index) == state.term, (
             f"the leader of term {state.term} commits entry {index} of term {journal.term_at(index)}"
@@ -113,7 +127,8 @@ class NodeInvariants:
 
     def check_proposal(self, entry: bytes) -> None:
         """Check that only a leader creates entries, and that members change one at a time (Raft thesis 4.1)."""
-        state, members_index = self._state, self._log.configurations.index
+        state = self._state
+        members_index = self._log.configurations.index
         assert state.role == LEADER, "a node that does not lead creates an entry"
         assert entry[:1] != MEMBERS or members_index <= state.commit_index, (
             f"the members change again before the change in entry {members_index} is committed"

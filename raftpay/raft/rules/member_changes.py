@@ -64,8 +64,12 @@ class MemberChanges:
         *,
         spares: SparePolicy,
     ) -> None:
-        self._log, self._state, self._membership, self._replication = log, state, membership, replication
-        self._append, self._spares = append, spares
+        self._log = log
+        self._state = state
+        self._membership = membership
+        self._replication = replication
+        self._append = append
+        self._spares = spares
         self._now = state.now
         self._rounds: dict[str, CatchUpRound] = {}
 
@@ -125,7 +129,8 @@ class MemberChanges:
         if name == self._state.leader:
             raise MembershipError(f"{name} leads: hand over leadership before removing it")
         left = without_member(members, name)
-        reached, count = self._reached_voters(left), len(voters(left))
+        reached = self._reached_voters(left)
+        count = len(voters(left))
         if reached <= count // 2:
             raise MembershipError(
                 f"without {name}, {count} voters are left, of which only {reached} can be reached and have their "
@@ -172,7 +177,8 @@ class MemberChanges:
         if self._membership.is_settled:
             self._rounds.clear()
             return self._spares.look(self._replication.followers, self._state.commit_index, self._now())
-        members, met = self._membership.members, self._membership.in_touch()
+        members = self._membership.members
+        met = self._membership.in_touch()
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
         joined = {name: hello for name, hello in met.items() if name in members and self._has_joined(name)}
@@ -242,7 +248,8 @@ class MemberChanges:
 
         Up to 0.4.0, a vote meant a full copy. So a script may wait for this vote, and then replace the next disk.
         """
-        history, all_voters = self._membership.history, voters(self._membership.members)
+        history = self._membership.history
+        all_voters = voters(self._membership.members)
         lacking = sum(
             history.is_partial if other == self._state.leader else history.is_known_partial(other)
             for other in all_voters
@@ -254,7 +261,8 @@ class MemberChanges:
 
         A slower learner is not promoted, because commits would have to wait for it.
         """
-        timeouts, round_ = self._membership.timeouts, self._rounds.setdefault(name, CatchUpRound(last_index, now_s))
+        timeouts = self._membership.timeouts
+        round_ = self._rounds.setdefault(name, CatchUpRound(last_index, now_s))
         if self._replication.followers[name].match_index < round_.target_index:
             return False
         distance_s = 2 * timeouts.round_trips_us.get(name, 0) / 1e6

@@ -77,7 +77,8 @@ class Membership:
     """Knows the cluster's current members, which of them are connected, and what counts as a majority."""
 
     def __init__(self, options: RaftOptions, log: RaftLog, now: Clock) -> None:
-        self._options, self._log = options, log
+        self._options = options
+        self._log = log
         self.name = options.name
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
@@ -128,7 +129,8 @@ class Membership:
 
     @property
     def preferred_leaders(self) -> tuple[str, ...]:
-        named, zone = self._options.preferred_leaders, self._options.leader_zone
+        named = self._options.preferred_leaders
+        zone = self._options.leader_zone
         return tuple(name for name in self.members if self.zone_of(name) == zone) if zone else named
 
     def addresses(self, commit_index: int) -> dict[str, str]:
@@ -151,7 +153,8 @@ class Membership:
         return True
 
     def hello(self, receiver: str) -> Hello:
-        options, log = self._options, self._log
+        options = self._options
+        log = self._log
         return Hello(
             PROTOCOL_VERSION,
             options.cluster_id,

@@ -93,7 +93,8 @@ class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
 
     def take(self) -> Outgoing:
         """Return and clear the collected messages, sorted by peer, because PySyncObj's order varies between runs."""
-        messages, self._messages = self._messages, []
+        messages = self._messages
+        self._messages = []
         return sorted(messages, key=lambda message: message[0])
 
     # The type is Any because PySyncObj's messages are untyped dicts.
@@ -126,7 +127,8 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     def __init__(self, options: RaftOptions, log: RaftLog, now: Clock, on_role: Callable[[int], None]) -> None:
         self.now = now
-        self._log, self._nodes = log, dict[str, Node]()
+        self._log = log
+        self._nodes = dict[str, Node]()
         # The peers to which this node has an open connection.
         self.reached: set[str] = set()
         self._may_campaign = False
@@ -225,7 +227,8 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     def _call(self, method: Callable[..., object], *args: object) -> None:
         """Call a method of PySyncObj with this node's clock, in place of the global one that it reads."""
-        other, syncobj.monotonicTime = syncobj.monotonicTime, self.now
+        other = syncobj.monotonicTime
+        syncobj.monotonicTime = self.now
         try:
             method(*args)
         finally:
@@ -293,7 +296,8 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Save term and vote before changing them in memory, so that a full disk cannot leave an unsaved term."""
         self._log.setCurrentTerm(term, voted_for)
-        self.term, self._SyncObj__votedForNodeId = term, voted_for
+        self.term = term
+        self._SyncObj__votedForNodeId = voted_for
 
     def _SyncObj__sendAppendEntries(self) -> None:
         """Do nothing, because replication.py decides what a leader sends.

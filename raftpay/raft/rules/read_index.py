@@ -77,7 +77,8 @@ class PendingReads:
         count = 0
         while count < len(self._unconfirmed) and self._unconfirmed[count][0] <= confirmed_round:
             count += 1
-        ready, self._unconfirmed = self._unconfirmed[:count], self._unconfirmed[count:]
+        ready = self._unconfirmed[:count]
+        self._unconfirmed = self._unconfirmed[count:]
         for _, read_index, confirmed in ready:
             confirmed(read_index)
         if self._unapplied:
@@ -91,8 +92,10 @@ class PendingReads:
 
         Confirmed reads stay valid whoever leads now, and are answered once their index is applied.
         """
-        unconfirmed, self._unconfirmed = self._unconfirmed, []
-        asked, self._asked = self._asked, {}
+        unconfirmed = self._unconfirmed
+        self._unconfirmed = []
+        asked = self._asked
+        self._asked = {}
         for _, _, confirmed in unconfirmed:
             confirmed(0)
         for done in asked.values():

@@ -28,7 +28,8 @@ class ReleaseGate:
         # The last entry that was let through under a synchronous backup, or 0 if none was since this node started.
         self.passed_index = 0
         # The index of the latest entry that had to wait for the synchronous backup, and when its wait began.
-        self._held_index, self._held_since_s = 0, 0.0
+        self._held_index = 0
+        self._held_since_s = 0.0
 
     def start(self, host: BackupHost) -> None:
         self._host = host
@@ -43,7 +44,8 @@ class ReleaseGate:
             self.passed_index = index
             return True
         if index != self._held_index:
-            self._held_index, self._held_since_s = index, self._now()
+            self._held_index = index
+            self._held_since_s = self._now()
         self._host.request_release()
         return False
 

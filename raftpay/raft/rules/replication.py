@@ -55,7 +55,8 @@ class FollowerProgress:
         """Go back to probing after a reconnect, because the messages in flight may be lost."""
         if not self.is_probing:
             self.next_index = self.match_index + 1
-        self.is_probing, self.is_probe_sent = True, False
+        self.is_probing = True
+        self.is_probe_sent = False
         self.in_flight.clear()
         self.in_flight_bytes = 0
 
@@ -83,7 +84,8 @@ class FollowerProgress:
             # messages are ignored, or each would start another probe. A rejection can also lower match_index, which is
             # always safe, and is necessary if the follower's disk was replaced.
             self.match_index = max(1, min(self.match_index, reply.match_index, reply.prev_index - 1))
-            self.is_probing, self.is_probe_sent = True, False
+            self.is_probing = True
+            self.is_probe_sent = False
             self.in_flight.clear()
             self.in_flight_bytes = 0
             self.next_index = self._next_after(reply, last_index)
@@ -97,7 +99,8 @@ class FollowerProgress:
         if self.is_probing and self.in_flight:
             # Continue after the probe's entries. The follower has them, even if it has not fsynced them yet.
             self.next_index = self.in_flight[-1][0] + 1
-        self.is_probing, self.is_probe_sent = False, False
+        self.is_probing = False
+        self.is_probe_sent = False
         self.next_index = max(self.next_index, self.match_index + 1)
         while self.in_flight and self.in_flight[0][0] <= self.match_index:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
@@ -112,7 +115,10 @@ class Replication:
     """The leader's side of replication: builds the messages for each follower, and computes the commit index."""
 
     def __init__(self, options: RaftOptions, log: RaftLog, state: RaftState, membership: Membership) -> None:
-        self._options, self._log, self._state, self._membership = options, log, state, membership
+        self._options = options
+        self._log = log
+        self._state = state
+        self._membership = membership
         self._now = state.now
         # The progress of every other member, including learners. It is empty unless this node leads.
         self.followers: dict[str, FollowerProgress] = {}
@@ -131,7 +137,8 @@ class Replication:
 
     def end(self) -> None:
         self.record_watermarks()
-        self.followers, self._latest = {}, None
+        self.followers = {}
+        self._latest = None
 
     def members_changed(self) -> None:
         self._confirmers = None
@@ -223,14 +230,16 @@ class Replication:
         return [peer for peer in self.followers if peer in self._state.reached]
 
     def heartbeat(self, note: LeaderCrossCheck) -> Heartbeat:
-        state, sent_us = self._state, int(self._now() * 1e6)
+        state = self._state
+        sent_us = int(self._now() * 1e6)
         held_index = min(state.commit_index, self._log.journal.synced_index)
         round_trip_us = self._membership.timeouts.round_trip_us
         return Heartbeat(state.term, state.commit_index, self.round, sent_us, note, round_trip_us, held_index)
 
     def answered(self, peer: str, reply: AppendReply) -> Outgoing:
         """Handle a follower's reply from the current term, and return the messages that now fit into its window."""
-        progress, last_index = self.followers[peer], self._log.journal.last_index
+        progress = self.followers[peer]
+        last_index = self._log.journal.last_index
         progress.answered(reply, last_index)
         return self.entries_for(peer) if progress.next_index <= last_index else []
 
@@ -240,8 +249,10 @@ class Replication:
 
     def entries_for(self, peer: str) -> Outgoing:
         """Return messages with the follower's next entries, as many as fit into its window."""
-        progress, journal = self.followers[peer], self._log.journal
-        last_index, turn_bytes = journal.last_index, 0
+        progress = self.followers[peer]
+        journal = self._log.journal
+        last_index = journal.last_index
+        turn_bytes = 0
         messages: Outgoing = []
         while (
             turn_bytes < TURN_BYTES_MAX
@@ -259,11 +270,13 @@ class Replication:
 
         Followers at the same index get the same object, so that the transport encodes it only once.
         """
-        state, journal = self._state, self._log.journal
+        state = self._state
+        journal = self._log.journal
         made_for = (first, journal.last_index, state.term, state.commit_index)
         if self._latest is None or self._latest[0] != made_for:
             entries = journal.entries(first, journal.last_index, bytes_max=self._options.append_bytes_max)
-            message, size = self._message(first - 1, []), 0
+            message = self._message(first - 1, [])
+            size = 0
             for entry in entries:
                 message.entries.append(LogEntry(entry.index, entry.term, entry.payload))
                 size += len(entry.payload)
@@ -275,7 +288,8 @@ class Replication:
 
         While a probe is unanswered, each call returns the same probe.
         """
-        progress, journal = self.followers[peer], self._log.journal
+        progress = self.followers[peer]
+        journal = self._log.journal
         is_level = not progress.is_probing and progress.match_index == journal.last_index
         return [] if is_level else [(peer, self._message(max(progress.next_index, journal.first_index) - 1, []))]
 
@@ -288,21 +302,29 @@ class FollowerLog:
     """The follower's side of replication: appends the leader's entries, and decides what to acknowledge."""
 
     def __init__(self, log: RaftLog, state: RaftState, events: RaftEventLog) -> None:
-        self._log, self._state, self._events = log, state, events
+        self._log = log
+        self._state = state
+        self._events = events
         # Our log is known to match the log of `leader` in `term` up to `index`.
-        self.leader, self.term, self.index = "", 0, 0
+        self.leader = ""
+        self.term = 0
+        self.index = 0
         # The last index that was acknowledged to the leader.
         self._acknowledged_index = 0
 
     def append(self, message: AppendEntries) -> AppendReply | None:
         """Append the leader's entries. Return the reply, or None if it must wait for an fsync or for disk space."""
-        journal, commit_index = self._log.journal, self._state.commit_index
-        entries, prev, prev_term = message.entries, message.prev_index, message.prev_term
+        journal = self._log.journal
+        commit_index = self._state.commit_index
+        entries = message.entries
+        prev = message.prev_index
+        prev_term = message.prev_term
         head = journal.first_index - 1
         if prev < head:
             # Skip the entries in our snapshot. They are committed, so every later leader has them (Raft paper 5.4).
             entries = [entry for entry in entries if entry.index > head]
-            prev, prev_term = head, journal.term_at(head)
+            prev = head
+            prev_term = journal.term_at(head)
         if not matches_previous_entry(journal, prev, prev_term):
             return AppendReply(self._state.term, False, retry_after(journal, prev, commit_index), prev)
         self.verify(prev)
@@ -313,11 +335,14 @@ class FollowerLog:
 
     def verify(self, index: int) -> None:
         """Record that this node's log matches the current leader's up to `index`."""
-        leader, term = self._state.leader, self._state.term
+        leader = self._state.leader
+        term = self._state.term
         assert leader is not None
         if not self._is_of(leader, term):
             self.index = self._acknowledged_index = 0
-        self.leader, self.term, self.index = leader, term, max(self.index, index)
+        self.leader = leader
+        self.term = term
+        self.index = max(self.index, index)
 
     def _is_of(self, leader: str | None, term: int) -> bool:
         """Return whether the recorded match was established with this leader in this term."""
@@ -362,7 +387,8 @@ def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
     """Return the index after which the leader should retry, skipping all entries of the conflicting term."""
     if prev > journal.last_index:
         return journal.last_index
-    conflicting, index = journal.term_at(prev), prev
+    conflicting = journal.term_at(prev)
+    index = prev
     while index > commit_index and journal.term_at(index) == conflicting:
         index -= 1
     return index
@@ -373,13 +399,16 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, events: Raf
 
     Return the index of the last of these entries that is now in the log. A full disk may leave some out.
     """
-    journal, matched = log.journal, prev
+    journal = log.journal
+    matched = prev
     for entry in entries:
         if entry.index != matched + 1:
             raise ProtocolError(f"entry {entry.index} follows entry {matched} in one message")
         if entry.index <= journal.last_index and is_conflict(journal, entry):
             assert entry.index > journal.committed_index, f"entry {entry.index} is committed, and would be replaced"
-            first, last, term = entry.index, journal.last_index, journal.last_term
+            first = entry.index
+            last = journal.last_index
+            term = journal.last_term
             log.truncate_from(entry.index)
             which = f"entry {first:,}" if first == last else f"entries {first:,} to {last:,}"
             events.note("overwritten", f"drops its uncommitted {which} (t{term}) to take the leader's (t{entry.term})")

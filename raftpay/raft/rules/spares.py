@@ -41,7 +41,9 @@ class SparePolicy:
     _host: RaftHost
 
     def __init__(self, options: RaftOptions, membership: Membership, clocks: ClusterClock) -> None:
-        self._membership, self._clocks, self._after_s = membership, clocks, options.replace_after_s
+        self._membership = membership
+        self._clocks = clocks
+        self._after_s = options.replace_after_s
         self._current_min_s, self._lag_s = (min(time_s, self._after_s / 2) for time_s in (_CURRENT_S, _LAG_S))
         self.begin_term()
 
@@ -60,9 +62,11 @@ class SparePolicy:
     @property
     def problem(self) -> str:
         """Tell the operator which spares could not take over, and why. Return "" if all of them could."""
-        members, problems = self._membership.members, []
+        members = self._membership.members
+        problems = []
         for name, since_s in self._unusable_since_s.items():
-            member, is_silent = members.get(name), self._silent_s[name] >= self._lag_s
+            member = members.get(name)
+            is_silent = self._silent_s[name] >= self._lag_s
             if member is None:
                 continue
             if member.replaced is not None and (is_silent or name not in self._membership.heard):
