@@ -1,0 +1,1 @@
+"""Hundreds of impatient clients against five nodes. __main__.py describes a run."""
