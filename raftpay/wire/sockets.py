@@ -47,6 +47,9 @@ NEXT_ADDRESS_S: Final = 0.3
 # connections and then stay silent, or be too far away for NEXT_ADDRESS_S.
 _dial_counts: Final[Counter[str]] = Counter()
 
+# The kernel ignores connections beyond this many unaccepted ones, and their clients try again only after a second.
+_BACKLOG: Final = 1024
+
 P = TypeVar("P", bound=asyncio.Protocol)
 
 
@@ -67,7 +70,7 @@ async def listen(
     handshakes = None if tls is None else Handshakes(make_protocol, tls, is_expected)
     begin = make_protocol if handshakes is None else handshakes.begin
     try:
-        server = await asyncio.get_running_loop().create_server(begin, host, port)
+        server = await asyncio.get_running_loop().create_server(begin, host, port, backlog=_BACKLOG)
     except OSError as error:
         raise ConfigError(
             f"cannot listen for {key}s on {address}: {error.strerror or error}. "

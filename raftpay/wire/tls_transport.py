@@ -29,6 +29,11 @@ HANDSHAKES_MAX: Final = 1024
 # quickly after an election.
 HANDSHAKES_SHARE: Final = 0.1
 UNUSED_S_MAX: Final = 3.0
+# Each second in which the loop is idle while handshakes wait earns them this many more.
+_IDLE_WEIGHT: Final = 3
+# They run for at most this long at a time, so that a crowd of clients delays no heartbeat, and then pause.
+_TURN_S: Final = 0.005
+_PAUSE_S: Final = 0.001
 # At most this many failed handshakes are logged within _REFUSALS_WINDOW_S, and only one for each host and reason.
 REFUSALS_LOGGED_MAX: Final = 100
 _REFUSALS_WINDOW_S: Final = 3600.0
@@ -337,10 +342,12 @@ class Handshakes:
         # The handshakes in progress, oldest first, each with its timeout timer.
         self._under_way: dict[TlsTransport, asyncio.TimerHandle] = {}
         # `_waiting` has the handshakes that wait for CPU time, and whether each is from a known peer. `_paid_s` is the
-        # time at which they may use the CPU again, and `_turn` is the timer for that moment.
+        # time at which they may use the CPU again, and `_turn` is the timer for the next look.
         self._waiting: dict[TlsTransport, bool] = {}
         self._turn: asyncio.TimerHandle | None = None
         self._paid_s = 0.0
+        # The processor time that handshakes have used since they last paused.
+        self._unpaused_s = 0.0
         self._logged: set[tuple[str, str]] = set()
         self._logged_since_s = 0.0
 
@@ -363,32 +370,41 @@ class Handshakes:
             transport.abort()
 
     def _step(self, transport: TlsTransport) -> None:
-        if not self._waiting and self._paid_s <= self._loop.time():
+        if not self._waiting and self._may_work():
             self._work(transport)
             return
         transport.pause_reading()
         self._waiting[transport] = self._is_expected(_host_of(transport))
         if self._turn is None:
-            self._turn = self._loop.call_at(self._paid_s, self._take_turn)
+            self._pause()
 
-    def _take_turn(self) -> None:
+    def _may_work(self) -> bool:
+        return self._paid_s <= self._loop.time() and self._unpaused_s < _TURN_S
+
+    def _pause(self) -> None:
+        self._turn = self._loop.call_later(_PAUSE_S, self._take_turn, self._loop.time(), time.thread_time())
+
+    def _take_turn(self, paused_at_s: float, processor_s: float) -> None:
         self._turn = None
-        if self._waiting:
-            # Serve known peers first, and then handshakes that have already begun, since few in a flood get that far.
-            # Among equals take the newest, because a client that has waited long may have given up.
-            latest = reversed(self._waiting)
-            transport = max(latest, key=lambda caller: (self._waiting[caller], caller.has_begun))
-            del self._waiting[transport]
-            if not transport.is_closing():
+        self._unpaused_s = 0.0
+        idle_s = self._loop.time() - paused_at_s - (time.thread_time() - processor_s)
+        self._paid_s -= max(0.0, idle_s) * _IDLE_WEIGHT / HANDSHAKES_SHARE
+        # Serve known peers first, and then handshakes that have already begun, since few in a flood get that far.
+        # Among equals take the newest, because a client that has waited long may have given up.
+        queue = sorted(self._waiting, key=lambda one: (self._waiting[one], one.has_begun)) if self._may_work() else []
+        while queue and self._may_work():
+            transport = queue.pop()
+            if self._waiting.pop(transport, None) is not None and not transport.is_closing():
                 transport.resume_reading()
                 self._work(transport)
-        if self._waiting:
-            self._turn = self._loop.call_at(self._paid_s, self._take_turn)
+        if self._waiting and self._turn is None:
+            self._pause()
 
     def _work(self, transport: TlsTransport) -> None:
         began_s = time.thread_time()
         transport.continue_handshake()
         used_s = time.thread_time() - began_s
+        self._unpaused_s += used_s
         self._paid_s = max(self._paid_s, self._loop.time() - UNUSED_S_MAX) + used_s / HANDSHAKES_SHARE
 
     def _ended(self, transport: TlsTransport, error: OSError | None) -> None:

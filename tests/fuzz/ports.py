@@ -177,6 +177,7 @@ class Ports:
     def _let_handshakes_rest(self) -> None:
         """So that the next one is answered at once. They pay for real processor time: on a slow machine, for longer."""
         self._run(self.busy_s / HANDSHAKES_SHARE)
+        self._handshakes._unpaused_s = 0.0
 
     def _call(
         self, accept: Callable[[], asyncio.Protocol], said: list[bytes], certificate: dict[str, Any], seconds: float

@@ -225,6 +225,18 @@ def test_handshakes_take_turns_and_a_small_share_of_the_time(made: Path, monkeyp
     with_port(made, test)
 
 
+def test_handshakes_also_get_the_time_that_nothing_else_needs(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls_transport, "HANDSHAKES_SHARE", 1e-6)
+
+    async def test(address: str, _: NodeTls) -> None:
+        call = client_tls(made / "client-alice.crt")
+        for caller in await asyncio.gather(*(dial(Caller, address, tls=call) for _ in range(10))):
+            assert await caller.ask(b"x") == b"x"
+            caller.transport.close()
+
+    with_port(made, test)
+
+
 class Line(asyncio.Transport):
     """A connection from a host. answered: the hosts that were sent anything, in that order."""
 

@@ -245,6 +245,6 @@ class ConnectedLoop(NodeLoop):
         self._sockets.dial(self.host, address, dialled)
         return dialled
 
-    async def create_server(self, protocol_factory: Any, host: Any = None, port: Any = None) -> Any:  # type: ignore[override]  # as above
+    async def create_server(self, protocol_factory: Any, host: Any = None, port: Any = None, backlog: int = 0) -> Any:  # type: ignore[override]  # as above
         self._sockets.listen(self.host, protocol_factory)
         return _Server()
