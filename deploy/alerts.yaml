@@ -406,6 +406,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a token expires soon"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#token_expiring"
+      - alert: RaftpayConnectionsRefused
+        expr: >-
+          raftpay_condition{condition="connections_refused"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} refuses connections"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#connections_refused"
       - alert: RaftpayUpgradeHeld
         expr: >-
           max by (job) (raftpay_condition{condition="upgrade_held"} == 1)

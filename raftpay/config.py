@@ -153,7 +153,7 @@ class ClocksConfig:
 class LimitsConfig:
     """The [limits] section: limits on what one client, and all clients together, may ask of a node."""
 
-    connections_max: int = _setting(1000, 1, 100_000)
+    connections_max: int = _setting(10_000, 1, 100_000)
     requests_in_flight_max: int = _setting(256, 1, 65_536)
     message_bytes_max: int = _setting(8 * MIB, 4 * KIB, 64 * MIB)
     message_timeout_s: float = _setting(60.0, 0.05, 3600.0)

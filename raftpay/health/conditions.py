@@ -577,6 +577,15 @@ CONDITIONS: Final = {
         cause=Cause.CERTIFICATE_EXPIRING,
         check=status_checks.tokens,
     ),
+    "connections_refused": HealthCondition(
+        "{node} refuses connections",
+        Alert("ConnectionsRefused", "2m"),
+        "Raise `connections_max` under [limits], and the node's limit of open files if its log asks for that. Or use "
+        "fewer clients: one is enough for all threads of a process.",
+        when="Within the last minute it was full, and had no idle connection to close.",
+        effect="If it leads, some programs cannot pay.",
+        check=status_checks.connections,
+    ),
     "upgrade_held": HealthCondition(
         "the upgrade is held",
         Alert("UpgradeHeld", "15m"),

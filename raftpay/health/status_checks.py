@@ -164,6 +164,10 @@ def client_certificates(status: NodeStatus) -> str:
     return _expiries(status.expiring_clients) if status.leads else ""
 
 
+def connections(status: NodeStatus) -> str:
+    return f"It has {status.connections:,} connections now" if status.is_refusing_connections else ""
+
+
 def tokens(status: NodeStatus) -> str:
     return _expiries(status.expiring_tokens) if status.leads else ""
 

@@ -135,6 +135,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     accounts_max, open_holds_max: the quotas in the node's file, or 0 for none. Those of the leader apply.
     failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
     history: the progress of fetching sealed history; None if the node has all of it.
+    connections: how many clients are connected.
+    is_refusing_connections: whether `connections_max` has turned a client away within the last minute.
     fork: from which members the node's committed log differs, after a disk was rolled back; otherwise "".
     file_error: why the node cannot create a file in its data directory, as it must to store a vote; otherwise "".
     leader_zone: the zone that should lead, by the node's file; or "".
@@ -199,6 +201,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     fork: str = ""
     file_error: str = ""
     leader_zone: str = ""
+    connections: int = 0
+    is_refusing_connections: bool = False
     data_directory: str
     pid: int
 

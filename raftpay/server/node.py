@@ -150,6 +150,7 @@ class Node:
             self.service.tokens.lost_access,
             self.service.priority,
         )
+        self.service.reporter.occupancy = self.rpc_server.occupancy
         self._opened = opened.pop_all()
 
     @classmethod

@@ -18,13 +18,13 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from raftpay.config import ClusterConfig, address_complaint
+from raftpay.config import ClusterConfig, LimitsConfig, address_complaint
 from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
 from raftpay.log import BackgroundHandler, log_line, log_through
 from raftpay.server.node import Node
 from raftpay.storage.directory import DirectorySwap
 from raftpay.storage.directory_watch import check_files_are_back
-from raftpay.wire.limits import clients_max, raise_file_limit
+from raftpay.wire.limits import USUAL_CLIENTS, clients_max, default_clients_max, raise_file_limit
 
 logger = logging.getLogger("raftpay.node")
 
@@ -265,10 +265,14 @@ def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
     """Return the configuration with `connections_max` lowered to fit the open file limit. Raises ConfigError."""
     files_max = raise_file_limit()
     room = clients_max(files_max, has_tls=config.tls is not None)
+    is_default = config.limits.connections_max == LimitsConfig().connections_max
+    if is_default:
+        room = default_clients_max(room)
     if room >= config.limits.connections_max:
         return config
     message = "connections_max is lowered to fit the limit of open files; raise the hard limit (ulimit -n)"
-    log_line(logger, logging.WARNING, message, files_max=files_max, connections_max=room)
+    level = logging.INFO if is_default and room >= USUAL_CLIENTS else logging.WARNING
+    log_line(logger, level, message, files_max=files_max, connections_max=room)
     return dataclasses.replace(config, limits=dataclasses.replace(config.limits, connections_max=room))
 
 

@@ -16,6 +16,8 @@ from raftpay.errors import ConfigError
 from raftpay.log import log_line
 
 FILES_MIN: Final = 256
+# A node warns if fewer clients than this fit.
+USUAL_CLIENTS: Final = 1000
 # The file descriptors that a node keeps back from clients: 64 for history index files, 64 for peers that have not yet
 # identified themselves, and 64 for journal segments, snapshots, peers, backups and the event loop.
 _OWN_FILES: Final = 192
@@ -57,6 +59,11 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
         )
     callers = _CALLER_KINDS * unauthenticated_max(files_max // _CALLER_SHARE) if has_tls else 0
     return files_max - _OWN_FILES - callers
+
+
+def default_clients_max(room: int) -> int:
+    """Return how many clients to allow by default, of the `room` that would fit. History files come before a fleet."""
+    return max(min(room, USUAL_CLIENTS), room - 2 * _SPARE_FILES_MAX)
 
 
 def spare_files(connections_max: int) -> int:

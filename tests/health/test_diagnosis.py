@@ -135,6 +135,7 @@ REPORTED = [
     ("promotion_held_back", 0, lambda s: armed(s, "armed", "start n3")),
     ("maintenance", 0, lambda s: armed(s, "paused", "it is paused")),
     (None, 0, lambda s: armed(s, "armed", "")),
+    ("connections_refused", 0, lambda s: s.says("n1", connections=10_000, is_refusing_connections=True)),
     ("token_expiring", 0, lambda s: s.says(ALL, expiring_tokens=[ExpiringClient("shop", 86_400)])),
     ("client_certificate_expiring", 0, lambda s: s.says(ALL, expiring_clients=[ExpiringClient("admin", 86_400)])),
     ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="stopped", silent_s=90))),

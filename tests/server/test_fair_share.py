@@ -46,6 +46,9 @@ class Wire(Line):
 
     abort = close
 
+    def get_write_buffer_size(self):
+        return 0
+
 
 def connect(rpc_server, caller):
     connection, wire = rpc_server.connect(), Wire()
@@ -73,6 +76,33 @@ def test_a_full_node_takes_connections_from_the_caller_that_has_most():
             connect(rpc_server, caller)
 
         assert sorted(one.caller.name for one in rpc_server.connections) == ["greedy"] * 3 + ["modest"] * 3
+
+    run_scenario(scenario)
+
+
+def test_the_longest_idle_connection_gives_way_and_a_refusal_is_reported(monkeypatch):
+    async def scenario():
+        server = RpcServer(LimitsConfig(connections_max=3), begin, dict, lambda _: "", PaymentPriority(int))
+        polling, paying, greeting = (connect(server, GREEDY) for _ in range(3))
+        for connection, method in ((polling, "changes"), (paying, "status"), (greeting, "greet")):
+            connection.data_received(encode_request(1, method, []))
+        await until(lambda: paying.is_idle and greeting.is_idle)
+
+        with monkeypatch.context() as patch:
+            patch.setattr("raftpay.server.rpc.rpc_server.IDLE_S", 0)
+            first = connect(server, GREEDY)
+            assert server.connections == {polling, paying, first}
+            second = connect(server, GREEDY)
+        assert server.occupancy() == (3, False)
+        connect(server, GREEDY)
+
+        assert server.connections == {polling, first, second}
+        assert server.occupancy() == (3, True)
+        assert server.refused == {"overloaded/connections": 1}
+
+    def begin(call, operation, _):
+        if operation.name != "changes":
+            call.answer(None)
 
     run_scenario(scenario)
 

@@ -185,7 +185,7 @@ def test_a_client_too_many_is_told_so_and_takes_no_place(run_cluster: RunCluster
 
             assert response[2] == {
                 "code": "overloaded",
-                "message": "2 clients are connected already (connections_max); try another node",
+                "message": "2 clients are connected already (connections_max); raise that limit, or use fewer",
                 "leader": None,
                 "reason": "",
                 "field": "",

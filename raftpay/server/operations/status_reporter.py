@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Callable
 
 from msgspec.structs import asdict, replace
 
@@ -54,6 +55,8 @@ class StatusReporter:
         self._lifecycle = lifecycle
         # Why the sampler's thread could not create a file at its last try, or "".
         self.file_error = ""
+        # The node sets this to `RpcServer.occupancy`, because that server is made later.
+        self.occupancy: Callable[[], tuple[int, bool]] = lambda: (0, False)
 
     def greet(self, call: Call, request: Greeting) -> None:
         call.connection.lineage = request.lineage
@@ -143,6 +146,10 @@ class StatusReporter:
         return self._raft.is_ready or (is_held and (bool(refusal) or self._lifecycle.state is LedgerState.CLOSED))
 
     def status(self, refusal: str = "") -> NodeStatus:
+        connections, is_refusing = self.occupancy()
+        return replace(self._replica_status(refusal), connections=connections, is_refusing_connections=is_refusing)
+
+    def _replica_status(self, refusal: str) -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.clock_offsets_ns()
         leader, tls, machine, state = raft.leader, raft.options.tls, self._machine, self._lifecycle.state
         return NodeStatus(

@@ -7,7 +7,7 @@ operations. Whatever bytes a client sends, the worst consequence is that its con
 
 import asyncio
 import logging
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
 from typing import Final, cast
 
@@ -15,6 +15,7 @@ from raftpay.config import LimitsConfig
 from raftpay.errors import ProtocolError
 from raftpay.ledger import Access
 from raftpay.log import log_line
+from raftpay.protocol import Operations
 from raftpay.server.payment_priority import REST_S_MAX, PaymentPriority
 from raftpay.server.rpc.callers import (
     LOCAL,
@@ -52,9 +53,15 @@ _TOGETHER_BYTES: Final = 32 * 1024
 # A closing connection gets this long to deliver its last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
 # The most clients that can be waiting to log in with a token. Beyond that, the oldest is disconnected.
-UNAUTHENTICATED_MAX: Final = 256
+UNAUTHENTICATED_MAX: Final = 1024
 LOG_IN_TIMEOUT_S: Final = 3.0
 LOG_IN_BYTES_MAX: Final = 1024
+# A connection without a request for this long gives way to a new one. Sooner, a fleet that is too large would do
+# little but handshakes. Greetings do not count, because idle clients repeat them.
+IDLE_S: Final = 5.0
+# The status reports a refused connection for this long.
+REFUSING_S: Final = 60.0
+_GREET: Final = Operations.greet.name
 
 
 def _size_of(message: RpcMessage) -> int:
@@ -103,6 +110,11 @@ class _Connection(asyncio.Protocol):
         return not self._is_reading
 
     @property
+    def is_idle(self) -> bool:
+        """Return whether no request is arriving, waiting or being answered."""
+        return not (self.in_flight or self._is_part_known or self.unsent_bytes)
+
+    @property
     def unsent_bytes(self) -> int:
         """Return the size of the responses that have not been sent to the client yet."""
         return self._transport.get_write_buffer_size() + self._responses_bytes
@@ -134,7 +146,9 @@ class _Connection(asyncio.Protocol):
     def _enter(self) -> None:
         limit = self._server.limits.connections_max
         if not self._server.admit(self):
-            self.hang_up(OVERLOADED, f"{limit} clients are connected already (connections_max); try another node")
+            self.hang_up(
+                OVERLOADED, f"{limit} clients are connected already (connections_max); raise that limit, or use fewer"
+            )
 
     def identify(self, caller: Caller) -> None:
         was_unauthenticated, self.caller = self.caller is UNAUTHENTICATED, caller
@@ -253,6 +267,8 @@ class _Connection(asyncio.Protocol):
         if not isinstance(message, RpcRequest):
             self.hang_up(PROTOCOL, "a response to nothing: clients send requests, [0, id, method, params]")
             return
+        if message.method != _GREET:
+            self._server.note_request(self)
         self.in_flight += 1
         self._is_beginning, self._rests_until_s = True, None
         call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
@@ -359,7 +375,9 @@ class RpcServer:
         self.begin = begin
         self.refused: Counter[str] = Counter()
         self.loop = asyncio.get_running_loop()
-        self._connections: set[_Connection] = set()
+        # The connections with the time of their latest request, the earliest first.
+        self._connections: OrderedDict[_Connection, float] = OrderedDict()
+        self._refused_at_s: float | None = None
         # These clients have yet to log in. They are kept oldest first, each with the timer that disconnects it.
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
@@ -420,24 +438,52 @@ class RpcServer:
         """Return the current connections of authenticated clients."""
         return frozenset(self._connections)
 
+    def occupancy(self) -> tuple[int, bool]:
+        """Return the number of connections, and whether one was refused lately for lack of room."""
+        is_refusing = self._refused_at_s is not None and self.loop.time() < self._refused_at_s + REFUSING_S
+        return len(self._connections), is_refusing
+
     # ---- for its connections ----------------------------------------------------------------------------------------
 
     def admit(self, connection: _Connection) -> bool:
-        """Register a new connection, and return False if the server is full.
-
-        A full server first tries to make room, by closing a connection of the caller that has the most.
-        """
-        if len(self._connections) >= self.limits.connections_max:
-            counts = Counter(one.caller.name for one in self._connections)
-            ((name, most),) = counts.most_common(1)
-            if most <= counts[connection.caller.name] + 1:
+        """Register a new connection, and return False if the server is full and can make no room."""
+        if len(self._connections) >= self.limits.connections_max and not self._try_evict_idle():
+            # Either this client or a busy one is turned away.
+            self._refused_at_s = self.loop.time()
+            self.refused[f"{OVERLOADED}/connections"] += 1
+            if not self._try_evict_for(connection.caller):
                 return False
-            idlest = min((one for one in self._connections if one.caller.name == name), key=lambda one: one.in_flight)
-            idlest.hang_up(OVERLOADED, f"{name} has {most} connections, and another caller needs one (connections_max)")
-            self.forget(idlest)
-            idlest.abort()
-        self._connections.add(connection)
+        self._connections[connection] = self.loop.time()
         return True
+
+    def note_request(self, connection: _Connection) -> None:
+        if connection in self._connections:
+            self._connections[connection] = self.loop.time()
+            self._connections.move_to_end(connection)
+
+    def _try_evict_idle(self) -> bool:
+        for connection, used_s in self._connections.items():
+            if self.loop.time() < used_s + IDLE_S:
+                break
+            if connection.is_idle:
+                self._evict(connection, "this connection is idle, and another client needs one")
+                return True
+        return False
+
+    def _try_evict_for(self, caller: Caller) -> bool:
+        """Close a connection of the caller that has the most, if this one has fewer."""
+        counts = Counter(one.caller.name for one in self._connections)
+        ((name, most),) = counts.most_common(1)
+        if most <= counts[caller.name] + 1:
+            return False
+        idlest = min((one for one in self._connections if one.caller.name == name), key=lambda one: one.in_flight)
+        self._evict(idlest, f"{name} has {most} connections, and another caller needs one")
+        return True
+
+    def _evict(self, connection: _Connection, why: str) -> None:
+        connection.hang_up(OVERLOADED, f"{why} (connections_max)")
+        self.forget(connection)
+        connection.abort()
 
     def await_log_in(self, connection: _Connection) -> None:
         """Give a client without a certificate a few seconds to log in before it is disconnected."""
@@ -448,7 +494,7 @@ class RpcServer:
         self._unauthenticated[connection] = self.loop.call_later(LOG_IN_TIMEOUT_S, connection.abort)
 
     def forget(self, connection: _Connection) -> None:
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
         if (timer := self._unauthenticated.pop(connection, None)) is not None:
             timer.cancel()
         self.slow_clients.forget(connection)

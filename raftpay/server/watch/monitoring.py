@@ -155,6 +155,7 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
     for name, meaning, count in (
         ("accounts", "Accounts in the ledger", status.accounts),
         ("accounts_max", "The quota on accounts, or 0", status.accounts_max),
+        ("connections", "Connections of clients", status.connections),
         ("open_holds", "Holds that are open", status.pendings),
         ("open_holds_max", "The quota on open holds, or 0", status.open_holds_max),
         ("history_missing_segments", "Segments still to be fetched", status.history.missing if status.history else 0),
