@@ -6,6 +6,7 @@ attempts.
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import ceil
 from typing import Final
 
 from msgspec import Struct
@@ -15,6 +16,8 @@ from raftpay.client.connection import Connection, ConnectionPool, OnReply, Reply
 from raftpay.client.live_ledger import COPY_SKIP_REASON
 from raftpay.client.retries import Decision, Destination, GiveUp, Retry, RetryState
 from raftpay.client.routing import Router
+from raftpay.protocol import Welcome
+from raftpay.protocol.recovery import TIME_LEFT
 from raftpay.wire.names import DnsPendingError
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
@@ -34,6 +37,8 @@ _OF_ANY_CLUSTER: Final = (
 )
 # These methods are meant for a restored or standby cluster, so the client does not redirect them to the live ledger.
 _OPENING: Final = ("opening", "open_books", "take_over")
+# A node is not told of a longer deadline, because by default no write waits longer for its place in the log.
+_TOLD_S_MAX: Final = 5.0
 
 
 class DirectAttempt(Struct, eq=False):
@@ -59,12 +64,26 @@ class DirectAttempt(Struct, eq=False):
             self.on_reply(reply)
 
 
+def with_time_left(method: str, node: Welcome, left_s: float) -> str:
+    """Return the name of a method that tells the node how long its caller waits, if that is of use to the node."""
+    if left_s >= _TOLD_S_MAX or TIME_LEFT not in node.methods:
+        return method
+    return f"{method}{TIME_LEFT}{max(0, ceil(left_s * 1000))}"
+
+
+def _method(connection: Connection, retry_state: RetryState) -> str:
+    method = retry_state.method_for(connection.epoch)
+    if retry_state.ends_s is None:
+        return method
+    return with_time_left(method, connection.epoch, retry_state.ends_s - connection.loop_time())
+
+
 def try_send(connection: Connection | None, retry_state: RetryState, params: Params, on_reply: OnReply) -> Sent | None:
     """Send the request immediately if `connection` is open. Otherwise send nothing and return None."""
     if connection is None:
         return None
     try:
-        number = connection.request(retry_state.method_for(connection.epoch), params, on_reply)
+        number = connection.request(_method(connection, retry_state), params, on_reply)
     except ConnectionError:
         return None
     retry_state.sent()
@@ -76,13 +95,15 @@ async def send_with_retries(
     retry_state: RetryState,
     make_params: MakeParams,
     reply: ReplyOrError | None = None,
+    *,
     await_history: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    shed: Callable[[], None] = lambda: None,
 ) -> RpcResponse:
     """Send a request, retrying until it succeeds, and return the response. The caller must set the time limit.
 
     `reply` is the result of a first attempt that the caller has already made, if any. `await_history` pauses a
-    request that needs history which the cluster is still fetching. Raises NotCommitted, OutcomeUnknown or Rejected if
-    another attempt would be unsafe or useless.
+    request that needs history which the cluster is still fetching. `shed` is called if the node is too busy to answer
+    in time. Raises NotCommitted, OutcomeUnknown or Rejected if another attempt would be unsafe or useless.
     """
     retry_state.begin()
     try:
@@ -97,6 +118,8 @@ async def send_with_retries(
                 return step
             if isinstance(step, GiveUp):
                 raise step.error
+            if step.lacks_time:
+                shed()
             if step.awaits_history:
                 await await_history(step.pause_s)
             elif step.pause_s > 0:
@@ -161,7 +184,8 @@ async def _attempt(
             why = await connections.skip_reason(connection, any_would_answer=retry_state.method in _OF_ANY_CLUSTER)
             if why:
                 return retry_state.skip_node(why)
-        sent = connection.ask(retry_state.method_for(connection.epoch), make_params(), retry_state.wait_s)
+        params = make_params()
+        sent = connection.ask(_method(connection, retry_state), params, retry_state.wait_s)
     except TokenRefusedError as error:
         return retry_state.refused(RpcError("forbidden", str(error), reason="token"))
     except DnsPendingError as error:

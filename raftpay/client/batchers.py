@@ -13,6 +13,8 @@ event, and one for each kind of lookup and `read` mode.
    shared, it is halved until the calls that need no history have their results.
 7. A request whose callers have all given up counts as in flight until its attempt ends. Otherwise impatient callers
    would send a slow node ever more requests.
+8. Once a node has said that it cannot answer in time, the calls that have little time left fail early. Otherwise the
+   oldest would always go first, and every answer would come just too late.
 """
 
 import asyncio
@@ -48,6 +50,8 @@ SET_ASIDE_MAX: Final = 1024
 # A request that waits for history is not sent again this shortly before its deadline, or in the last quarter of a short
 # one. Otherwise the deadline could end an attempt before its refusal arrives, and leave the outcome unknown.
 LAST_ATTEMPT_S: Final = 0.5
+# A busy cluster ends calls at most this long before their deadline, and only in its second half.
+SHED_S: Final = 1.0
 # If more events than this are queued, new calls are refused at once.
 WAITING_EVENTS_MAX: Final = 1_000_000
 # LingerBatcher delays calls for at most LINGER_S, and not at all once LINGER_EVENTS_MAX events are queued.
@@ -60,6 +64,7 @@ CallResults = tuple[Any, ...]
 Spans = Iterable[tuple[int, int]]
 ResultsT = TypeVar("ResultsT")
 _ARRAY_OF_ONE: Final = join_events((), 1)
+_end_of: Final = attrgetter("ends_s")
 _count_of: Final = attrgetter("batch.count")
 
 
@@ -102,6 +107,7 @@ class SharedRequest(Struct, eq=False):
         """Return the events of all calls that still wait, as one msgpack array. Raises ClientError if none waits."""
         if len(self.calls) == 1 and (call := self.calls[0]).batch.count == 1 and not call.done.done():
             self.event_count = 1
+            self.retry_state.ends_s = call.ends_s
             return _ARRAY_OF_ONE + call.batch.body
         event_count, bodies = 0, []
         for call in self.calls:
@@ -116,6 +122,7 @@ class SharedRequest(Struct, eq=False):
                 raise self.retry_state.closed()
             self.calls = self.waited_for()
         self.event_count = event_count
+        self.retry_state.ends_s = min(map(_end_of, self.calls))
         return join_events(bodies, event_count)
 
     def waited_for(self) -> list[BatchedCall]:
@@ -372,7 +379,8 @@ class Batcher(ABC, Generic[ResultsT]):
                 shared.retry_state,
                 lambda: self._params(shared.joined()),
                 reply,
-                partial(self._await_history, shared),
+                await_history=partial(self._await_history, shared),
+                shed=partial(self._shed, shared),
             )
             self._settle(shared, response)
         except ClientError as error:
@@ -393,6 +401,17 @@ class Batcher(ABC, Generic[ResultsT]):
         await asyncio.sleep(pause_s)
         while ending := [call.done for call in shared.waited_for() if self._is_about_to_expire(call)]:
             await asyncio.wait(ending)
+
+    def _shed(self, refused: SharedRequest) -> None:
+        now_s = self._loop.time()
+        for call in (*refused.calls, *self._queue):
+            if call.done.done() or call.ends_s - now_s > min(SHED_S, call.deadline_s / 2):
+                continue
+            if call.shared is refused:
+                call.fail(refused.retry_state.too_late(call.deadline_s))
+            else:
+                problem = f"{self._method}: the cluster is too busy to answer within {call.deadline_s:g} s (never sent)"
+                call.fail(NotCommitted(problem, self._advice))
 
     def _is_about_to_expire(self, call: BatchedCall) -> bool:
         return call.ends_s - self._loop.time() < min(LAST_ATTEMPT_S, call.deadline_s / 4)

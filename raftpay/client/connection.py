@@ -26,6 +26,7 @@ from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState
 from raftpay.wire.lent_socket import LentSocket
 from raftpay.wire.rpc import (
     MESSAGE_ID_MAX,
+    SLOW_LINK_BYTES_S,
     Params,
     RpcDecoder,
     RpcError,
@@ -112,6 +113,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, address: str, timeouts: SilenceTimeouts, track: Track) -> None:
         self.address: Final = address
         self._loop = asyncio.get_running_loop()
+        self.loop_time: Final = self._loop.time
         self._timeouts = timeouts
         self._track = track
         self._decoder = RpcDecoder(ANSWER_BYTES_MAX)
@@ -129,6 +131,8 @@ class Connection(asyncio.Protocol):
         # The same without the replies to handshakes, and the message id of the latest handshake.
         self.served_at = 0.0
         self._greeting_id = 0
+        # The largest request since no response was due.
+        self._request_bytes = 0
         self._watchdog: asyncio.TimerHandle | None = None
         # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
         self._close_reason = ""
@@ -171,6 +175,7 @@ class Connection(asyncio.Protocol):
         else:
             self._expect()
         self._unanswered[self._last_id] = on_reply
+        self._request_bytes = max(self._request_bytes, len(data))
         if not coalesces:
             self._transport.write(data)
         else:
@@ -218,6 +223,7 @@ class Connection(asyncio.Protocol):
         """Start timing the node's silence, unless a response is already due on this connection."""
         if len(self._unanswered) == len(self._held):
             self._heard_at = self.served_at = self._loop.time()
+            self._request_bytes = 0
             if self._watchdog is None:
                 self._watchdog = self._loop.call_later(self._timeouts.suspicion_s, self._watch)
 
@@ -351,7 +357,8 @@ class Connection(asyncio.Protocol):
 
     def _is_ping_due(self, silent_s: float) -> bool:
         limit_s = self._timeouts.silence_s_max
-        is_hopeless = self._loop.time() - self.served_at > _PINGED_SILENCES_MAX * limit_s
+        carrying_s = self._request_bytes / SLOW_LINK_BYTES_S
+        is_hopeless = self._loop.time() - self.served_at > _PINGED_SILENCES_MAX * limit_s + carrying_s
         return silent_s >= limit_s / 2 and self._greeting_id not in self._unanswered and not is_hopeless
 
 

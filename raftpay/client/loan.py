@@ -24,7 +24,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
-from raftpay.client.attempts import DirectAttempt
+from raftpay.client.attempts import DirectAttempt, with_time_left
 from raftpay.client.connection import Connection
 from raftpay.client.core import SUSPICION_S, ClientSession
 from raftpay.wire.loop_thread import patched_by
@@ -59,6 +59,7 @@ class Loan:
     def attempt(self, attempt: DirectAttempt, method: str, params: Params, deadline_s: float) -> None:
         """Send a request unless the connection is busy or has ended, and note in `attempt` how far it got."""
         patience_s = min(deadline_s, SUSPICION_S)
+        method = with_time_left(method, self._connection.epoch, deadline_s)
         try:
             if self._holder.setdefault(0, attempt) is attempt and self._is_usable():
                 self._failure = "a call was interrupted"

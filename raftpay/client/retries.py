@@ -21,8 +21,8 @@ from msgspec import Struct
 from raftpay.client.routing import Router
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import OPERATIONS, Read, RetryKind, Welcome
-from raftpay.protocol.recovery import ANNOUNCED_METHODS
-from raftpay.wire.rpc import LACKS_HISTORY, RpcError, with_reason_and_field
+from raftpay.protocol.recovery import ANNOUNCED_METHODS, TIME_LEFT
+from raftpay.wire.rpc import LACKS_HISTORY, LACKS_TIME, RpcError, with_reason_and_field
 
 RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
 # The advice in a NotCommitted error. It says "this call", because an earlier call may have returned a result for the
@@ -139,6 +139,8 @@ class Retry(Struct, frozen=True):
     seeks_leader: bool = False
     # True if the request needs history that the cluster is still fetching. Other requests may well succeed meanwhile.
     awaits_history: bool = False
+    # True if the node is too busy for the call that has the least time left.
+    lacks_time: bool = False
 
 
 class GiveUp(Struct, frozen=True):
@@ -156,6 +158,8 @@ class RetryState:
 
     # For a long poll, how long the node may delay its response on purpose.
     wait_s = 0.0
+    # For a batched request, the loop time at which the first of its callers gives up.
+    ends_s: float | None = None
     # `faster_method` is sent instead of `method` to nodes that support it. `chosen_method` is the one last sent.
     faster_method = chosen_method = ""
     _effect = _Effect.NONE
@@ -321,7 +325,11 @@ class RetryState:
         if self._is_tried_once or (is_uncertain and self._kind is RetryKind.NOT_IDEMPOTENT):
             return self._give_up()
         if then is _NextStep.SAME_AGAIN:
-            return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX), awaits_history=error.reason == LACKS_HISTORY)
+            return Retry(
+                self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX),
+                awaits_history=error.reason == LACKS_HISTORY,
+                lacks_time=error.reason == LACKS_TIME,
+            )
         if error.reason == LACKS_HISTORY:
             self._phase = _Phase.LACKING_HISTORY
         return self._elsewhere()
@@ -355,6 +363,9 @@ class RetryState:
 
     def out_of_time(self, deadline_s: float) -> ClientError:
         return self._give_up(f"no answer within {deadline_s:g} s").error
+
+    def too_late(self, deadline_s: float) -> ClientError:
+        return self._give_up(f"the cluster is too busy to answer within {deadline_s:g} s").error
 
     def closed(self) -> ClientError:
         return self._give_up("the client was closed").error
@@ -446,6 +457,7 @@ def is_final(error: RpcError) -> bool:
 def leaves_no_trace(method: str, error: RpcError | None) -> bool:
     """Return whether a failed attempt neither changed the ledger nor told anything of it. None means no reply."""
     if error is None:
+        method = method.partition(TIME_LEFT)[0]
         return method in OPERATIONS and OPERATIONS[method].kind is RetryKind.QUERY
     is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
     return error.code == "restored" or (not is_uncertain and then is not _NextStep.NEVER)

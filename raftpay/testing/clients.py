@@ -28,6 +28,7 @@ class _Transport(asyncio.Transport):
     """Carries a client's requests to the in-memory ledger, which in turn sees this object as an RpcConnection."""
 
     caller, in_flight, sent_several, is_full = LOCAL, 0, False, False
+    is_lost = False
 
     def __init__(self, ledger: InMemoryLedger, connection: Connection) -> None:
         super().__init__()

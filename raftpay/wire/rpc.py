@@ -64,6 +64,8 @@ class PartialBatch:
 
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 METHOD_LENGTH_MAX: Final = 64
+# Nodes and clients give a large write the time to reach a majority at this rate. A second copy would be no faster.
+SLOW_LINK_BYTES_S: Final = 64 * 1024
 MESSAGE_ID_MAX: Final = 2**32 - 1
 # A msgpack.Unpacker never shrinks its buffer. If the buffer has grown past this size, the idle Unpacker is replaced.
 BORDER_BUFFER_BYTES: Final = 256 * 1024
@@ -100,6 +102,8 @@ class RpcRequest(Struct, array_like=True, tag=0, frozen=True):
 
 # The reason of a refusal that concerns only this request: it needs history that the node is still fetching.
 LACKS_HISTORY: Final = "history"
+# The reason of a refusal because the answer would come after the time that the request names.
+LACKS_TIME: Final = "deadline"
 
 
 class RpcError(Struct, frozen=True):
@@ -112,7 +116,7 @@ class RpcError(Struct, frozen=True):
     # With "not_leader", the leader's client address ("host:port") if it is known.
     leader: str | None = None
     # If the request can never succeed, `reason` is a fixed word that says why, and `field` names the invalid argument.
-    # Older releases send neither. A request that can succeed later has no reason, or LACKS_HISTORY.
+    # Older releases send neither. A request that can succeed later has no reason, or one of the above.
     reason: str = ""
     field: str = ""
     # If a change feed cursor was lost in a restore, this is the cursor and sequence number of the last surviving event.

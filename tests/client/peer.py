@@ -108,6 +108,7 @@ class Peer:
         self.arrivals: list[Arrival] = []
         self.connections: set[asyncio.Transport] = set()
         self.connections_made = 0
+        self.times_left_ms: list[int | None] = []
         # Ids in the order in which they took effect.
         self.created: list[str] = []
         self._known: set[str] = set()
@@ -167,6 +168,9 @@ class Peer:
             transport.write(encode_response(request.message_id, self.epoch))
             self._changed.set()
             return
+        method, _, left_ms = request.method.partition("@")
+        self.times_left_ms.append(int(left_ms) if left_ms else None)
+        request = msgspec.structs.replace(request, method=method)
         params = msgspec.msgpack.decode(request.params)
         if request.method in _EVENTS:
             params = [_EVENTS[request.method][0].decode(params[0]), *params[1:]]

@@ -104,3 +104,29 @@ def test_an_idle_client_that_had_to_give_way_stays_away_until_its_next_call_whic
             assert await client.update_account("a", {"tier": "gold"})
 
     run_unhurried(scenario())
+
+
+@pytest.mark.parametrize(("methods", "told"), [(("@",), [500, None]), ((), [None, None])])
+def test_a_short_deadline_is_told_to_a_node_that_understands_it(methods, told):
+    async def test(node, client):
+        node.epoch = Welcome(methods=methods)
+        await client.create_transfer(transfer("hasty"), deadline_s=0.5)
+        await client.create_transfer(transfer("patient"))
+
+        assert node.times_left_ms == told
+
+    run(test)
+
+
+def test_a_node_that_lacks_time_ends_only_the_hasty_call_of_a_shared_request():
+    async def test(node, client):
+        node.script.append(lambda one: asyncio.get_running_loop().call_later(0.12, one.refuse, "overloaded/deadline"))
+        patient = asyncio.create_task(client.create_transfer(transfer("patient")))
+        hasty = asyncio.create_task(client.create_transfer(transfer("hasty"), deadline_s=0.2))
+
+        with pytest.raises(NotCommitted, match="too busy"):
+            await hasty
+        assert await patient
+        assert node.batches() == [["patient", "hasty"], ["patient"]]
+
+    run(test)

@@ -22,6 +22,7 @@ class Collected:
     """An outlet that keeps what was sent."""
 
     is_full = False
+    is_lost = False
     in_flight = 1
     lineage: int | None = None
     last_write = None

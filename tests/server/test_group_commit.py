@@ -471,6 +471,44 @@ def test_what_waits_too_long_is_unavailable_before_the_log_and_unknown_in_it(run
     run_scenario(scenario)
 
 
+def test_a_queued_write_whose_caller_has_given_up_or_gone_is_not_logged(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(SLOW) as cluster:
+            leader = await cluster.leader()
+            group_commit = leader.service.group_commit
+            client, leaving = await cluster.client(leader), await cluster.client(leader)
+            group_commit.proposer.has_room = lambda: False
+            hasty = client.send("create_transfers@100", [payment("hasty")])
+            patient = client.send("create_transfers@60000", [payment("patient")])
+            leaving.send_transfers(payment("gone"))
+            await until(lambda: len(group_commit._queue) == 3)
+            leaving.writer.close()
+            await asyncio.sleep(0.6)
+            del group_commit.proposer.has_room
+            group_commit.flush_soon()
+
+            assert (await client.refusal_of(hasty))[0] == "overloaded"
+            await client.result(patient)
+            assert group_commit.proposer.answered_count == 1
+            assert (await client.refusal_of(client.send("status@soon")))[0] == "method_not_found"
+
+    run_scenario(scenario)
+
+
+def test_no_write_is_logged_behind_an_overdue_one(run_cluster: RunCluster) -> None:
+    settings = SLOW + "[limits]\nrequest_timeout_s = 0.1\n[commit]\ncommands_in_flight_max = 4\n"
+
+    async def scenario() -> None:
+        async with run_cluster(settings) as cluster:
+            client = await cluster.client(await cut_off_leader(cluster))
+
+            codes = [(await client.refusal_of(client.send_transfers(payment("t0"))))[0] for _ in range(2)]
+
+            assert codes == ["unknown", "unavailable"]
+
+    run_scenario(scenario)
+
+
 def test_a_write_that_timed_out_may_still_take_effect_and_its_retry_tells(run_cluster: RunCluster) -> None:
     settings = SLOW + "[limits]\nrequest_timeout_s = 0.2\n"
 

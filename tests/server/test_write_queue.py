@@ -109,7 +109,7 @@ def test_what_has_waited_too_long_is_taken_out_wherever_it_stands(queue: WriteQu
         put(queue, one, FULL, number=number, deadline=deadline)
     put(queue, other, 1, deadline=4.0)
 
-    due = queue.take_due(2.0)
+    due = queue.take_if(lambda write: write.deadline <= 2.0)
 
     assert [write.call.message_id for write in due] == [1, 2]
     assert queue.next_deadline == 3.0

@@ -19,7 +19,7 @@ from raftpay.errors import (
     TooLargeError,
 )
 from raftpay.server.rpc.callers import Caller
-from raftpay.wire.rpc import LACKS_HISTORY
+from raftpay.wire.rpc import LACKS_HISTORY, LACKS_TIME
 
 # The following error codes all mean that the request had no effect.
 NOT_LEADER: Final = "not_leader"
@@ -40,6 +40,9 @@ WRITE_LACKS_HISTORY: Final = f"{OVERLOADED}/{LACKS_HISTORY}"
 QUERY_LACKS_HISTORY: Final = f"{UNAVAILABLE}/{LACKS_HISTORY}"
 # With this code the request may have taken effect, or still may.
 UNKNOWN: Final = "unknown"
+
+# The code and the message of a refusal.
+TOO_LATE: Final = (f"{OVERLOADED}/{LACKS_TIME}", "this node is too busy to answer in time; nothing was written")
 
 
 class CallerConnection(Protocol):
@@ -66,6 +69,9 @@ class CallerConnection(Protocol):
     last_write: "Call | None"
     """This is the client's most recent write that was queued for the log."""
 
+    is_lost: bool
+    """True once the connection is closed, so that no reply can reach the client."""
+
     @property
     def is_full(self) -> bool:
         """Return whether this client has so many unread replies that its queries should be refused."""
@@ -84,6 +90,11 @@ class Call(Protocol):
     @property
     def message_id(self) -> int:
         """Return the id that the client gave this request."""
+        ...
+
+    @property
+    def gives_up_s(self) -> float:
+        """Return the loop time after which the caller no longer waits, or infinity if it has not said."""
         ...
 
     @property
@@ -113,6 +124,7 @@ class CallProxy:
 
     def __init__(self, call: Call) -> None:
         self._call = call
+        self.gives_up_s = call.gives_up_s
         self.connection, self.caller, self.size_bytes = call.connection, call.caller, call.size_bytes
         self.message_id, self.is_open, self.is_refused = call.message_id, True, False
 

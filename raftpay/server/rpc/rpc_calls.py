@@ -6,6 +6,7 @@ A batch of events is never decoded and re-encoded: its bytes are checked once an
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -44,6 +45,7 @@ class RpcCall:
         "_refused",
         "caller",
         "connection",
+        "gives_up_s",
         "is_open",
         "is_refused",
         "message_id",
@@ -62,6 +64,7 @@ class RpcCall:
         self.connection, self.caller = connection, connection.caller
         self.message_id, self.size_bytes = message_id, size_bytes
         self.is_open, self.is_refused = True, False
+        self.gives_up_s = inf
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         """Send the reply, or an error if the encoded reply is longer than `size_bytes_max`."""

@@ -16,6 +16,7 @@ from raftpay.errors import ProtocolError
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.protocol import Operations
+from raftpay.protocol.recovery import TIME_LEFT
 from raftpay.server.payment_priority import REST_S_MAX, PaymentPriority
 from raftpay.server.rpc.callers import (
     LOCAL,
@@ -24,7 +25,7 @@ from raftpay.server.rpc.callers import (
     Caller,
     known_client,
 )
-from raftpay.server.rpc.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, Call
+from raftpay.server.rpc.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, TOO_LATE, Call
 from raftpay.server.rpc.rpc_calls import BeginRequest, RpcCall, begin_request
 from raftpay.server.rpc.slow_clients import CHECK_INTERVAL_S, SlowClientGuard
 from raftpay.wire.fair_share import LoopTimeBudget
@@ -80,6 +81,9 @@ class _Connection(asyncio.Protocol):
         self.caller = LOCAL
         # Received bytes that are not decoded yet, because the caller has used up its share of the event loop's time.
         self._unread = b""
+        # When the latest bytes arrived. A caller's time counts from here, so it never ends too early.
+        self._received_s = 0.0
+        self.is_lost = False
         # The requests that are decoded, and wait because the client has too many requests in flight.
         self._backlog: deque[RpcMessage] = deque()
         self.in_flight = 0
@@ -165,6 +169,7 @@ class _Connection(asyncio.Protocol):
             self.hang_up(PROTOCOL, f"more than {LOG_IN_BYTES_MAX} bytes came before a token: log in first")
             return
         self._unread += data
+        self._received_s = self._loop.time()
         if len(data) >= BULK_BYTES:
             self._is_throttled = True
             self._server.rest(self)
@@ -188,6 +193,7 @@ class _Connection(asyncio.Protocol):
         self._start_requests()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self.is_lost = True
         self._is_closing = True
         self._backlog.clear()
         self._drop_responses()
@@ -272,7 +278,14 @@ class _Connection(asyncio.Protocol):
         self.in_flight += 1
         self._is_beginning, self._rests_until_s = True, None
         call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
-        begin_request(self._server.begin, call, message)
+        method, _, left_ms = message.method.partition(TIME_LEFT)
+        if left_ms.isdecimal():
+            call.gives_up_s = self._received_s + int(left_ms) / 1000
+            message = RpcRequest(message.message_id, method, message.params)
+        if left_ms and call.gives_up_s < self._loop.time():
+            call.refuse(*TOO_LATE)
+        else:
+            begin_request(self._server.begin, call, message)
         self._is_beginning = False
 
     def _log_forbidden(self, caller: Caller, reason: str) -> None:

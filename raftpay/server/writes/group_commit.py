@@ -3,9 +3,11 @@
 A write first passes the stages of admission.py. It then waits in one queue that all connections share (write_queue.py),
 and this module decides when it leaves. In this order:
 
-1. Room: the queue refuses a write that does not fit, and one that has waited for `request_timeout_s`.
+1. Room: the queue refuses a write that does not fit, and one that has waited for `request_timeout_s`, or whose
+   caller will have given up before it is committed.
 2. Throttle: the expensive writes of some callers stay in the queue for now (`WriteThrottle`).
-3. The log must have room for another command. It must have none in flight if the history gate has to check again.
+3. The log must have room for another command. It must have none in flight if the history gate has to check again,
+   and none that is overdue, whose callers may have sent the same writes again.
 4. Pause: while sealing is behind, only a few small writes go.
 5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
 6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
@@ -18,6 +20,7 @@ outcome. A write's deadline begins in this queue, so its time in admission.py do
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import Final
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
@@ -31,6 +34,7 @@ from raftpay.server.rpc.calls import (
     DISK_FULL,
     OVERLOADED,
     TOO_LARGE,
+    TOO_LATE,
     UNAVAILABLE,
     UNKNOWN,
     UNSUPPORTED,
@@ -43,6 +47,7 @@ from raftpay.server.writes.expiry_sweeper import ExpirySweeper
 from raftpay.server.writes.proposer import CommandProposer
 from raftpay.server.writes.requests import CheckedRequest, with_caller
 from raftpay.server.writes.write_queue import QueuedWrite, WriteQueue, WriteThrottle
+from raftpay.wire.rpc import SLOW_LINK_BYTES_S
 
 # A request counts as small if this many requests of its size fit into one command.
 SMALL_PER_COMMAND: Final = 8
@@ -52,6 +57,8 @@ OVERTAKING_MAX: Final = 8
 _DEADLINE_INTERVAL_S: Final = 0.02
 # While WriteThrottle holds back requests, they are checked again at this interval.
 _THROTTLE_INTERVAL_S: Final = 0.02
+# A write whose connection is closed is still logged within this time, because a script may send one and exit.
+_LOST_WAIT_S: Final = 0.5
 
 STOPPING: Final = "this node is stopping; nothing was written, use another one"
 OUT_OF_TURN: Final = (
@@ -74,7 +81,8 @@ NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by t
 class WriteDeadlines:
     """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log.
 
-    `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present.
+    `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present. A write in the
+    log also gets the time in which a slow link carries what is in flight.
     """
 
     def __init__(
@@ -113,12 +121,14 @@ class WriteDeadlines:
         now = self._loop.time() - extra_s
         limit = f"{self._timeout_s} s (request_timeout_s)"
         deadlines: list[float] = []
+        size_bytes = sum(write.request.size_bytes for batch in self._proposer.in_flight.values() for write in batch)
+        carrying_s = size_bytes / SLOW_LINK_BYTES_S
         for write in self._proposer.unanswered_writes():
-            if write.deadline > now:
-                deadlines.append(write.deadline)
+            if write.deadline + carrying_s > now:
+                deadlines.append(write.deadline + carrying_s)
             else:
                 write.call.refuse(UNKNOWN, f"in the log, but not committed within {limit}; it may still be")
-        for write in self._queue.take_due(now):
+        for write in self._queue.take_if(lambda queued: queued.deadline <= now):
             write.call.refuse(UNAVAILABLE, f"waited {limit} for its place in the log; nothing was written")
         if (next_deadline := self._queue.next_deadline) is not None:
             deadlines.append(next_deadline)
@@ -168,6 +178,8 @@ class GroupCommit:
         self._pause_events = 0
         # How many commands of small requests have overtaken a waiting large request in a row.
         self._overtaking_count = 0
+        # How long the last command took. With several in flight this is too little, which refuses fewer writes.
+        self._command_s = 0.0
         self._is_flush_due = False
         # True if a single client seems to be writing. Its next request is proposed at once, without waiting for others.
         self._is_lone_caller = False
@@ -274,11 +286,17 @@ class GroupCommit:
     def _propose_waiting(self) -> None:
         """Propose batches until the limit on commands in flight is reached. Raises like `check_writable`."""
         queue = self._queue
+        if self.proposer.has_room():
+            # These go first, so that they take neither room in a batch nor the turn of a large request.
+            for write in queue.take_if(self._is_too_late):
+                write.call.refuse(*TOO_LATE)
         queue.held = self.pacing.held(queue)
         if queue.held and self._throttle_timer is None:
             self._throttle_timer = self._loop.call_later(_THROTTLE_INTERVAL_S, self._on_throttle_timer)
         while queue.has_due and self.proposer.has_room():
-            if self.proposer.in_flight and self._history_gate.needs_second_check(queue):
+            if self.proposer.in_flight and (
+                self._history_gate.needs_second_check(queue) or self.deadlines.has_overdue_command
+            ):
                 return
             if self._pause_timer is not None:
                 if self._pause_events:
@@ -323,10 +341,22 @@ class GroupCommit:
             return False
         return True
 
+    def _is_too_late(self, write: QueuedWrite) -> bool:
+        """Return whether a write has waited so long that its caller would not get the answer."""
+        if write.call.gives_up_s == inf and not write.call.connection.is_lost:
+            return False
+        now_s = self._loop.time()
+        waited_s = now_s - (write.deadline - self._limits.request_timeout_s)
+        if write.call.connection.is_lost:
+            return waited_s > _LOST_WAIT_S
+        # A write that did not wait is always tried. Otherwise one slow command could make the node refuse for ever.
+        return now_s + min(waited_s, self._command_s) > write.call.gives_up_s
+
     def _on_finished(self, batch: list[QueuedWrite], is_applied: bool) -> None:
         if is_applied and batch:
             now_s = self._loop.time()
-            took_s = now_s - self.proposer.last_proposed_s - self._raft.round_trip_us / 1e6
+            self._command_s = now_s - self.proposer.last_proposed_s
+            took_s = self._command_s - self._raft.round_trip_us / 1e6
             self.pacing.ended(batch, took_s)
             self._raft.health.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
         self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count

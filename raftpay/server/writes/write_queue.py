@@ -185,14 +185,14 @@ class WriteQueue:
         self._writes = left
         return batch
 
-    def take_due(self, now_s: float) -> list[QueuedWrite]:
-        """Remove and return the requests whose deadline has passed."""
-        due = [write for write in self._writes if write.deadline <= now_s]
-        if due:
-            self._writes = deque(write for write in self._writes if write.deadline > now_s)
-            for write in due:
+    def take_if(self, is_taken: Callable[[QueuedWrite], bool]) -> Iterable[QueuedWrite]:
+        """Remove and return the requests for which `is_taken` is true."""
+        taken = dict.fromkeys(filter(is_taken, self._writes))
+        if taken:
+            self._writes = deque(write for write in self._writes if write not in taken)
+            for write in taken:
                 self._release(write)
-        return due
+        return taken
 
     def take_all(self) -> list[QueuedWrite]:
         writes, self._writes = list(self._writes), deque()

@@ -257,6 +257,7 @@ class _Write(RpcCall):
 
     def __init__(self, call: RpcCall, history: RequestHistory, attempt: Attempt) -> None:
         super().__init__(call.connection, call.message_id, call.size_bytes)
+        self.gives_up_s = call.gives_up_s
         self._history, self._attempt = history, attempt
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
