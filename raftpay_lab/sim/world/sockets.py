@@ -96,6 +96,8 @@ class Socket(asyncio.Transport):
     def connect(self, protocol: asyncio.Protocol) -> None:
         """Attach an asyncio protocol to this socket. Call this on the loop of the process that owns the socket."""
         self._protocol = protocol
+        if self.host.listener is not None:
+            self.host.loop.spend(self._net.handshake_s)
         protocol.connection_made(self)
 
     def arrive(self, packet: list[bytes]) -> None:
@@ -118,6 +120,8 @@ class Socket(asyncio.Transport):
         if self._unread:
             data, self._unread = b"".join([*self._unread, data]), []
         if data:
+            if self.host.listener is not None:
+                self.host.loop.spend(self._net.read_s)
             self._protocol.data_received(data)
 
     def _lose(self, error: Exception | None) -> None:
@@ -143,6 +147,9 @@ class Sockets:
         self.schedule, self._rng = schedule, rng
         # The shortest and the longest one-way delay of a packet.
         self.delays_s = WAY_S
+        # The time that a node spends on each new connection, and on each read from one.
+        self.handshake_s = 0.0
+        self.read_s = 0.0
         self._listening: dict[str, SocketHost] = {}
         # The addresses of machines without power, which neither accept nor refuse a connection.
         self._dark: set[str] = set()
