@@ -14,8 +14,7 @@ import sys
 import sysconfig
 import tempfile
 import tomllib
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -61,9 +60,12 @@ def build(root: Path) -> list[Path]:
         try:
             compiler = compiler_command()
             names = ", ".join(source.name for source in outdated)
-            print(f"Compiling {names} with {compiler[0]}. This can take a minute.", file=sys.stderr)
+            print(f"Compiling {names} with {compiler[0]}. This can take a minute or two.", file=sys.stderr)
             with ThreadPoolExecutor(os.cpu_count()) as threads:
-                list(threads.map(partial(compile_module, compiler), outdated))
+                jobs = {threads.submit(compile_module, compiler, source): source for source in outdated}
+                for count, job in enumerate(as_completed(jobs), 1):
+                    job.result()
+                    print(f"[{count}/{len(jobs)}] Compiled {jobs[job].name}.", file=sys.stderr)
         except (OSError, subprocess.CalledProcessError) as error:
             for source in filter(is_outdated, outdated):
                 source.with_suffix(SUFFIX).unlink(missing_ok=True)
