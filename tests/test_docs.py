@@ -42,6 +42,15 @@ SOURCES: Final = [
     ROOT / "cluster.example.toml",
 ]
 JSON_PAGE: Final = ROOT / "docs/reference/json.md"
+# What a newcomer types, in the order of the table of contents. tests/systemd does the same for an operator's pages.
+FIRST_PAGES: Final = [
+    ROOT / "README.md",
+    ROOT / "docs/start.md",
+    *(
+        ROOT / f"docs/develop/{name}.md"
+        for name in ("http", "python", "ledger", "outbox", "testing", "cards", "month-end", "recipes", "events")
+    ),
+]
 # Messages, alerts and deployment files of past releases name these, so they must keep leading somewhere.
 RELEASED_GUIDES: Final = [
     "docs/deploy.md",
@@ -315,42 +324,65 @@ def test_the_fragments_of_a_page_compile(page: Path) -> None:
         assert compile(block, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
+def test_the_recipes_are_shown_as_they_are_in_their_file() -> None:
+    shown = blocks(ROOT / "docs/develop/recipes.md", "py")
+
+    assert shown
+    assert [block for block in shown if block not in (ROOT / "examples/recipes.py").read_text()] == []
+
+
+def check_program(page: Path, folder: Path) -> None:
+    program = "\n".join(blocks(page, "python"))
+
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, cwd=folder)
+
+    assert (done.stdout.splitlines(), done.stderr) == (PRINTED.findall(program), ""), name_of(page)
+
+
+def check_shell_line(line: str, folder: Path, assignments: str) -> None:
+    """A comment says if a command exits with another code than 0, and in quotes what it prints."""
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    script = assignments + line.replace("curl ", "curl --fail-with-body --noproxy '*' ")
+
+    done = subprocess.run(script, shell=True, capture_output=True, text=True, cwd=folder, env=environment)
+
+    comment = line.partition("  # ")[2]
+    said = f"{line}\n{done.stdout}{done.stderr}"
+    assert [done.returncode] == ([int(code) for code in re.findall(r"exits with (\d)", comment)] or [0]), said
+    assert all(text in done.stdout + done.stderr for text in re.findall(r'"([^"]+)"', comment)), said
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")], ids=name_of)
 def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCluster, tmp_path: Path) -> None:
-    program = "\n".join(blocks(page, "python"))
     # Where `raftpay up` would have made it.
     (tmp_path / "raftpay-data").symlink_to(cluster.directory)
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
 
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, cwd=tmp_path)
-
-    assert (done.stdout.splitlines(), done.stderr) == (PRINTED.findall(program), "")
+    check_program(page, tmp_path)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "page", [ROOT / "README.md", ROOT / "docs/start.md", ROOT / "docs/develop/http.md"], ids=name_of
-)
-def test_the_shell_commands_of_a_first_hour_run(page: Path, tmp_path: Path) -> None:
-    """A comment says if a command exits with another code than 0, and in quotes what it prints."""
-    shown = [line for block in blocks(page, "sh") for line in block.replace("\\\n", "").splitlines()]
-    lines = [line for line in shown if line.startswith(("raftpay ", "curl ")) and "serve" not in line]
-    address = "".join(f"{line.partition('  # ')[0]}; " for line in shown if line.startswith("API="))
-    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-
-    def run(line: str) -> subprocess.CompletedProcess[str]:
-        line = line.replace("curl ", f"{address}curl --fail-with-body --noproxy '*' ")
-        return subprocess.run(line, shell=True, capture_output=True, text=True, cwd=tmp_path, env=environment)
-
-    assert lines
+def test_the_first_pages_work_one_after_another_in_one_folder(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    address = ""
+    visited = set()
     try:
-        for line in lines:
-            done, comment = run(line), line.partition("  # ")[2]
-            said = f"{line}\n{done.stdout}{done.stderr}"
-            assert [done.returncode] == ([int(code) for code in re.findall(r"exits with (\d)", comment)] or [0]), said
-            assert all(text in done.stdout + done.stderr for text in re.findall(r'"([^"]+)"', comment)), said
+        for page in FIRST_PAGES:
+            for block in blocks(page, "sh", "python"):
+                if block in blocks(page, "python")[:1]:
+                    check_program(page, tmp_path)
+                    visited.add(page)
+                for line in block.replace("\\\n", "").splitlines():
+                    if line.startswith("API="):
+                        address = f"{line}\n"
+                    elif line.startswith(("raftpay ", "curl ")):
+                        check_shell_line(line, tmp_path, address)
+                        visited.add(page)
     finally:
-        run("raftpay down")
+        subprocess.run([sys.executable, "-m", "raftpay_cli", "down"], cwd=tmp_path, capture_output=True)
+
+    assert visited == set(FIRST_PAGES)
 
 
 def test_the_loop_that_pays_an_order_ends_if_the_ledger_is_restored_meanwhile() -> None:
