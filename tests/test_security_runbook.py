@@ -1,6 +1,7 @@
 """Rehearses "Something is stolen" in docs/runbook.md: its own command lines, on real nodes."""
 
 import json
+import re
 import shlex
 import shutil
 import signal
@@ -22,10 +23,13 @@ RUNBOOK = Path(__file__).resolve().parent.parent / "docs/runbook.md"
 
 
 def lines_of(heading: str, **placeholders: object) -> list[str]:
-    block = RUNBOOK.read_text().partition(f"### {heading}\n")[2].split("```")[1]
+    section = RUNBOOK.read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    script = "".join(re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)).replace("\\\n", "")
+    script = script.replace("sudo /opt/raftpay/bin/", "").replace("/var/lib/raftpay/data-n1", "DIR")
     for name, value in placeholders.items():
-        block = block.replace(name, str(value))
-    return block.splitlines()[1:]
+        script = script.replace(name, str(value))
+    assert script, f"the runbook has no commands under {heading!r}"
+    return [line.strip() for line in script.splitlines()]
 
 
 def attempt(line: str) -> Result:
