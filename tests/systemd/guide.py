@@ -8,12 +8,13 @@ from tests.test_docs import ROOT, blocks
 # Not below /mnt/backup or /run, where the unit lets a node write anyway.
 BACKUP: Final = Path("/var/local/pay")
 NODES: Final = ("n1", "n3", "n4")
+PAGES: Final = (*ROOT.glob("docs/operate/*.md"), ROOT / "docs/recover/restore.md", ROOT / "docs/runbook.md")
 
 
 def commands(marker: str, *changes: tuple[str, str]) -> str:
-    """The one shell block in docs/operate that has this marker. Each change is a text, and what replaces it."""
-    found = [block for page in ROOT.glob("docs/operate/*.md") for block in blocks(page, "sh") if marker in block]
-    assert len(found) == 1, f"{len(found)} shell blocks in docs/operate have {marker!r}, and the test needs one"
+    """The one shell block of PAGES that has this marker. Each change is a text, and what replaces it."""
+    found = [block for page in PAGES for block in blocks(page, "sh") if marker in block]
+    assert len(found) == 1, f"{len(found)} shell blocks of the manual have {marker!r}, and the test needs one"
     (text,) = found
     for old, new in changes:
         assert old in text, f"the block with {marker!r} no longer has {old!r}"
@@ -59,3 +60,48 @@ def renew(node: str) -> str:
 
 def upgrade(node: str) -> str:
     return for_node(commands("--find-links dist"), node)
+
+
+def offer_old_wheel(node: str, wheel: str) -> str:
+    return for_node(commands("scp OLD_WHEEL", ("OLD_WHEEL", wheel)), node)
+
+
+def access_page() -> str:
+    return "".join(blocks(ROOT / "docs/operate/access.md", "sh")).replace(" n2", "")
+
+
+def backup_upkeep() -> str:
+    return commands("backup status --from", ("URL", BACKUP.as_uri())) + commands("backup expire --from", _FOLDER)
+
+
+def rebuild_n3() -> str:
+    return commands("node rebuild --config /var/lib/raftpay/cluster.toml --name n3")
+
+
+def pause() -> str:
+    return commands('maintenance --for 2h --reason "new kernel"')
+
+
+def quota_queries() -> str:
+    return commands("count(*) FROM accounts")
+
+
+def set_up_verify_host(wheel: str) -> str:
+    for_a_bucket = ("install -m 600 backup.env", "#")
+    return commands("--now raftpay-verify.timer", ("WHEEL", wheel), ("URL", BACKUP.as_uri()), for_a_bucket)
+
+
+def move_data_aside(node: str) -> str:
+    return for_node(commands("data-n1 /var/lib/raftpay/n1-old"), node)
+
+
+def fetch_old_data(node: str) -> str:
+    return for_node(commands("scp -rp host1:n1-old"), node)
+
+
+def restore() -> str:
+    return commands("restore --from URL --identity backup.identity --dry-run", ("URL", BACKUP.as_uri()))
+
+
+def copy_restored_data(node: str) -> str:
+    return for_node(commands("scp -rp data-n1"), node)

@@ -23,7 +23,7 @@ from tests.hosts import NETWORK, Hosts
 from tests.releases.table import RELEASES
 from tests.systemd import guide
 from tests.systemd.application import Payer, Receiver
-from tests.systemd.debian import run
+from tests.systemd.debian import ROOT, run
 from tests.systemd.guide import NODES, host_of
 from tests.systemd.machines import Machine, make_ssh
 
@@ -31,6 +31,7 @@ DEADLINE_S: Final = 180
 GATEWAYS: Final = ("n1", "n3")
 DESK: Final = f"{NETWORK}1"
 SHOP: Final = "shop.example"
+VERIFY_HOST: Final = "verify"
 
 
 def until(condition: Callable[[], object], what: str) -> None:
@@ -57,10 +58,11 @@ def do(script: str, folder: Path) -> str:
 class Story:
     """Each public method is a chapter. They follow each other in the order of `main`."""
 
-    def __init__(self, folder: Path, machines: dict[str, Machine]) -> None:
+    def __init__(self, folder: Path, machines: dict[str, Machine], verify_host: Machine) -> None:
         self._folder = folder
         self._site = folder / "pay"
         self._machines = machines
+        self._verify_host = verify_host
         do(guide.init(), folder)
         secret = (self._site / "webhook.secret").read_text()
         self._receiver = Receiver(DESK, folder / "shop/gateway-shop.crt", secret)
@@ -86,6 +88,35 @@ class Story:
         assert {(one["version"], one["is_compiled"]) for one in self._statuses()} == {(raftpay.__version__, True)}
         assert raftpay.__version__ in run("ssh", host_of("n1"), "raftpay --version")
         assert "3 of 3 nodes up" in run("ssh", host_of("n1"), guide.status_on_a_host())
+
+    def go_back(self) -> None:
+        for node, machine in self._machines.items():
+            do(guide.offer_old_wheel(node, "last/*.whl"), self._folder)
+            print(machine.sudo(guide.upgrade(node)))
+            self.wait_for_payments()
+        assert {status["version"] for status in self._statuses()} == {RELEASES[-1].hold}
+
+    def follow_the_pages_after_deploy(self) -> None:
+        """The payer uses the token of deploy.md, so the story ends here if a later page revokes that."""
+        do(guide.access_page() + guide.backup_upkeep(), self._site)
+        print(run("ssh", host_of("n3"), f"set -e\n{guide.rebuild_n3()}"))
+        self._wait_until_ready("n3")
+        do(guide.pause(), self._site)
+
+    def find_who_fills_a_quota(self) -> None:
+        assert re.search(r"shop\W+2\b", run("ssh", host_of("n1"), f"set -e\n{guide.quota_queries()}"))
+
+    def verify_on_another_host(self) -> None:
+        host = self._verify_host
+        host.power_on()
+        until(host.is_up, "the verify host is up")
+        (wheel,) = self._folder.glob("present/*.whl")
+        run("scp", "-rp", wheel, ROOT / "deploy", self._site / "backup.identity", f"{host.name}:")
+        # Its last command waits for the first test, and fails with it.
+        host.sudo(guide.set_up_verify_host(wheel.name))
+        print(host.sudo("journalctl --unit raftpay-verify"))
+        assert host.sudo("systemctl is-active raftpay-verify.timer") == "active"
+        host.cut_power()
 
     def renew_certificates(self) -> None:
         before = [self._of_unit(node, "MainPID") for node in NODES]
@@ -135,9 +166,7 @@ class Story:
     def count(self) -> None:
         self._payer.stop()
         paid = self._payer.acknowledged
-        config = load(self._site / "cluster.toml")
-        with Client(config.client_addresses, certificate=config.certificate, deadline_s=DEADLINE_S) as client:
-            assert [transfer.id for transfer in client.iter_transfers(TransferQuery(currency="EUR"))] == paid
+        assert self._payments_in_the_ledger() == paid
         until(lambda: paid[-1] in self._receiver.cursors, "the last webhook arrives")
         assert {payment: len(cursors) for payment, cursors in self._receiver.cursors.items()} == dict.fromkeys(paid, 1)
         assert self._payer.repeats, "no fault reached the application"
@@ -145,6 +174,24 @@ class Story:
         for machine in self._machines.values():
             assert machine.sudo("systemctl list-units --no-legend --state=failed,activating 'raftpay*'") == ""
         print(f"{len(paid)} payments, {self._payer.repeats} repeated requests")
+
+    def restore(self) -> None:
+        for step in (guide.move_data_aside, guide.fetch_old_data):
+            for node in NODES:
+                do(step(node), self._site)
+        do(guide.restore(), self._site)
+        for node in NODES:
+            do(guide.copy_restored_data(node), self._site)
+        until(lambda: shell("raftpay open --yes", self._site).returncode == 0, "the restored ledger opens")
+        old = " ".join(f"--old {node}-old" for node in NODES)
+        do(f"raftpay reconcile {old} --apply --yes\nraftpay admit --yes", self._site)
+        self._wait_until_ready(*NODES)
+        assert self._payments_in_the_ledger() == self._payer.acknowledged
+
+    def _payments_in_the_ledger(self) -> list[str]:
+        config = load(self._site / "cluster.toml")
+        with Client(config.client_addresses, certificate=config.certificate, deadline_s=DEADLINE_S) as client:
+            return [transfer.id for transfer in client.iter_transfers(TransferQuery(currency="EUR"))]
 
     def _offer_wheels(self, release: str) -> None:
         shutil.rmtree(self._folder / "dist", ignore_errors=True)
@@ -189,18 +236,23 @@ def main(folder: Path, cgroups: list[Path]) -> None:
     os.environ["PATH"] = os.pathsep.join([str(folder / "ssh"), str(Path(sys.executable).parent), os.environ["PATH"]])
     (folder / "shop").mkdir()
     make_gateway_certificate("shop", folder / "shop", "shop", [SHOP])
+    hosts = [*map(host_of, NODES), VERIFY_HOST]
     # It is never left: everything ends with process 1.
-    network = Hosts([host_of(node) for node in NODES], folder).__enter__()
+    network = Hosts(hosts, folder).__enter__()
     names = f"{Path('/etc/hosts').read_text()}{DESK} {SHOP}\n"
-    machines = {}
-    for node in NODES:
-        machines[node] = Machine(host_of(node), folder / host_of(node), network, cgroups, guide.BACKUP.parent)
-        machines[node].provision(login_key, folder / "shop/gateways-ca.crt", names)
-    story = Story(folder, machines)
+    machines = {host: Machine(host, folder / host, network, cgroups, guide.BACKUP.parent) for host in hosts}
+    for machine in machines.values():
+        machine.provision(login_key, folder / "shop/gateways-ca.crt", names)
+    story = Story(folder, {node: machines[host_of(node)] for node in NODES}, machines[VERIFY_HOST])
     started_s = time.monotonic()
     for chapter in (
         story.install_the_last_release,
         story.upgrade,
+        story.go_back,
+        story.upgrade,
+        story.follow_the_pages_after_deploy,
+        story.find_who_fills_a_quota,
+        story.verify_on_another_host,
         story.renew_certificates,
         story.lose_a_volume,
         story.reboot_the_leader,
@@ -211,6 +263,7 @@ def main(folder: Path, cgroups: list[Path]) -> None:
         chapter()
         story.wait_for_payments()
     story.count()
+    story.restore()
 
 
 if __name__ == "__main__":

@@ -32,7 +32,12 @@ def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
     assert "for n in 1 3 4;" in guide.install(*guide.NODES)
     assert "host3" in guide.renew("n3")
     assert "raftpay@n3" in guide.upgrade("n3")
-    assert all([guide.bootstrap(), guide.check(), guide.status_on_a_host()])
+    assert all([guide.bootstrap(), guide.check(), guide.status_on_a_host(), guide.quota_queries(), guide.restore()])
+    assert all([guide.access_page(), guide.backup_upkeep(), guide.rebuild_n3(), guide.pause()])
+    assert "old.whl host3:" in guide.offer_old_wheel("n3", "old.whl")
+    assert "new.whl[server]" in guide.set_up_verify_host("new.whl")
+    for step in (guide.move_data_aside, guide.fetch_old_data, guide.copy_restored_data):
+        assert "host3" in step("n3")
 
 
 def test_a_site_under_systemd_keeps_each_payment_once_through_upkeep_and_faults(
