@@ -207,9 +207,9 @@ def _next_steps(directory: Path, *, ending: str) -> str:
         lines.append(f"  export RAFTPAY_CONFIG={shlex.quote(str(directory / CONFIG_NAME))}")
     lines += [
         "  raftpay status",
-        "  raftpay account create bank EUR",
-        "  raftpay account create alice EUR",
-        "  raftpay transfer bank alice 12.34",
+        "  raftpay account create mint EUR",
+        "  raftpay account create zoe EUR",
+        "  raftpay transfer mint zoe 12.34",
         "  raftpay local kill leader",
         "  raftpay local logs",
         ending,

@@ -120,7 +120,7 @@ def test_up_says_where_everything_is_and_ctrl_c_stops_it() -> None:
 
     assert up.ready["leader"] in ("n1", "n2", "n3")
     assert [Path(node["log"]).name for node in up.ready["nodes"]] == ["n1.log", "n2.log", "n3.log"]
-    assert "raftpay transfer bank alice 12.34" in advice
+    assert "raftpay transfer mint zoe 12.34" in advice
     assert status.returncode == ExitCode.OK
     assert json.loads(status.stdout)["leader"] == up.ready["leader"]
     assert again.returncode == ExitCode.NODE_FAILED
