@@ -14,6 +14,36 @@ from hypothesis import HealthCheck, settings
 from raftpay.local.cluster import LocalCluster
 from tests.scripted_s3 import ScriptedS3, keep_s3_clients_local
 
+# A failed assertion in these shared modules shows its values, as one in a test does.
+pytest.register_assert_rewrite(
+    "tests.admin.spoken_nodes",
+    "tests.backup.paying",
+    "tests.cli.cluster.up_process",
+    "tests.cli.payments.commands",
+    "tests.failover.commands",
+    "tests.failover.lazy_restores",
+    "tests.failover.standby_pair",
+    "tests.faults.file_damage",
+    "tests.history.sealed_on_disk",
+    "tests.history.side_by_side",
+    "tests.lab.drills.commands",
+    "tests.lab.sim.armed_sites",
+    "tests.ledger.business_days",
+    "tests.ledger.change_pages",
+    "tests.ledger.window_pair",
+    "tests.payments.iso20022.back_office",
+    "tests.payments.sample_file",
+    "tests.raft.group_steps",
+    "tests.raft.loopback_peers",
+    "tests.replica.table_node",
+    "tests.server.fake_connections",
+    "tests.server.rotting_files",
+    "tests.server.sealed_history",
+    "tests.server.tls_cluster",
+    "tests.server.wiped_node",
+    "tests.storage.sample_snapshots",
+)
+
 pytest_plugins = ["tests.tiers", "tests.server.fixtures", "tests.backup.s3_server"]
 
 # When all stop at once nobody is left to hand leadership to; the leader need not look for long.

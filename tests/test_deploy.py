@@ -12,10 +12,9 @@ import pytest
 import yaml
 
 from raftpay_cli.root import root
-from tests.cli.test_root import raftpay
+from tests.cli.command_tree import raftpay
 from tests.hosts import are_permitted, command_inside
-
-ROOT = Path(__file__).resolve().parent.parent
+from tests.manual import ROOT
 
 
 @pytest.mark.long

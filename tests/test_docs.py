@@ -11,10 +11,8 @@ import re
 import shlex
 import subprocess
 import sys
-import textwrap
 import tomllib
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,13 +26,13 @@ from raftpay.relay import endpoints
 from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
+from tests.manual import ROOT, anchors, blocks, prose
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.reference.cli import ENVIRONMENT
 from tests.reference.pages import GENERATORS, generated
 
 cluster = own_cluster
 
-ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 SOURCES: Final = [
     *(path for folder in ("raftpay", "raftpay_lab", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
@@ -105,7 +103,6 @@ RELEASED_RUNBOOK_ANCHORS: Final = {
     "slow-link",
     "starved-cpu",
 }
-BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
 CALL: Final = re.compile(
@@ -117,25 +114,8 @@ def name_of(page: Path) -> str:
     return str(page.relative_to(ROOT))
 
 
-def blocks(page: Path, *languages: str) -> list[str]:
-    return [textwrap.dedent(text) for language, text in BLOCK.findall(page.read_text()) if language in languages]
-
-
-@cache
-def prose(page: Path) -> str:
-    return BLOCK.sub("", page.read_text())
-
-
 def inline_code(page: Path) -> list[str]:
     return [" ".join(code.replace("\\|", "|").split()) for code in re.findall(r"`([^`]+)`", prose(page))]
-
-
-@cache
-def anchors(page: Path) -> set[str]:
-    """As GitHub makes them of the headings, and those that are written out."""
-    written = set(re.findall(r'<a id="([\w-]+)">', prose(page)))
-    headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | written
 
 
 def links(page: Path) -> list[str]:

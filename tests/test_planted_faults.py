@@ -14,7 +14,6 @@ The other checks have their planted faults beside their tests:
 | the simulator's invariants | raftpay_lab/sim/mutations/ |
 """
 
-import asyncio
 import json
 
 import pytest
@@ -24,7 +23,6 @@ from msgspec.structs import replace
 from raftpay import Account, Client, Transfer
 from raftpay.admin.discovery import ClusterSurvey
 from raftpay.backup.repository import open_backups
-from raftpay.config import load
 from raftpay.errors import CorruptionError
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.ledger import Ledger
@@ -36,8 +34,7 @@ from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.verification import verify_ledger
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
-from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
-from tests.server.test_recovery_operations import running
+from tests.unbalanced_cluster import with_money_from_nowhere
 
 cluster = own_cluster
 
@@ -52,25 +49,6 @@ def raftpay(*words):
 
 def failed(report):
     return [one["claim"] for one in report["findings"] if not one["is_good"]]
-
-
-def with_money_from_nowhere(folder, look):
-    """Calls look(config) on a cluster whose nodes all have the same wrong balance, as a wrong rule would leave it."""
-    (folder / "backup").mkdir()
-    (folder / "cluster.toml").write_text(cluster_text(STEADY + backup_to(folder / "backup")))
-
-    async def scenario():
-        async with running(Cluster(load(folder / "cluster.toml"))) as cluster:
-            await (await cluster.client(await cluster.leader())).create_accounts("alice")
-            await until((folder / "backup/states").exists)
-            nodes = cluster.nodes.values()
-            while len({node.raft.applied_index for node in nodes}) > 1:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            for node in nodes:
-                node.replica.ledger._tables.accounts.credits_posted[0] += 1_000_000
-            await asyncio.to_thread(look, cluster.config)
-
-    run_scenario(scenario)
 
 
 def test_money_from_nowhere_fails_every_check_of_the_balances(tmp_path):

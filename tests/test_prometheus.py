@@ -22,10 +22,10 @@ from raftpay.relay.relay import _METRICS as RELAY_METRICS
 from raftpay.server.watch.monitoring import status_metrics
 from tests.conftest import QUICK
 from tests.health.fake_indicators import Story
-from tests.health.test_diagnosis import REPORTED
+from tests.health.reported_conditions import REPORTED
+from tests.manual import anchors
 from tests.reference import conditions
-from tests.server.test_monitoring import get
-from tests.test_docs import anchors
+from tests.server.monitoring_port import get
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

@@ -9,7 +9,7 @@ from raftpay.config import render_local
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from tests.cli.payments.test_account_and_transfer import answer
+from tests.cli.payments.commands import answer
 from tests.conftest import QUICK
 from tests.gateway.web import in_thread
 from tests.server.cluster import backup_to

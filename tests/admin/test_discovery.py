@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -19,10 +18,10 @@ from raftpay.ledger import AccountRecord, BalanceRecord, Page
 from raftpay.server.node import Node
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
-from tests.admin.test_check import SpokenNode, listening
-from tests.cli.cluster.test_status import status
+from tests.admin.spoken_nodes import OneNode, listening
+from tests.cli.cluster.statuses import status
 from tests.server.cluster import STEADY, Cluster, cluster_text, run_scenario, until
-from tests.server.test_members import client_of, with_n4
+from tests.server.joining import client_of, with_n4
 
 SMALL = "[journal]\nsegment_bytes = 16777216\nreserve_bytes = 1048576\n"
 
@@ -119,19 +118,6 @@ def test_without_any_answer_the_addresses_of_the_file_are_all_there_is() -> None
     assert (view.leader, view.members) == (None, None)
     assert view.member_addresses == nowhere
     assert reachable_addresses(nowhere) == list(nowhere.values())
-
-
-class OneNode(SpokenNode):
-    """Says which cluster it belongs to, and knows of no members."""
-
-    def __init__(self, name: str, **differing: object) -> None:
-        super().__init__([])
-        self.status = status(name, **differing)
-
-    def answer(self, method: str) -> dict[str, Any]:
-        if method == "status":
-            return dict(msgspec.to_builtins(self.status))
-        return {"index": 0, "leader": None, "members": []}
 
 
 def test_where_another_clusters_node_has_a_members_port_nothing_is_sent_to_it() -> None:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from raftpay.admin.discovery import choose_clusters
 from raftpay.errors import ConfigError
 from raftpay.protocol import EpochInfo, FollowingInfo
-from tests.client.test_reads import STATUS
+from tests.client.samples import STATUS
 
 ACTIVE = replace(STATUS, founding_id=1, has_quorum=True)
 RESTORED = replace(ACTIVE, founding_id=2, epoch=EpochInfo(2, is_open=False, origin_id=1))

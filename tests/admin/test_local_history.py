@@ -21,9 +21,9 @@ from raftpay.storage.journal import Journal
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_cli.settings import CliSettings
-from tests.cli.cluster.test_status import status
+from tests.cli.cluster.statuses import status
 from tests.history.histories import STORE
-from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, PAYMENTS, SIZES, node
+from tests.replica.data_directory import CLUSTER, LAST, OPTIONS, PAYMENTS, SIZES, node
 from tests.server.cluster import cluster_text
 
 pytestmark = pytest.mark.medium

@@ -16,9 +16,8 @@ from raftpay.errors import DataDirectoryError, LocalClusterError
 from raftpay.local.control import SOCKET_NAME
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import root
-from tests.admin.test_check import listening
-from tests.admin.test_discovery import OneNode
-from tests.cli.cluster.test_status import status
+from tests.admin.spoken_nodes import OneNode, listening
+from tests.cli.cluster.statuses import status
 from tests.server.cluster import cluster_text
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from raftpay.admin.probe import probe, readiness_problem, wait_for
 from raftpay.config import parse
 from tests.server.cluster import STEADY, Cluster, cluster_text, run_scenario
-from tests.wire.test_tls import made
+from tests.wire.sample_certificates import made
 
 __all__ = ["made"]
 

@@ -20,7 +20,7 @@ from cryptography import x509
 from raftpay.config import load
 from raftpay.local.ports import free_ports
 from raftpay_cli.exits import ExitCode
-from tests.cli.test_root import raftpay
+from tests.cli.command_tree import raftpay
 from tests.gateway.web import Http
 from tests.relay.receivers import Receiver, until
 

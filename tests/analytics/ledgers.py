@@ -18,7 +18,7 @@ from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.server.writes import requests
 from raftpay.storage.directory import DataDirectory
 from tests.history.histories import STORE, run
-from tests.replica.test_replay import CLUSTER, OPTIONS, write_snapshot
+from tests.replica.data_directory import CLUSTER, OPTIONS, write_snapshot
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/develop/sql.md"
 SIZES = WindowSizes(block_entries=5, segment_entries=20)

@@ -16,7 +16,7 @@ from raftpay_lab.sim.world.disk import SimDisk
 from tests.analytics import ledgers
 from tests.analytics.ledgers import CLUSTER, DAY, SIZES, START
 from tests.history.histories import STORE, run
-from tests.ledger.test_changes import read
+from tests.ledger.change_pages import read
 
 # Each "a" opens the accounts of a whole segment, and each "t" makes the transfers of one.
 PLANS = ["aa", "aataata"]

@@ -23,8 +23,7 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from tests.history.histories import STORE, run
-from tests.reconcile.test_admin_changes import ACTIONS, DAY_NS
-from tests.reconcile.test_replay import ACCOUNTS, SIZES
+from tests.reconcile.parted_ledgers import ACCOUNTS, ACTIONS, DAY_NS, SIZES
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

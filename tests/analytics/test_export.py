@@ -48,7 +48,7 @@ from tests.analytics.ledgers import (
     node,
     table,
 )
-from tests.cli.cluster.test_status import status
+from tests.cli.cluster.statuses import status
 from tests.conftest import own_cluster
 
 cluster = own_cluster

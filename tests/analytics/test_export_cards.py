@@ -16,7 +16,7 @@ from raftpay.ledger import AccountsQuery
 from raftpay.storage.disk import RealDisk
 from tests.analytics.ledgers import balances_of, by_duckdb, from_guide
 from tests.history.histories import STORE, run
-from tests.ledger.test_report_queries import DAY, Pair
+from tests.ledger.business_days import DAY, Pair
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

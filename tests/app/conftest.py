@@ -1,7 +1,7 @@
 import pytest
 
 from raftpay import Client
-from tests.cli.payments.test_account_and_transfer import this_cluster  # noqa: F401  a fixture
+from tests.cli.payments.commands import this_cluster  # noqa: F401  a fixture
 from tests.gateway.conftest import web  # noqa: F401  a fixture
 
 

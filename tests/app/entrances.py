@@ -9,7 +9,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from raftpay import Account, AccountFlag, Transfer, TransferFlag
-from tests.cli.payments.test_account_and_transfer import raftpay
+from tests.cli.payments.commands import raftpay
 from tests.payments.dialects import workbook
 from tests.payments.iso20022.messages import Payment, pain001
 

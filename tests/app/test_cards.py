@@ -10,9 +10,9 @@ import pytest
 
 from raftpay import Account, Client, NotCommitted, OperatorAction, OutcomeUnknown, Transaction, Transfer, TransferFlag
 from raftpay.local.ports import free_pairs
+from tests.app.cases import CASES, entered
 from tests.app.entrances import by_client, run
-from tests.app.test_entrances import CASES, entered
-from tests.cli.payments.test_account_and_transfer import raftpay
+from tests.cli.payments.commands import raftpay
 from tests.cli.usage import assert_usage_error
 from tests.conftest import own_cluster
 

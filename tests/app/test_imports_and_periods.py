@@ -14,7 +14,7 @@ from raftpay.errors import ConfigError
 from raftpay.times import parse_time
 from raftpay_cli.payments.transaction import load
 from tests.app.entrances import json_file, run
-from tests.cli.payments.test_account_and_transfer import answer, raftpay
+from tests.cli.payments.commands import answer, raftpay
 from tests.conftest import own_cluster
 
 cluster = own_cluster

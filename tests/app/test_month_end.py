@@ -13,7 +13,7 @@ from raftpay.app.statement import Statement
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.payments.iso20022.camt import camt_head
 from raftpay.times import parse_time
-from tests.cli.payments.test_account_and_transfer import answer, raftpay
+from tests.cli.payments.commands import answer, raftpay
 from tests.conftest import own_cluster
 
 cluster = own_cluster

@@ -11,10 +11,10 @@ from raftpay.money.units import setting_of
 from raftpay.protocol import Role
 from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.app.entrances import run
-from tests.cli.payments.test_account_and_transfer import answer, open_account, raftpay
+from tests.cli.payments.commands import answer, open_account, raftpay
 from tests.conftest import own_cluster
-from tests.payments.iso20022.test_submission import level, running
 from tests.server.cluster import run_scenario
+from tests.server.tls_cluster import level, running
 
 cluster = own_cluster
 

@@ -22,8 +22,8 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
-from tests.replica.test_replay import CLUSTER, OPTIONS, command
-from tests.replica.test_replay import SIZES as NODE_SIZES
+from tests.replica.data_directory import CLUSTER, OPTIONS, command
+from tests.replica.data_directory import SIZES as NODE_SIZES
 
 BOOTSTRAP_ID = 7
 # With groups this small, snapshots have table files.

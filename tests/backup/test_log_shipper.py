@@ -18,19 +18,14 @@ from raftpay.errors import DiskFullError, StorageError
 from raftpay.ledger import Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
+from tests.backup.paying import pay
 from tests.backup.states import saved_states
-from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
-from tests.server.test_scrubbing import IDLE, begin, bytes_of, flip, place_of
-from tests.server.test_sealing import SIZES, sealed
+from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
+from tests.server.rotting_files import IDLE, begin, bytes_of, flip, place_of
+from tests.server.sealed_history import SIZES, sealed
 from tests.storage.journal_model import is_intact
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
-
-
-async def pay(client: Client, *ids: str) -> None:
-    for id_ in ids:
-        _, results = await client.result(client.send_transfers(Transfer(id_, "alice", "bob", 1)))
-        assert results == b"\0"
 
 
 def ships(node: Node) -> bool:

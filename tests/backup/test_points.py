@@ -17,7 +17,7 @@ from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.storage.journal import Entry
 from tests.backup.ledgers import FIRST, SIZES, STEP_NS, CountingStore, back_up, batch
-from tests.replica.test_replay import CLUSTER
+from tests.replica.data_directory import CLUSTER
 
 BATCHES, IMPORTED_AT = 66, 24
 LAST = FIRST + BATCHES - 1

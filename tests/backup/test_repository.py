@@ -29,7 +29,7 @@ from raftpay.backup.repository import (
 )
 from raftpay.backup.stores.store import FolderStore, open_store
 from raftpay.backup.upload import AppliedState, take_backup
-from raftpay.config import ClusterConfig, load, parse, render_local
+from raftpay.config import load, render_local
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
 from raftpay.failover.restore import fill_disks
 from raftpay.ledger import Ledger
@@ -43,11 +43,10 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import obsolete
+from tests.backup.source_cluster import BOOTSTRAP_ID, cluster
 from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
-from tests.replica.test_replay import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
-
-BOOTSTRAP_ID = 7
+from tests.replica.data_directory import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
 
 
 @pytest.fixture(scope="module")
@@ -97,11 +96,6 @@ def backups(target: Path, keys: BackupKeys) -> BackupRepository:
 @pytest.fixture
 def back_up(path: Path, backups: BackupRepository, digests: dict[int, str]) -> Callable[[int], SavedState]:
     return lambda index: take_backup(path, backups, lambda: AppliedState(BOOTSTRAP_ID, index, digests[index]))
-
-
-def cluster(tmp_path: Path, cluster_id: str = CLUSTER) -> ClusterConfig:
-    ports = [(7101, 7201), (7102, 7202), (7103, 7203)]
-    return parse(render_local(cluster_id=cluster_id, ports=ports), tmp_path / "new" / "cluster.toml")
 
 
 def test_the_ledger_after_any_entry_is_that_of_a_replay_to_it(

@@ -7,16 +7,15 @@ from pathlib import Path
 import pytest
 
 from raftpay.backup import catalog
-from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, SnapshotObject, snapshots_folder
+from raftpay.backup.repository import BackupHistory, BackupRepository, snapshots_folder
 from raftpay.backup.retention import expire
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import Rejected, StorageError
 from raftpay.storage.journal import Entry
+from tests.backup.dated_objects import DAY_NS, KEY, put_log, put_state
 from tests.backup.ledgers import obsolete
 from tests.backup.states import saved_states
 
-DAY_NS = 86_400 * 10**9
-KEY = "pay-1", 7
 KEPT_DAYS = 7
 LAST_DAY = 20
 
@@ -24,27 +23,6 @@ LAST_DAY = 20
 @pytest.fixture
 def backups(tmp_path: Path) -> BackupRepository:
     return BackupRepository(FolderStore(tmp_path))
-
-
-def put_log(backups: BackupRepository, first: int, last: int, bootstrap: int = 7) -> None:
-    backups.put_entries("pay-1", bootstrap, [Entry(index, 1, b"") for index in range(first, last + 1)])
-
-
-def put_state(backups: BackupRepository, day: int, snapshot: int, index: int, bootstrap: int = 7) -> None:
-    """A snapshot of that entry, and a state which was taken on that day and begins with it."""
-    digest = f"{snapshot:064x}"
-    backups.store.put_new(f"{snapshots_folder('pay-1', bootstrap)}/{snapshot:020d}-{1:020d}-{digest}", b"")
-    backups.add(
-        SavedState(
-            cluster_id="pay-1",
-            founding_id=bootstrap,
-            node="n1",
-            taken_ns=day * DAY_NS,
-            index=index,
-            digest="",
-            snapshot=SnapshotObject(snapshot, 1, digest),
-        )
-    )
 
 
 def fill(backups: BackupRepository, dice: random.Random) -> dict[int, int]:

@@ -14,8 +14,8 @@ import yaml
 from raftpay.backup import log_shipper
 from raftpay.backup.keys import make_key_files
 from raftpay.server.watch.monitoring import status_metrics
+from tests.manual import ROOT
 from tests.server.cluster import backup_to, run_scenario, until
-from tests.test_deploy import ROOT
 
 TARGET = "s3://pay-backup/example"
 

@@ -15,11 +15,11 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import RaftpayError, StorageError
 from raftpay.health import backup_problem
 from raftpay.storage.journal import Entry
-from tests.backup.test_log_shipper import pay
+from tests.backup.paying import pay
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import RunCluster, target
-from tests.server.test_scrubbing import IDLE, begin
-from tests.server.test_sealing import SIZES, sealed
+from tests.server.restores import RunCluster, target
+from tests.server.rotting_files import IDLE, begin
+from tests.server.sealed_history import SIZES, sealed
 
 __all__ = ["target"]
 

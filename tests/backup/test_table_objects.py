@@ -17,9 +17,9 @@ from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import SnapshotStore
 from raftpay_lab.sim.world.disk import SimDisk
+from tests.backup.dated_objects import put_state
 from tests.backup.ledgers import obsolete
-from tests.backup.test_retention import put_state
-from tests.storage.test_table_files import CLUSTER, snapshot, table
+from tests.storage.sample_snapshots import CLUSTER, snapshot, table
 
 DAY_NS = 86_400 * 10**9
 FOLDER = f"tables-{CLUSTER}-7"

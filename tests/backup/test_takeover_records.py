@@ -16,8 +16,8 @@ from raftpay.errors import CorruptionError, Rejected, StorageError
 from raftpay.local.ports import free_pairs
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from tests.backup.dated_objects import DAY_NS, put_state
 from tests.backup.states import saved_states
-from tests.backup.test_retention import DAY_NS, put_state
 from tests.scripted_s3 import ScriptedS3
 
 CLUSTER, FIRST, SUCCESSOR = "pay-1", 7, 8

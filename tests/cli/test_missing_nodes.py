@@ -3,7 +3,7 @@
 from raftpay.client import new_id
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
-from tests.cli.payments.test_account_and_transfer import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
+from tests.cli.payments.commands import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
 from tests.conftest import own_cluster
 
 cluster = own_cluster

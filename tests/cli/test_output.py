@@ -22,7 +22,7 @@ from raftpay.ledger import Command, CreateAccounts
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import MEANINGS, ExitCode
 from raftpay_cli.output import redraw
-from tests.cli.test_root import all_commands
+from tests.cli.command_tree import all_commands
 from tests.conftest import QUICK
 from tests.payments.scripted_node import Fate, ScriptedNode
 

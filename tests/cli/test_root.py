@@ -9,12 +9,13 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 
 from raftpay import errors
 from raftpay_cli.command import SUBJECT_OPTIONS
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
-from raftpay_cli.root import COMMANDS, root
+from raftpay_cli.root import root
+from tests.cli.command_tree import all_commands, raftpay
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -41,23 +42,6 @@ def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTPAY_CONFIG", raising=False)
     return tmp_path
-
-
-def raftpay(*words: str) -> Result:
-    return CliRunner().invoke(root, words)
-
-
-def all_commands() -> list[tuple[str, ...]]:
-    """Every command that does something, as the words that call it."""
-    found: list[tuple[str, ...]] = []
-    with click.Context(root) as context:
-        for name in COMMANDS:
-            command = root.get_command(context, name)
-            if isinstance(command, click.Group):
-                found += [(name, inner) for inner in command.list_commands(context)]
-            else:
-                found.append((name,))
-    return found
 
 
 @pytest.mark.parametrize(

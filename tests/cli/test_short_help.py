@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import COMMANDS, root
 from raftpay_cli.short_help import COMMON_OPTIONS
-from tests.cli.test_root import all_commands
+from tests.cli.command_tree import all_commands
 
 
 def raftpay(*words: str) -> Result:

@@ -13,7 +13,7 @@ from raftpay.ledger import AMOUNT_MAX, days
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations
 from raftpay.server.queries import query_replies
-from tests.ledger.test_report_queries import DAY, Pair, go_on
+from tests.ledger.business_days import DAY, Pair, go_on
 
 
 def listed(pair, query, sizes, meanwhile=lambda: None):

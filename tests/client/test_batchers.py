@@ -25,12 +25,9 @@ from raftpay.client.batchers import BatchedCall, take_together
 from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
 from tests.client.clock import run, run_unhurried
 from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
+from tests.client.samples import transfer
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
-
-
-def transfer(number: int, flags: int = 0) -> Transfer:
-    return Transfer(f"t{number}", "a", "b", 100, flags=flags)
 
 
 async def held(node: Peer, client: AsyncClient, count: int = 2) -> list[asyncio.Task]:

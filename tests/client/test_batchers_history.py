@@ -7,7 +7,7 @@ import pytest
 from raftpay import AsyncClient, NotCommitted, OutcomeUnknown, Transfer
 from tests.client.clock import run
 from tests.client.peer import Arrival, Peer, answer, hang_up_after
-from tests.client.test_batchers_lookups import look_up, record
+from tests.client.samples import look_up, record
 
 
 def pay(client: AsyncClient, id_: str, deadline_s: float = 10.0) -> asyncio.Task:

@@ -4,22 +4,12 @@ import asyncio
 
 import pytest
 
-from raftpay import AccountRecord, AsyncClient, NotCommitted, Rejected
+from raftpay import AsyncClient, NotCommitted, Rejected
 from raftpay.client.batchers import LOOKUP_BATCHERS_MAX
 from raftpay.wire.rpc import encode_request
 from tests.client.clock import run
-from tests.client.peer import Arrival, Peer, answer_with, hang_up_before, stay_silent
-
-
-def record(id_: str, credits: int = 0) -> AccountRecord:
-    return AccountRecord(id_, "EUR", 0, "", 0, 0, "open", 1, 0, 0, 0, credits)
-
-
-def look_up(arrival: Arrival) -> None:
-    if "foreign" in arrival.params[0]:
-        arrival.refuse("forbidden")
-    else:
-        arrival.answer_with([None if id_ == "none" else record(id_) for id_ in arrival.params[0]])
+from tests.client.peer import Peer, answer_with, hang_up_before, stay_silent
+from tests.client.samples import look_up, record
 
 
 def asked(node: Peer) -> list[list]:

@@ -7,8 +7,9 @@ import pytest
 
 from raftpay import AsyncClient, NotCommitted, OutcomeUnknown
 from raftpay.client.arguments import TRANSFER_EVENTS
+from tests.client.clock import run
 from tests.client.peer import Arrival, Peer, answer, refuse, stay_silent
-from tests.client.test_batchers import run, transfer
+from tests.client.samples import transfer
 
 IDS = ["t0", "t1", "t2", "t3"]
 

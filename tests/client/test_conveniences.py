@@ -32,8 +32,8 @@ from raftpay import (
     to_minor,
 )
 from raftpay.local.cluster import LocalCluster
+from tests.client.background import background
 from tests.client.peer import answer_with
-from tests.client.test_sync_client import background
 
 
 def test_available_is_the_largest_transfer_that_the_limit_allows(cluster: LocalCluster) -> None:

@@ -10,9 +10,9 @@ from raftpay.client import retries
 from raftpay.client.batchers import REQUESTS_IN_FLIGHT_MAX, SharedRequest
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
+from tests.client.background import background
 from tests.client.clock import run
 from tests.client.peer import Action, Peer, answer_with, carry_out_in_silence, hang_up_after, refuse, stay_silent
-from tests.client.test_sync_client import background
 
 EXCEEDS_CREDITS = int(CreateTransferResult.EXCEEDS_CREDITS)
 

@@ -6,13 +6,13 @@ from collections.abc import Callable, Coroutine
 import msgspec
 import pytest
 
-from raftpay import AsyncClient, CreateTransferResult, NodeStatus, NotCommitted, Transfer
+from raftpay import AsyncClient, CreateTransferResult, NotCommitted, Transfer
 from raftpay.client.connection import SilenceTimeouts
 from raftpay.client.core import SUSPICION_S
 from raftpay.protocol import EpochInfo, Welcome
 from tests.client.clock import run_unhurried
-from tests.client.peer import Action, Arrival, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
-from tests.client.test_reads import STATUS
+from tests.client.peer import Action, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
+from tests.client.samples import STATUS, status_of, tell
 
 pytestmark = pytest.mark.medium
 
@@ -33,22 +33,6 @@ def run(test: Callable[[Peer, Peer, AsyncClient], Coroutine[object, object, None
             await test(leader, other, client)
 
     asyncio.run(limited())
-
-
-def tell(status: NodeStatus) -> Action:
-    """Answer the status request; carry out everything else."""
-
-    def action(arrival: Arrival) -> None:
-        if arrival.method == "status":
-            arrival.answer_with(status)
-        else:
-            arrival.answer()
-
-    return action
-
-
-def status_of(node: Peer, **fields: object) -> NodeStatus:
-    return msgspec.structs.replace(STATUS, leader_address=node.address, **fields)
 
 
 def asked(node: Peer) -> int:

@@ -5,14 +5,13 @@ from msgspec.structs import replace
 
 from raftpay import AsyncClient, NotCommitted
 from raftpay.client.live_ledger import KnownClusters
-from raftpay.protocol import EpochInfo, MemberList, Welcome
+from raftpay.protocol import EpochInfo, MemberList
+from tests.client.background import transfer
 from tests.client.clock import run_unhurried
 from tests.client.peer import answer_with, peers
-from tests.client.test_live_ledger_copies import with_two
-from tests.client.test_sync_client import transfer
+from tests.client.samples import FIRST, PROMOTED
+from tests.client.two_clusters import with_two
 
-FIRST = Welcome(standing="live", founding_id=1)
-PROMOTED = Welcome(2, lineage=2, standing="live", founding_id=2, ancestors=(1,))
 STANDBY = replace(PROMOTED, is_open=False, lineage=0, standing="standby")
 
 

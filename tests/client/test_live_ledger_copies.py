@@ -1,30 +1,18 @@
 """A client whose addresses lead to more than one cluster: a standby, or a copy."""
 
 import contextlib
-from collections.abc import Awaitable, Callable
 
 import pytest
 
 from raftpay import AsyncClient, NotCommitted, OutcomeUnknown
 from raftpay.protocol import EpochInfo, MemberInfo, MemberList
+from tests.client.background import transfer
 from tests.client.clock import run_unhurried
 from tests.client.peer import Peer, answer_with, free_address, peers, refuse
-from tests.client.test_sync_client import transfer
+from tests.client.two_clusters import with_two
 
 FIRST = EpochInfo()
 COPY = EpochInfo(number=2, lineage=9, is_copy=True)
-
-
-def with_two(first: EpochInfo, second: EpochInfo, test: Callable[[Peer, Peer, AsyncClient], Awaitable[None]]) -> None:
-    """The client knows both, and asks the second first."""
-
-    async def scenario() -> None:
-        async with peers(2) as (one, two), AsyncClient([one.address, two.address], deadline_s=5) as client:
-            one.epoch, two.epoch = first, second
-            client._router.leader = two.address
-            await test(one, two, client)
-
-    run_unhurried(scenario())
 
 
 def test_a_copy_answers_only_a_query_that_is_aimed_at_it() -> None:

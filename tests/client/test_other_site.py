@@ -12,12 +12,10 @@ from raftpay import AsyncClient, ChangePage, NotCommitted, Rejected
 from raftpay.client.connection import CONNECT_TIMEOUT_S, HEAD_START_S, SEARCH_S
 from raftpay.wire.rpc import RpcRequest, encode_error
 from raftpay.wire.sockets import dial
+from tests.client.background import transfer
 from tests.client.clock import run_unhurried
 from tests.client.peer import Arrival, Peer, answer, peers, refuse, stay_silent
-from tests.client.test_leader_probe import status_of, tell
-from tests.client.test_live_ledger import FIRST, PROMOTED
-from tests.client.test_reads import STATUS
-from tests.client.test_sync_client import transfer
+from tests.client.samples import FIRST, PROMOTED, STATUS, status_of, tell
 
 pytestmark = pytest.mark.medium
 

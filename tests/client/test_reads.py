@@ -13,7 +13,6 @@ from raftpay import (
     AsyncClient,
     BalanceRecord,
     CurrencyTotals,
-    NodeStatus,
     NotCommitted,
     OperatorAction,
     OperatorResult,
@@ -24,37 +23,14 @@ from raftpay import (
     TransferRecord,
     TrialBalance,
 )
-from raftpay.client import PeerInfo
 from tests.client.clock import run
 from tests.client.peer import Peer, answer_with, stay_silent
+from tests.client.samples import STATUS
 
 ACCOUNT = AccountRecord("a", "EUR", 1, "r", 2, 0, "open", 5, 0, 10, 0, 20)
 TRANSFER = TransferRecord("t", "a", "b", 7, "EUR", 1, "r", 0, "", 0, 9, "")
 BALANCE = BalanceRecord(9, 0, 10, 0, 20, "t")
 TOTALS = CurrencyTotals("EUR", 2, 0, 30, 0, 30)
-STATUS = NodeStatus(
-    name="n1",
-    cluster_id="pay",
-    version="0.1.0",
-    role="leader",
-    is_ready=True,
-    leader="n1",
-    leader_address="127.0.0.1:7201",
-    term=3,
-    commit_index=8,
-    applied_index=8,
-    last_index=9,
-    synced_index=9,
-    ledger_time=77,
-    accounts=2,
-    transfers=1,
-    pendings=0,
-    uptime_s=1.5,
-    has_quorum=True,
-    peers=[PeerInfo("n2", True, 8), PeerInfo("n3", False, None)],
-    data_directory="/data/n1",
-    pid=42,
-)
 FULL_QUERY = {
     "account_id": "a",
     "time_from": 0,

@@ -12,8 +12,8 @@ from raftpay.local.ports import free_pairs
 from raftpay.replica import replica
 from raftpay.replica.failed_entries import try_read_failure
 from raftpay.storage.disk import RealDisk
-from tests.reconcile.test_report import backed_up, raftpay
-from tests.replica.test_replay import LAST, SNAPSHOT_AT
+from tests.reconcile.commands import backed_up, raftpay
+from tests.replica.data_directory import LAST, SNAPSHOT_AT
 from tests.server.cluster import run_scenario, until
 
 

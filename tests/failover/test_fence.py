@@ -15,54 +15,22 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
 from raftpay.failover import fence
 from raftpay.failover.takeover import longest_lease_s
-from raftpay.ledger import Access, AuditEvent, Transfer
+from raftpay.ledger import Access, AuditEvent
 from raftpay.replica.epochs import Epoch
-from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.requests import check_single_request
-from tests.backup.states import saved_states
-from tests.backup.test_log_shipper import pay
-from tests.server.cluster import Client, Cluster, backup_to, run_scenario, until
-from tests.server.test_calls import Collected
-from tests.server.test_recovery_operations import RunCluster, target
+from tests.backup.paying import pay
+from tests.failover.fencing import RAFT, begun, close_all, is_paid, refusal
+from tests.server.cluster import backup_to, run_scenario, until
+from tests.server.fake_connections import Collected
+from tests.server.restores import RunCluster, target
 
 __all__ = ["target"]
-
-# Steady enough for three nodes on a slow core, and quick to elect after a restart.
-RAFT = "[raft]\nelection_timeout_min_s = 0.8\nelection_timeout_max_s = 1.2\n"
 
 
 @pytest.fixture(autouse=True)
 def looking_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fence, "_INTERVAL_S", 0.05)
-
-
-async def is_paid(client: Client, id_: str) -> bool:
-    return (await client.response(client.send_transfers(Transfer(id_, "alice", "bob", 1)))).error is None
-
-
-async def begun(cluster: Cluster, target: Path) -> tuple[Node, Client]:
-    """The leader and a client of it, once there are accounts and a backup of them."""
-    leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
-    client = await cluster.client(leader)
-    await client.create_accounts("alice", "bob")
-    await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-    return leader, client
-
-
-async def close_all(cluster: Cluster) -> None:
-    for node in list(cluster.nodes.values()):
-        await cluster.close_node(node)
-
-
-async def refusal(cluster: Cluster, part: str) -> Node:
-    """The leader, once it reports this."""
-
-    def found() -> list[Node]:
-        return [node for node in cluster.nodes.values() if part in node.service.group_commit.refusal]
-
-    await until(found)
-    return found()[0]
 
 
 def test_a_restarted_cluster_acknowledges_nothing_before_the_target_has_answered(

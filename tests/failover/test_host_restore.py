@@ -25,7 +25,7 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.raft.engine_group import Clock, Lab
-from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, node
+from tests.replica.data_directory import CLUSTER, LAST, OPTIONS, node
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ import pytest
 from raftpay import Account, AccountsQuery, Client, Transfer
 from raftpay.admin.rejoin import SiteRejoin
 from raftpay.local.cluster import LocalCluster
-from tests.failover.test_rejoin import run, unstarted
+from tests.failover.commands import run, unstarted
 
 BATCH = 7000
 ACCOUNTS = 10 * BATCH

@@ -23,7 +23,7 @@ from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
 from raftpay_lab.drills.system.bucket_route import BucketRoute
 from raftpay_lab.drills.system.sites import wait_until
 from tests.conftest import QUICK
-from tests.failover.test_rejoin import conditions, run, unstarted
+from tests.failover.commands import conditions, run, unstarted
 
 BATCH = 8000
 TRANSFERS = WindowSizes().segment_entries // BATCH * BATCH + 2 * BATCH

@@ -10,8 +10,8 @@ from raftpay.ledger import Transfer
 from raftpay.local.cluster import LocalCluster
 from raftpay.payments import PayOptions, pay_file
 from tests.conftest import QUICK
-from tests.failover.test_restore import raftpay
-from tests.payments.test_pay_cluster import PAYMENTS, assert_paid_once, posted, sample
+from tests.failover.commands import raftpay
+from tests.payments.sample_file import PAYMENTS, assert_paid_once, posted, sample
 
 
 @pytest.mark.long

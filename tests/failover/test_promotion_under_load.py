@@ -13,7 +13,7 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay_lab.drills.load import Payers
 from tests.conftest import QUICK
-from tests.failover.test_restore import raftpay
+from tests.failover.commands import raftpay
 
 LEASE_S = 2.0
 

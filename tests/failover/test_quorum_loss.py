@@ -31,7 +31,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_lab.drills.load import Payers
 from tests.conftest import QUICK
-from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, SIZES, SNAPSHOT_AT, node
+from tests.replica.data_directory import CLUSTER, LAST, OPTIONS, SIZES, SNAPSHOT_AT, node
 
 pytestmark = pytest.mark.medium
 

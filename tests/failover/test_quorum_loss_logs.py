@@ -9,7 +9,7 @@ from raftpay.raft.log import RaftLog
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from tests.raft.engine_group import CLUSTER, Clock, Lab
-from tests.raft.test_engine_random import run
+from tests.raft.random_faults import run
 
 
 def proven(lab: Lab) -> list[list[Entry]]:

@@ -5,38 +5,18 @@ import shutil
 from contextlib import ExitStack
 
 import pytest
-from click.testing import CliRunner
 
 from raftpay.admin.rejoin import SiteRejoin
 from raftpay.backup.keys import make_key_files
-from raftpay.config import load, render_local
+from raftpay.config import load
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.failover.host_restore import first_members
 from raftpay.local.cluster import LocalCluster
-from raftpay.local.ports import free_pairs
 from raftpay.protocol import Rejoin
 from raftpay.raft.configurations import bootstrap_id, encode_members
-from raftpay_cli.root import root
 from raftpay_lab.drills.system.shop import fetch
 from raftpay_lab.drills.system.sites import wait_until
-
-
-def run(cluster, words, code=0):
-    done = CliRunner().invoke(root, ["--config", str(cluster.config_path), "--deadline=60", *words.split()])
-    assert code in (None, done.exit_code), done.output
-    return done.stdout if "--json" in words else " ".join(done.output.split())
-
-
-def conditions(cluster):
-    return [one["condition"] for one in json.loads(run(cluster, "status --json", None))["findings"]]
-
-
-def unstarted(folder, cluster_id, settings):
-    folder.mkdir()
-    pairs = free_pairs(4)
-    nodes = render_local(cluster_id=cluster_id, ports=pairs[:3], metrics_ports=pairs[3][:1])
-    (folder / "cluster.toml").write_text(nodes + settings)
-    return LocalCluster(folder)
+from tests.failover.commands import conditions, run, unstarted
 
 
 @pytest.fixture

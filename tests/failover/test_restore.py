@@ -1,8 +1,6 @@
 """From a cluster of processes to a backup, and from there to another cluster."""
 
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -19,15 +17,10 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_lab.drills.load import Payers
 from tests.conftest import QUICK
+from tests.failover.commands import raftpay
 
 # Snapshots come while the payers pay.
 SETTINGS = f"{QUICK}[snapshot]\nlog_bytes_max = 1048576\n"
-
-
-def raftpay(*words: str) -> Any:  # Any: what json has
-    done = CliRunner().invoke(root, [*words, "--json"])
-    assert done.exit_code == ExitCode.OK, done.output
-    return json.loads(done.stdout)
 
 
 def pay_and_back_up(cluster: LocalCluster, url: str) -> list[Transfer]:

@@ -2,8 +2,7 @@
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,51 +12,23 @@ from msgspec import msgpack
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import StorageError
-from raftpay.failover import fence
 from raftpay.failover import standby as following
 from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer, TransferFlag
 from raftpay.ledger.types import Step
 from raftpay.server.node import Node
 from tests.backup.states import saved_states
-from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import RunCluster, restored, running, target
+from tests.failover import standby_pair
+from tests.failover.standby_pair import Both, has, pay, stop_shipping, take_over
+from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
+from tests.server.restores import RunCluster, restored, running, target
 
 __all__ = ["target"]
 
-# The first cluster, a client of its leader, and the standby.
-Both = Callable[[], AbstractAsyncContextManager[tuple[Cluster, Client, Cluster]]]
+
+following_closely = standby_pair.following_closely
 
 
-@pytest.fixture(autouse=True)
-def following_closely(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(following, "_INTERVAL_S", 0.02)
-    monkeypatch.setattr(fence, "_INTERVAL_S", 0.02)
-
-
-@pytest.fixture
-def both(run_cluster: RunCluster, target: Path, tmp_path: Path) -> Both:
-    @asynccontextmanager
-    async def run() -> AsyncIterator[tuple[Cluster, Client, Cluster]]:
-        backups = BackupRepository(FolderStore(target))
-        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
-            leader = await old.leader()
-            client = await old.client(leader)
-            await client.create_accounts("alice", "bob")
-            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-            standby = restored(target, tmp_path / "standby", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')
-            async with running(standby):
-                yield old, client, standby
-
-    return run
-
-
-async def pay(client: Client, *ids: str) -> None:
-    for id_ in ids:
-        assert (await client.result(client.send_transfers(Transfer(id_, "alice", "bob", 1))))[1] == b"\0"
-
-
-def has(node: Node, *ids: str) -> bool:
-    return None not in node.replica.ledger.lookup_transfers(ids)
+both = standby_pair.both
 
 
 def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> None:
@@ -83,12 +54,6 @@ def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> 
             assert second.service.reporter.following().problem == ""
 
     run_scenario(scenario)
-
-
-def stop_shipping(cluster: Cluster) -> None:
-    for node in cluster.nodes.values():
-        assert node.shipping is not None
-        node.shipping._do_part = lambda _applied: asyncio.sleep(0)
 
 
 def test_a_promoted_standby_has_the_last_block_though_it_begins_with_an_entry_of_the_one_before(
@@ -152,12 +117,6 @@ def test_a_ledger_that_is_opened_without_the_cluster_that_it_followed_ends_with_
                 assert (shown, leader.replica.machine.epoch.time) == (end, end)
 
     run_scenario(scenario)
-
-
-async def take_over(client: Client, *, accepts_loss: bool = False) -> None:
-    """Ask again as the client library does."""
-    while (response := await client.response(client.send("take_over", accepts_loss))).error is not None:
-        assert response.error.code in ("unknown", "unavailable"), response.error
 
 
 def test_an_empty_node_of_a_standby_names_no_lineage_to_a_new_client(both: Both) -> None:

@@ -27,11 +27,11 @@ from raftpay.server.queries import cursor_epoch
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import run
 from tests.backup.states import saved_states
-from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
-from tests.failover.test_standby import has, pay
-from tests.reconcile.test_report import raftpay
+from tests.failover.fencing import RAFT, begun, close_all, is_paid, refusal
+from tests.failover.standby_pair import has, pay
+from tests.reconcile.commands import raftpay
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import RunCluster, restored, running, target
+from tests.server.restores import RunCluster, restored, running, target
 
 __all__ = ["target"]
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftpay.admin.rejoin import SiteRejoin
 from raftpay.local.cluster import LocalCluster
-from tests.failover.test_rejoin import conditions, run, unstarted
+from tests.failover.commands import conditions, run, unstarted
 
 
 @pytest.mark.long

@@ -39,10 +39,10 @@ from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
 from raftpay.storage.overlay import OverlayDisk
 from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import SIZES, batch
-from tests.backup.test_repository import BOOTSTRAP_ID, cluster
-from tests.failover.test_lazy_restore import BATCHES, OLD, Backup, refund, result_of, running, until_complete
+from tests.backup.source_cluster import BOOTSTRAP_ID, cluster
+from tests.failover.lazy_restores import BATCHES, OLD, Backup, refund, result_of, running, until_complete
 from tests.failpoints.steps import DONE_NAME, Failpoints, WatchedDisk
-from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, content, node
+from tests.replica.data_directory import CLUSTER, LAST, OPTIONS, content, node
 from tests.server.cluster import run_scenario
 
 

@@ -2,7 +2,7 @@
 
 import re
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,10 +12,10 @@ from raftpay.admin.check import check_ledgers
 from raftpay.errors import StorageError
 from raftpay.ledger import CreateTransferResult
 from raftpay.local.cluster import LocalCluster
-from raftpay.storage.journal_format import RECORD_HEADER_BYTES, decode_superblock_slot, find_headers
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore, is_segment_file
 from raftpay_cli.root import run
+from tests.faults.file_damage import PAYLOAD, SNAPSHOTS, TERM, Damage, data_of, entry, files, logged
 
 pytestmark = pytest.mark.usefixtures("processes")
 
@@ -33,15 +33,10 @@ SETTINGS = (
 )
 SCRUBBING = "[scrub]\ninterval_s = 1.0\nrate_bytes_max = 1073741824\n"
 TRANSFERS = "archive/*-transfers.parquet"
-Damage = Callable[[Path], list[Path]]
 
 
 def payment(number: int) -> Transfer:
     return Transfer(f"t{number}", "c0", f"c{number % (ACCOUNTS - 1) + 1}", 5)
-
-
-def data_of(cluster: LocalCluster, name: str) -> Path:
-    return cluster.config.nodes[name].data
 
 
 def wait_level(cluster: LocalCluster) -> None:
@@ -104,49 +99,12 @@ def stopped(filled: Path) -> Iterator[LocalCluster]:
     cluster.kill_all()
 
 
-def flip(path: Path, offset: int) -> Path:
-    with path.open("r+b") as file:
-        file.seek(offset)
-        (byte,) = file.read(1)
-        file.seek(offset)
-        file.write(bytes((byte ^ 0x10,)))
-    return path
-
-
-def files(*patterns: str) -> Damage:
-    """Flip a bit in the middle of each file that matches, and in its first bytes."""
-
-    def damage(data: Path) -> list[Path]:
-        assert all([*data.glob(pattern)] for pattern in patterns), patterns
-        paths = [path for pattern in patterns for path in data.glob(pattern)]
-        return [flip(flip(path, 2), path.stat().st_size // 2) for path in paths]
-
-    return damage
-
-
-def entry(from_end: int, within: int) -> Damage:
-    """Flip a bit in the record of the journal's last entry (1), the one before it (2), and so on."""
-
-    def damage(data: Path) -> list[Path]:
-        _, marks = decode_superblock_slot((data / "journal/marks").read_bytes())
-        segments = sorted(data.glob("journal/*.seg"))
-        records = [(path, start) for path in segments for start, _ in find_headers(path.read_bytes(), 0, marks.salt)]
-        path, start = records[-from_end]
-        return [flip(path, start + within)]
-
-    return damage
-
-
 def strike(cluster: LocalCluster, plan: list[list[Damage]]) -> dict[str, list[str]]:
     """Damage each node as its row of the plan says, and return the names of its damaged files."""
     return {
         name: [path.name for damage in row for path in damage(data_of(cluster, name))]
         for name, row in zip(cluster.names, plan, strict=True)
     }
-
-
-def logged(cluster: LocalCluster, name: str, words: str) -> str:
-    return "\n".join(line for line in cluster.log_path(name).read_text().splitlines() if words in line)
 
 
 def check_nothing_is_lost(cluster: LocalCluster) -> None:
@@ -159,8 +117,6 @@ def check_nothing_is_lost(cluster: LocalCluster) -> None:
     wait_level(cluster)
 
 
-PAYLOAD, TERM = RECORD_HEADER_BYTES + 3, 24
-SNAPSHOTS = files("snapshots/*.snap")
 SEALED_AND_INDEXES = files(TRANSFERS, "index/*")
 WHILE_DOWN = {
     "journals and more": [[entry(2, PAYLOAD), SNAPSHOTS], [entry(4, TERM), SEALED_AND_INDEXES], [entry(1, TERM)]],

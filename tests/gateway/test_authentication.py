@@ -14,15 +14,10 @@ from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.local.ports import free_ports
 from raftpay.protocol import Role
-from tests.gateway.web import Http, certify, in_process, in_thread
+from tests.gateway.web import Http, certify, in_process, in_thread, nowhere
 
 EUR = {"currency": "EUR"}
 HEAD = b"PUT /v1/accounts/x HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
-
-
-def nowhere(**limits):
-    """A gateway whose cluster is down."""
-    return in_thread(GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"], limits=Limits(**limits)))
 
 
 @pytest.mark.parametrize(

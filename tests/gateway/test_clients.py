@@ -12,7 +12,7 @@ from raftpay.gateway.gateway import GatewayOptions
 from tests.backup.states import saved_states
 from tests.gateway.web import in_thread
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import restored, running
+from tests.server.restores import restored, running
 
 REFUSED = (409, "restored", "not_this_time", "never")
 

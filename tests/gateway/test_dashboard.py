@@ -22,7 +22,7 @@ from tests.conftest import own_cluster
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.card_business import fill
 from tests.gateway.web import in_thread
-from tests.test_planted_faults import with_money_from_nowhere
+from tests.unbalanced_cluster import with_money_from_nowhere
 
 cluster = own_cluster
 

@@ -13,8 +13,8 @@ import pytest
 from bench.traffic import proxies
 from raftpay.local.ports import free_ports
 from raftpay.protocol import Role
-from tests.gateway.test_server import wait_for
 from tests.gateway.web import Http, certify, in_process
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

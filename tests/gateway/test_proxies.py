@@ -12,8 +12,7 @@ from raftpay.gateway.authentication import check_network, source_of
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import check_prefix
-from tests.gateway.test_authentication import nowhere
-from tests.gateway.web import in_thread, request_of
+from tests.gateway.web import in_thread, nowhere, request_of
 
 
 def test_paths_are_served_with_the_prefix_and_without(cluster, web):

@@ -18,6 +18,7 @@ from raftpay.wire import tls_watch
 from tests.conftest import own_cluster
 from tests.gateway import kills
 from tests.gateway.web import Http, certify, in_process, in_thread
+from tests.waiting import wait_for
 
 cluster = own_cluster
 
@@ -33,13 +34,6 @@ def test_what_payers_were_last_told_is_true_although_leaders_and_gateways_are_ki
 
 def workers_of(process):
     return set(map(int, Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()))
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def is_refused(web):

@@ -24,6 +24,8 @@ from multidict import CIMultiDict
 from raftpay.gateway import server
 from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.gateway import Gateway, GatewayOptions
+from raftpay.gateway.limits import Limits
+from raftpay.local.ports import free_ports
 
 
 @dataclass
@@ -185,3 +187,8 @@ def in_process(port: int, *options: object, stderr=None) -> Iterator[subprocess.
     finally:
         process.kill()
         process.wait()
+
+
+def nowhere(**limits):
+    """A gateway whose cluster is down."""
+    return in_thread(GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"], limits=Limits(**limits)))

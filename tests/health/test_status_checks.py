@@ -22,7 +22,7 @@ from raftpay.protocol import Operations, RelayRequest, Role
 from raftpay.protocol.relays import RelayProgress, RelayReport
 from tests.backup.states import saved_states
 from tests.server.cluster import backup_to, run_scenario, until
-from tests.server.test_recovery_operations import restored, running, target
+from tests.server.restores import restored, running, target
 
 __all__ = ["target"]
 pytestmark = pytest.mark.long

@@ -2,56 +2,27 @@
 
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from datetime import date
 from random import Random
 from uuid import UUID
 
-import numpy as np
 import pytest
 from msgspec import DecodeError, Raw, msgpack, structs
 
 from raftpay import native
 from raftpay.history.account_history import compiled_pager
 from raftpay.history.archive import Archive
-from raftpay.history.index.lookup_format import LookupField, LookupSection
-from raftpay.history.index.lookup_reader import open_lookup
-from raftpay.history.index.lookup_records import BLOCK_BYTES, salts_of, with_checksums
-from raftpay.history.index.pages import PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
-from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.queries import SealedFiles
-from raftpay.ledger import TIME_MAX, Account, AccountQuery, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
-from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger import TIME_MAX, Account, AccountQuery, Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.ledger.sealed_history import RowQuery
 from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.disk import RealDisk, RealFile
-from raftpay.storage.overlay import file_in_memory
-from tests.history.histories import CALLERS, CODES, PAIRS, PLAIN, REFERENCES, run
-from tests.history.test_queries import SideBySide
+from tests.history.account_pages import NAMES, garbled, transfer
+from tests.history.histories import CALLERS, CODES, PLAIN, run
+from tests.history.side_by_side import SideBySide
 
 pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
-NAMES = ("a", "b" * 31, "c" * 64)
-AMOUNTS = [2**bits + step for bits in (1, 7, 8, 16, 32, 50) for step in (-1, 0)]
-
-
-def transfer(dice, id_, before):
-    kinds = (0, 0, 0, FORCED, PENDING, PENDING, POST, POST | KEEP_REST, ADJUST, VOID, REVERSAL)
-    flags = dice.choice(kinds)
-    targets = [one.id for one in before if one.flags == (0 if flags == REVERSAL else PENDING)]
-    if flags & (POST | ADJUST | VOID | REVERSAL):
-        return Transfer(id_, "", "", None if flags == VOID else 1, flags=flags, target_id=dice.choice(targets or ["?"]))
-    many = {f"k{number}": "ü" * 9 * number for number in range(16)}
-    return Transfer(
-        id_,
-        *dice.sample(NAMES, 2),
-        dice.choice(AMOUNTS),
-        dice.choice(CODES),
-        flags,
-        dice.choice(REFERENCES),
-        timeout_s=dice.choice((0, 1)) * (flags == PENDING),
-        metadata=dice.choice((None, many, dict(dice.sample(PAIRS, 2)))),
-        value_date=dice.choice((None, None, date(2020, 2, dice.randint(1, 29)))),
-    )
 
 
 @dataclass
@@ -136,36 +107,6 @@ def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(state, tmp_path):
 
     assert msgpack.encode(page) == msgpack.encode(state.kept.account_balances(query))
     assert path.read_bytes() == whole
-
-
-def garbled(dice, file, folder=None):
-    """With wrong numbers in its header or in a section, and right checksums. It is in memory without a `folder`."""
-    lookup, data = open_lookup(file, ReadCache()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
-    name, section = dice.choice([*lookup.header.sections.items()])
-    for _ in range(dice.choice((1, 30)) * bool(section.size)):
-        data[lookup._start + section.start + dice.randrange(section.size)] = dice.choice((0, 255, dice.randrange(256)))
-    if lookup.header.records:
-        salts = salts_of(lookup.header.manifest.digest)
-        for part, width, salt in zip(("rows", "directory"), (lookup.header.row_bytes, BLOCK_BYTES), salts, strict=True):
-            start, size = structs.astuple(lookup.header.sections[part])
-            with_checksums(np.frombuffer(data, np.uint8, size, lookup._start + start).reshape(-1, width), salt)
-    if folder is None:
-        lookup = open_lookup(file_in_memory(file.name, PagedContent(bytes(data))), ReadCache())
-    else:
-        (folder / "garbled").write_bytes(b"".join(PagedContent(bytes(data))))
-        lookup = open_lookup(RealDisk(folder).open("garbled"), ReadCache())
-    odd = dice.choices((-(2**63), -1, 0, 1, 3, 8, 9, 320, 4092, 2**31, 2**47, 2**63 - 1, 2**64 - 1), k=3)
-    match dice.randrange(7):
-        case 0:
-            lookup.header.sections[name] = LookupSection(dice.choice((section.start, odd[0])), odd[1])
-        case 1:
-            lookup._fields[dice.choice([*lookup._fields])] = LookupField(*dice.choice(((0, 8), odd[:2])), odd[2])
-        case 2:
-            lookup.header = structs.replace(lookup.header, row_bytes=odd[0], has_uuids=odd[1] > 8)
-        case 3 if layout := lookup.header.records:
-            wrong = {dice.choice(layout.__struct_fields__[1:]): odd[0]}
-            lookup.header = structs.replace(lookup.header, records=structs.replace(layout, **wrong))
-    return lookup
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.history import chain
 from raftpay.history.archive import Archive
 from raftpay.history.columns import genesis, segment_of, tables_of
-from raftpay.history.parquet.store import ExpectedRows, TableStore
+from raftpay.history.parquet.store import ExpectedRows
 from raftpay.history.queries import SealedFiles
 from raftpay.history.verification import check_derived
 from raftpay.ledger.results import NO_REFUSAL, Refusal
@@ -28,26 +28,10 @@ from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import expand_file_lists
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
+from tests.history.archives import CLUSTER, opened, sealed, segments
 from tests.history.histories import PLAIN, STORE, HistoryMaker, run
 
-CLUSTER = "pay-1"
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-
-
-def segments(seed: int, *sizes: int) -> list[SegmentRows]:
-    maker = HistoryMaker(Random(seed))
-    return [maker.segment(size, failed=2, accounts=number % 2) for number, size in enumerate(sizes)]
-
-
-def opened(disk: SimDisk, store: TableStore = PLAIN) -> Archive:
-    return Archive.open(disk, CLUSTER, store)
-
-
-def sealed(disk: SimDisk, rows: list[SegmentRows]) -> Archive:
-    archive = opened(disk)
-    for segment in rows:
-        run(archive.seal(segment))
-    return archive
 
 
 def names(disk: SimDisk) -> list[str]:

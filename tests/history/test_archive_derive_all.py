@@ -12,7 +12,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from tests.history.histories import STORE
-from tests.replica.test_replay import CLUSTER, node
+from tests.replica.data_directory import CLUSTER, node
 
 
 @pytest.fixture

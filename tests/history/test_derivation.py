@@ -13,8 +13,8 @@ from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
+from tests.history.archives import opened, sealed, segments
 from tests.history.histories import run
-from tests.history.test_archive import opened, sealed, segments
 
 pytestmark = pytest.mark.medium
 

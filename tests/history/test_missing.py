@@ -20,9 +20,9 @@ from raftpay.storage.atomic_files import read_whole, save_durably
 from raftpay.storage.snapshots import has_summaries, is_segment_file
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from raftpay_lab.sim.world.instrumented_parts import WatchedArchive
+from tests.history.archives import CLUSTER, segments
 from tests.history.histories import PLAIN, STORE, run
-from tests.history.test_archive import CLUSTER, segments
-from tests.history.test_queries_against_model import check_statements
+from tests.history.sealed_on_disk import check_statements
 from tests.ledger.random_cards import CardMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real

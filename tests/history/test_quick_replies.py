@@ -39,9 +39,9 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import AUDIT_ACCOUNT, COMMAND_VERSION, AuditEvent, Operate, OperatorAction, UpdateAccount
 from raftpay.server.queries.query_replies import LookupReply
 from raftpay.storage.disk import RealDisk
+from tests.history.account_pages import NAMES, garbled, transfer
 from tests.history.histories import CALLERS, CODES, PAIRS, PLAIN, REFERENCES, run
-from tests.history.test_account_history import NAMES, garbled, transfer
-from tests.history.test_queries import EagerArchive
+from tests.history.side_by_side import EagerArchive
 
 pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
 QUIET = ("quiet", "late", FILES_ACCOUNT, "unused")

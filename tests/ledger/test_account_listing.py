@@ -16,7 +16,7 @@ from raftpay.ledger.query import account_index, account_listing, id_order, repor
 from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.slices import DiskJob, LongWork, run_slices
-from tests.ledger.test_report_queries import DAY, Pair, go_on
+from tests.ledger.business_days import DAY, Pair, go_on
 
 # The last two have the same CRC-32.
 VALUES = ["", "a", '"', "\\", '":"', "ü🪙", "plumless", "buckeroo"]

@@ -23,26 +23,12 @@ from raftpay.ledger import (
     TransferQuery,
 )
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import Request
 from raftpay.reconcile.planner import events_since
+from tests.ledger.audit_trail import applied, new_ledger, recorded
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 SHOP = Access("shop", "payer", b"hash")
 FREEZE = Operate(OperatorAction.FREEZE, "a")
-
-
-def applied(ledger: Ledger, *requests: Request) -> list[int]:
-    return [result for answer in ledger.apply(Command(ledger.time + 1, list(requests))) for result in answer.results]
-
-
-def recorded(ledger: Ledger) -> list[str]:
-    return [entry.reference for entry in ledger.account_transfers(AccountQuery(AUDIT_ACCOUNT)).items]
-
-
-def new_ledger() -> Ledger:
-    ledger = Ledger()
-    applied(ledger, CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]))
-    return ledger
 
 
 def test_an_action_is_recorded_with_who_did_it_if_it_succeeds() -> None:

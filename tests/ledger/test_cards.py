@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import (
-    TIME_MAX,
     Access,
     Account,
     AccountFlag,
@@ -17,7 +16,6 @@ from raftpay.ledger import (
     AuditEvent,
     Command,
     CreateAccounts,
-    CreateTransferResult,
     CreateTransfers,
     HoldsQuery,
     SetSetting,
@@ -27,44 +25,25 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import ReplaySteps, Step
 from raftpay_lab.sim.checks.mirror import LedgerMirror
-from tests.history.test_queries_against_model import OnDisk
+from tests.history.sealed_on_disk import OnDisk
+from tests.ledger.card_payments import (
+    DEC_1,
+    HOLD,
+    MIDNIGHT,
+    NOV_30,
+    PART,
+    R,
+    apply_settings,
+    at_midnight,
+    dated,
+    on,
+    replayed,
+)
+from tests.ledger.change_pages import read
 from tests.ledger.random_cards import DAY, CardMaker
+from tests.ledger.sealing_ledger import F, SealingLedger
 from tests.ledger.side_by_side import SideBySide
-from tests.ledger.test_changes import read
-from tests.ledger.test_transactions import F, SealingLedger
-
-R = CreateTransferResult
-HOLD = Transfer("h", "ann", "shop", 50, flags=F.PENDING, timeout_s=1000)
-PART = F.POST_PENDING | F.KEEP_REST
-NOV_30, DEC_1 = date(2026, 11, 30), date(2026, 12, 1)
-MIDNIGHT = days.day_number(DEC_1) * DAY
-
-
-def on(target, id_, flags, amount=None, **fields):
-    return Transfer(id_, "", "", amount, flags=flags, target_id=target, **fields)
-
-
-def dated(id_, day):
-    return Transfer(id_, "bank", "shop", 5, value_date=day)
-
-
-def at_midnight():
-    bank = SealingLedger(5)
-    bank.apply(Command(MIDNIGHT, []))
-    return bank
-
-
-def apply_settings(bank, *changes):
-    return bank.send(*(AuditEvent("eve", "period change", change) for change in changes))
-
-
-def replayed(bank, *events):
-    steps = [Step(CreateTransfers([event], "till")) for event in events]
-    return bank.ledger.apply(Command(bank.time + 1, [ReplaySteps(steps, TIME_MAX, "eve")]), version=bank.version)[
-        0
-    ].results
 
 
 def test_a_closed_period_takes_nothing_but_retries():
@@ -168,7 +147,7 @@ def test_reversing_a_capture_keeps_the_rest_and_a_captured_hold_is_not_undone():
 
 @pytest.mark.parametrize("parts", [1, 2, 11])
 def test_a_hold_with_the_longest_id_goes_on_and_stays_ended_in_sealed_files(parts, monkeypatch):
-    monkeypatch.setattr("tests.ledger.test_transactions.SealedInMemory", OnDisk)
+    monkeypatch.setattr("tests.ledger.sealing_ledger.SealedInMemory", OnDisk)
     bank, id_ = SealingLedger(5), "h" * 64
     # The others keep its first row in memory for longer than its last.
     bank.pay(*(replace(HOLD, id=name, amount=20) for name in (id_, "other", "third")))

@@ -20,7 +20,7 @@ from raftpay.replica.epochs import Epoch, EpochChange, advance, encode_epoch_cha
 from raftpay.server.operations.recovery_operations import is_admitted
 from raftpay.server.queries.change_feed import changes_after
 from tests.analytics.ledgers import CLUSTER, LAST, SIZES, ledger_after, node
-from tests.ledger.test_changes import ACCOUNTS
+from tests.ledger.change_pages import ACCOUNTS
 
 
 class Site:

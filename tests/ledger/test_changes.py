@@ -28,26 +28,12 @@ from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
 from raftpay.server.queries.change_feed import changes_after
 from raftpay_lab.sim.checks.mirror import LedgerMirror
+from tests.ledger.change_pages import ACCOUNTS, page, read
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 OLD, NEW = 3, 4
-ACCOUNTS = CreateAccounts([Account(name, "EUR") for name in ("a", "b", "shop:1")])
-
-
-def page(ledger, after="start", limit=1000, prefix=""):
-    return run_slices(changes_after(ledger, ChangesRequest(after, limit), Epoch(), 7, prefix))
-
-
-def read(ledger, after="start", limit=1000):
-    found = []
-    while True:
-        one = page(ledger, after, limit)
-        assert not (one.items and one.items[-1].is_linked)
-        found, after = found + one.items, one.cursor
-        if one.is_end:
-            return found
 
 
 def is_old(request):

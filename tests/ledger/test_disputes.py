@@ -12,12 +12,12 @@ from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
-from tests.history.test_queries_against_model import OnDisk
+from tests.history.sealed_on_disk import OnDisk
+from tests.ledger.card_payments import DEC_1, HOLD, NOV_30, PART, R, apply_settings, at_midnight, dated, on, replayed
 from tests.ledger.model import LedgerModel
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.ledger.test_cards import DEC_1, HOLD, NOV_30, PART, R, apply_settings, at_midnight, dated, on, replayed
-from tests.ledger.test_transactions import ACCOUNTS, F, SealingLedger
+from tests.ledger.sealing_ledger import ACCOUNTS, F, SealingLedger
 
 ORDER = Transfer("order", "bank", "shop", 100)
 DISPUTE = on("order", "dispute", F.REVERSAL, 40)

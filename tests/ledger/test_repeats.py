@@ -7,7 +7,7 @@ from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, 
 from raftpay.ledger import CreateTransferResult as R
 from raftpay.ledger.spent_ids import repeat_sentence
 from raftpay.ledger.types import RepeatTransactions, RepeatTransfers
-from tests.reconcile.test_replay import ACCOUNTS, OTHER, PAID, Live, send
+from tests.reconcile.parted_ledgers import ACCOUNTS, OTHER, PAID, Live, send
 
 FUNDS = replace(PAID, id="funds", debit_account="bank", credit_account="ann")
 

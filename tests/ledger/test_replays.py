@@ -17,8 +17,8 @@ from raftpay.ledger import (
 from raftpay.ledger.ledger import version_of
 from raftpay.ledger.rules.replays import STALE
 from raftpay.ledger.types import COMMAND_VERSION, ReplaySteps, SpendId, Step
-from tests.ledger.test_admin_actions import recorded
-from tests.ledger.test_transactions import F, SealingLedger
+from tests.ledger.audit_trail import recorded
+from tests.ledger.sealing_ledger import F, SealingLedger
 
 R = CreateTransferResult
 LEG = Transfer("", "bank", "shop", 5)

@@ -2,7 +2,7 @@
 
 from raftpay.ledger import AuditEvent, Ledger, SetSetting, SettingResult
 from raftpay.ledger.types import SETTING_BYTES_MAX, SETTINGS_OF_KIND_MAX
-from tests.ledger.test_admin_actions import applied, new_ledger, recorded
+from tests.ledger.audit_trail import applied, new_ledger, recorded
 
 DONE, CONFLICT, NO_ROOM, *_ = SettingResult
 

@@ -29,7 +29,7 @@ from raftpay.ledger.table_files import TableRef
 from raftpay.ledger.tables.account_columns import pack_numbers
 from raftpay.ledger.types import CreateTransfers
 from raftpay.storage.atomic_files import run_steps
-from tests.replica.test_table_files import SIZES, Node, name_of, payments
+from tests.replica.table_node import SIZES, Node, name_of, payments
 
 Messages = list[Struct]
 Damage = Callable[[Messages], Messages]

@@ -19,7 +19,7 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables import totals
-from tests.ledger.test_window import Pair
+from tests.ledger.window_pair import Pair
 
 
 def ledger_of_the_rich(sizes: WindowSizes) -> Ledger:

@@ -1,14 +1,12 @@
 """What a file means when it comes back: the same, altered, cut off, renamed, or next month's. Nobody is paid twice."""
 
 import asyncio
-import csv
 import os
 import re
 import resource
 import shlex
 import subprocess
 import unicodedata
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import blake2b
 from itertools import pairwise
@@ -20,8 +18,6 @@ from msgspec import msgpack
 from raftpay.client import AsyncClient
 from raftpay.ledger import (
     Account,
-    AccountFlag,
-    Command,
     CreateAccounts,
     CreateTransfers,
     Transfer,
@@ -31,74 +27,19 @@ from raftpay.ledger import (
 from raftpay.payments import PayOptions, PayRun
 from raftpay.payments.register import FileRegister, FileRun, register_record
 from raftpay.payments.versions import EarlierPayments
-from raftpay.payments.worker_pool import WorkerPool
 from raftpay.protocol import Operations
 from raftpay.server.service import HANDLERS
 from raftpay.server.writes.account_scope import scope_violation
 from raftpay.server.writes.requests import check_create_transfers
-from raftpay_cli.root import run
+from tests.payments import back_office
+from tests.payments.back_office import DAY_NS, HEADER, Office
 from tests.payments.dialects import workbook
-from tests.payments.scripted_node import Fate, ScriptedNode
-from tests.payments.thread_worker import workers_on_threads
+from tests.payments.scripted_node import Fate
 
-HEADER = "debit_account,credit_account,amount,currency,reference\n"
 SALARIES = HEADER + "firm,ann,1000,EUR,salary\nfirm,bob,1000,EUR,salary\n"
-DAY_NS = 24 * 3600 * 10**9
 
 
-class Office:
-    """Somebody who pays files, and what the payees have of it."""
-
-    def __init__(self, node: ScriptedNode, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self.node = node
-        self.path = folder / "salaries.csv"
-        self._capsys = capsys
-        self.said = ""
-        limit = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-        names = [Account(name, "EUR") for name in ("firm", "ann", "bob", "cho")]
-        self.apply(CreateAccounts([*names, Account("poor", "EUR", flags=limit)]))
-
-    def apply(self, request: CreateAccounts | CreateTransfers) -> None:
-        self.node.ledger.apply(Command(self.node.ledger.time + 1, [request]))
-
-    def fund(self) -> None:
-        self.apply(CreateTransfers([Transfer(f"fund{self.node.ledger.time}", "firm", "poor", 10**6)]))
-
-    def pay(self, text: str | None = None, *flags: str) -> int:
-        """Run the file, with another text if one is given, and keep what is said."""
-        if text is not None:
-            self.path.write_bytes(text.encode())
-        return self.run(["pay", str(self.path), "--deadline", "0.5", *flags])
-
-    def run(self, words: list[str]) -> int:
-        code = run(["--address", self.node.address, *words])
-        printed = self._capsys.readouterr()
-        self.said = " ".join((printed.out + printed.err).split())
-        return code
-
-    def answer(self) -> list[str]:
-        """The --rest CODE that was offered."""
-        (found,) = re.findall(r"--rest [0-9]+-[0-9a-f]+", self.said)
-        return str(found).split()
-
-    def has(self, *names: str) -> list[int]:
-        """What these accounts were paid, in euros."""
-        return [account.credits_posted // 100 for account in self.node.ledger.lookup_accounts(names) if account]
-
-    def report(self) -> list[list[str]]:
-        with self.path.with_name("salaries.rejected.csv").open(newline="") as file:
-            return list(csv.reader(file))[1:]
-
-
-@pytest.fixture
-def office(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> Iterator[Office]:
-    with ScriptedNode() as node, workers_on_threads():
-        # Only the script exhausts a short patience, and not a pause of the machine.
-        is_out = WorkerPool._has_timed_out
-        monkeypatch.setattr(
-            WorkerPool, "_has_timed_out", lambda *given: node.fate is not Fate.ANSWER and is_out(*given)
-        )
-        yield Office(node, tmp_path, capsys)
+office = back_office.office
 
 
 def test_the_same_salaries_next_month_are_paid_when_somebody_says_so(office: Office) -> None:

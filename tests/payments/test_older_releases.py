@@ -3,13 +3,12 @@
 import pytest
 
 from raftpay.ledger import CreateTransfers, Transfer
-from tests.payments import test_intake
+from tests.payments import back_office
+from tests.payments.back_office import HEADER, bills, paid, pay
 from tests.payments.scripted_node import Fate
-from tests.payments.test_intake import HEADER
-from tests.payments.test_overlap import bills, paid, pay
 from tests.releases.table import Release, unpack
 
-office = test_intake.office
+office = back_office.office
 
 
 @pytest.mark.long

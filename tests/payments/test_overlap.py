@@ -10,22 +10,13 @@ from raftpay.payments import PayOptions, pay_file
 from raftpay.payments.fingerprints import Sketch
 from raftpay.payments.overlap import OverlapSearch
 from raftpay.payments.register import FileRegister
-from tests.payments import test_intake
+from tests.payments import back_office
+from tests.payments.back_office import DAY_NS, HEADER, bills, paid, pay
 from tests.payments.scripted_node import Fate
-from tests.payments.test_intake import DAY_NS, HEADER
 
 pytestmark = pytest.mark.medium
 
-office = test_intake.office
-
-
-def bills(first, end, reference="bill {}"):
-    return "".join(f"firm,ann,{euros},EUR,{reference.format(euros)}\n" for euros in range(first, end))
-
-
-def pay(office, name, lines=None, *flags):
-    office.path = office.path.with_name(f"{name}.csv")
-    return office.pay(lines and HEADER + lines, *flags)
+office = back_office.office
 
 
 def interrupt(office, name, lines):
@@ -34,10 +25,6 @@ def interrupt(office, name, lines):
     office.node.script = lambda number: Fate.LATE if number > last else Fate.ANSWER
     assert pay(office, name, lines, "--batch", "1", "--patience", "0.3") == 5
     office.node.script = lambda _: Fate.ANSWER
-
-
-def paid(office):
-    return sorted(each.amount // 100 for each in office.node.ledger.lookup_transfers(office.node.created))
 
 
 HANDLED = {

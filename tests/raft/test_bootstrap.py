@@ -9,7 +9,7 @@ from raftpay.raft.engine import Engine
 from raftpay.raft.io.transport import refusal
 from raftpay.storage.hard_state import HardStateFile
 from tests.raft.engine_group import Clock, Lab
-from tests.raft.test_transport import hello_from
+from tests.raft.loopback_peers import hello_from
 
 
 def voters(lab: Lab, name: str) -> list[str]:

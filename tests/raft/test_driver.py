@@ -9,7 +9,7 @@ from raftpay.errors import LeadershipLostError, ProtocolError, StorageError
 from raftpay.raft.io.driver import Driver
 from raftpay.storage.fsync import SyncThread
 from tests.raft.engine_group import Lab
-from tests.raft.test_member_changes import nothing
+from tests.raft.group_steps import nothing
 
 
 def with_driver(

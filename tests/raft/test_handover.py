@@ -11,9 +11,7 @@ from raftpay.raft.messages import HealthStats, TargetAccess
 from raftpay.raft.node_health import StepAsidePolicy
 from raftpay.raft.rules.history_copies import HistoryCopies
 from raftpay.raft.state_machine import RETRY_S
-from tests.raft.test_member_changes import add
-from tests.raft.test_snapshots import doubt_ledger, write
-from tests.raft.test_spares import cluster
+from tests.raft.group_steps import add, cluster, doubt_ledger, write
 
 
 def test_every_follower_is_asked_in_turn(monkeypatch) -> None:

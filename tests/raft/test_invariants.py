@@ -10,7 +10,7 @@ from raftpay.raft.log import MEMBERS, NO_OP, RaftLog
 from raftpay.raft.messages import AppendReply, RequestVote, Vote
 from raftpay.raft.rules.replication import FollowerLog, Replication
 from tests.raft.engine_group import FREQUENT, Clock, Lab
-from tests.raft.test_snapshots import leave_behind
+from tests.raft.group_steps import leave_behind
 
 
 @pytest.fixture

@@ -9,24 +9,7 @@ from raftpay.raft.io.transport import refusal
 from raftpay.raft.messages import AppendReply, Vote
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import FREQUENT, Clock, Lab
-
-
-def nothing(_result: object, _error: Exception | None) -> None:
-    """Whoever asked does not want to know."""
-
-
-def add(lab: Lab, name: str, leader: str = "n1") -> None:
-    engine = lab.members[leader].engine
-    engine.changes.add(name, new_member(f"{name}:1", f"{name}:2"), done=nothing)
-
-
-def voters(lab: Lab, name: str) -> list[str]:
-    return sorted(peer for peer, member in lab.members[name].engine.membership.members.items() if member.is_voter)
-
-
-def members(lab: Lab, name: str) -> list[str]:
-    return sorted(lab.members[name].engine.membership.members)
-
+from tests.raft.group_steps import add, members, nothing, voters
 
 # ---- an empty disk ---------------------------------------------------------------------------------------------------
 

@@ -33,28 +33,12 @@ from raftpay.storage.snapshots import (
 from raftpay.storage.table_files import table_name
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.raft.engine_group import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once
+from tests.raft.group_steps import doubt_ledger, leave_behind, write
 
 
 @pytest.fixture
 def lab(clock: Clock) -> Lab:
     return Lab(clock, snapshots=FREQUENT)
-
-
-def write(lab: Lab, count: int, prefix: bytes = b"p") -> None:
-    for number in range(count):
-        assert lab.propose(prefix + b"%d of %d" % (number, lab.clock.now_s * 1000) + b"x" * 100)
-        if number % 5 == 4:
-            lab.settle()
-    lab.run_s(0.1)
-
-
-def leave_behind(lab: Lab, name: str = "n3") -> None:
-    """The node is killed, and the log is compacted past what it has."""
-    lab.elect("n1")
-    write(lab, 10, b"before")
-    lab.kill(name)
-    write(lab, 60, b"meanwhile")
-    assert lab.members["n1"].journal.first_index > 20
 
 
 def test_7_the_log_is_compacted_behind_a_verified_snapshot_only(lab: Lab) -> None:
@@ -204,15 +188,6 @@ def test_7_a_node_that_goes_on_does_not_ask_to_be_rebuilt(lab: Lab, caplog: pyte
     assert "fetched snapshot rejected" in caplog.text
     assert "corrupt snapshot, taking another one" in caplog.text
     assert "rebuild" not in caplog.text
-
-
-def doubt_ledger(lab: Lab) -> None:
-    """Those of n1 and n2 differ."""
-    for digest, name in enumerate(("n1", "n2"), 1):
-        engine = lab.members[name].engine
-        engine.cross_checks.divergence.record_sample(engine.applied_index, digest)
-    lab.run_s(0.5)
-    assert lab.members["n1"].engine.cross_checks.divergence.may_have_diverged
 
 
 def test_7_a_ledger_in_doubt_replaces_a_damaged_snapshot_once_no_others_are_left(lab: Lab) -> None:

@@ -11,21 +11,9 @@ from raftpay.raft.rules.member_changes import MemberChanges
 from raftpay.raft.rules.spares import SparePolicy
 from tests.lab.sim.mutations.operators import Around, Instead, Returns, taken_out
 from tests.raft.engine_group import Lab
-from tests.raft.test_member_changes import members, nothing, voters
+from tests.raft.group_steps import AFTER_S, cluster, members, nothing, voters
 
-AFTER_S = 4.0
 FIRST = ["n1", "n2", "n3"]
-
-
-def cluster(clock, *, size=3, spares=1, zones="", after_s=AFTER_S):
-    """n1 leads, and the last nodes are spares. zones: a letter for each node."""
-    names = [f"n{number}" for number in range(1, size + spares + 1)]
-    options = {"spares": names[size:], "zones": dict(zip(names, zones, strict=False)), "replace_after_s": after_s}
-    lab = Lab(clock, size=len(names), is_bootstrapped=False, command_version=5, **options)
-    lab.bootstrap()
-    lab.settle()
-    lab.elect("n1")
-    return lab
 
 
 def wait(lab, seconds):

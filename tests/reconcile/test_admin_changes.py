@@ -1,28 +1,13 @@
 """`reconcile --apply` repeats admin actions from their structured records, and from the text of older releases."""
 
-from datetime import date
-
 import pytest
 from msgspec.structs import replace
 
-from raftpay.ledger import AUDIT_ACCOUNT, Access, AccountQuery, AuditEvent, Command, CreateAccounts, Ledger, days
-from raftpay.money.units import setting_of
+from raftpay.ledger import AUDIT_ACCOUNT, Access, AccountQuery, AuditEvent, Command, CreateAccounts, Ledger
 from raftpay.reconcile.planner import events_since
 from raftpay.reconcile.replay import PlanSummary
-from tests.reconcile.test_replay import ACCOUNTS, FREEZE, GRANT, REVOKE, Live, accounts, applied, named, send
+from tests.reconcile.parted_ledgers import ACCOUNTS, ACTIONS, DAY_NS, GRANT, Live, accounts, applied, named, send
 
-DAY_NS = 86_400 * 10**9
-# These are the descriptions that release 0.4.0 wrote.
-ACTIONS = [
-    AuditEvent("eve", "set_day_offset -120", days.day_offset_setting(-120)),
-    AuditEvent("eve", "close_period 1970-01-05", days.close_period_setting(date(1970, 1, 5))),
-    AuditEvent("eve", "set_unit USDC 6", setting_of("USDC", 6)),
-    FREEZE,
-    GRANT,
-    REVOKE,
-    AuditEvent("root", "add_member n4 127.0.0.1:1 127.0.0.1:2"),
-    AuditEvent("root", "finish_upgrade"),
-]
 WORDINGS = {
     "as released": lambda _: {},
     "a sentence": lambda place: {"what": f"Did the thing number {place}"},

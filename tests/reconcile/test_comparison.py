@@ -17,7 +17,6 @@ from raftpay.ledger import (
     CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
-    Ledger,
     Operate,
     OperatorAction,
     Transfer,
@@ -38,27 +37,8 @@ from raftpay.reconcile.comparison import (
     transaction_as_sent,
 )
 from tests.ledger.random_commands import SECOND, CommandMaker
-from tests.ledger.real import RealState
 from tests.payments.file_reader import read
-
-
-class Told(RealState):
-    """A ledger to send commands to."""
-
-    def __init__(self) -> None:
-        super().__init__(Ledger(), page_limit=1000)
-
-    def apply(self, command: Command) -> None:
-        self.ledger.apply(command)
-
-    def results(self, transfers: list[Transfer]) -> list[CreateTransferResult]:
-        """Send these transfers one by one."""
-        commands = ([CreateTransfers([transfer])] for transfer in transfers)
-        answers = [self.ledger.apply(Command(self.ledger.time + 1, command))[0] for command in commands]
-        return [CreateTransferResult(answer.results[0]) for answer in answers]
-
-    def transfers(self) -> dict[str, TransferRecord]:
-        return {record.id: record for record in self.query_transfers(TransferQuery())}
+from tests.reconcile.told_ledger import Told
 
 
 def histories(seed: int) -> tuple[Told, Told]:

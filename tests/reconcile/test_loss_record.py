@@ -13,9 +13,9 @@ from raftpay.times import timestamp_of
 from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.gateway.web import in_thread
-from tests.reconcile.test_report import raftpay
+from tests.reconcile.commands import raftpay
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import restored, running
+from tests.server.restores import restored, running
 
 pytestmark = pytest.mark.long
 

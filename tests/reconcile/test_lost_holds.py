@@ -11,8 +11,7 @@ from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.reconcile.replay import dropped_since, summarize_plan
 from raftpay.reconcile.report import reconcile
 from tests.ledger.random_commands import SECOND
-from tests.reconcile.test_replay import HOLD, OTHER, applied, named, parted, send
-from tests.reconcile.test_replay_cards import plan_of
+from tests.reconcile.parted_ledgers import HOLD, OTHER, applied, named, parted, plan_of, send
 
 
 def on_hold(id_, flags, amount=None):

@@ -23,8 +23,8 @@ from raftpay.ledger import (
 from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.report import ReconcileSummary, ReportFiles, reconcile
-from tests.reconcile.test_comparison import Told
-from tests.reconcile.test_report import column
+from tests.reconcile.commands import column
+from tests.reconcile.told_ledger import Told
 
 MISTAKE = Transfer("mistake", "firm", "ann", 1_000)
 UNRELATED = Transfer("unrelated", "dan", "eve", 3)

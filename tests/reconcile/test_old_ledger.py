@@ -15,9 +15,9 @@ from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.configurations import Member, bootstrap_id, encode_members
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import draw_incarnation
-from tests.reconcile.test_replay import ACCOUNTS, OTHER, PAID, send
-from tests.reconcile.test_report import SIZES, raftpay
-from tests.replica.test_replay import CLUSTER, node
+from tests.reconcile.commands import SIZES, raftpay
+from tests.reconcile.parted_ledgers import ACCOUNTS, OTHER, PAID, send
+from tests.replica.data_directory import CLUSTER, node
 
 pytestmark = pytest.mark.medium
 

@@ -2,9 +2,7 @@
 
 from contextlib import suppress
 from functools import partial
-from random import Random
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -16,7 +14,6 @@ from raftpay.ledger import (
     Access,
     Account,
     AccountFlag,
-    AccountsQuery,
     AuditEvent,
     Command,
     Condition,
@@ -30,101 +27,41 @@ from raftpay.ledger import (
     Transaction,
     Transfer,
     TransferFlag,
-    TransferQuery,
     UpdateAccount,
 )
-from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED
 from raftpay.ledger.slices import run_slices
-from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import ReplaySteps, SpendId, Step
+from raftpay.ledger.types import SpendId, Step
 from raftpay.money.units import setting_of
-from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
+from raftpay.payments.register import register_record
 from raftpay.reconcile import planner, replay
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.plan import PlanOptions
-from raftpay.reconcile.planner import all_missing, events_since
-from raftpay.reconcile.replay import replay_plan, summarize_plan
+from raftpay.reconcile.planner import events_since
+from raftpay.reconcile.replay import replay_plan
 from raftpay.reconcile.report import reconcile
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.history.histories import PLAIN, run
-from tests.ledger.random_commands import SECOND, CommandMaker
-from tests.ledger.sealed_in_memory import SealedInMemory
-
-SIZES = WindowSizes(3, 7)
-
-
-class Live:
-    """A ledger with the methods of a client. It seals all that it can. dice: lose requests and replies, and repeat."""
-
-    def __init__(self, dice=None):
-        self.sealed, self.dice = SealedInMemory(), dice
-        self.ledger = Ledger(self.sealed, sizes=SIZES)
-
-    def __getattr__(self, name):
-        return getattr(self.ledger, name)
-
-    def apply(self, command, **how):
-        answers = self.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(command)), **how)
-        for segment in self.ledger.segments():
-            self.sealed.seal(segment.rows())
-            self.ledger.drop_before(segment.number + 1)
-        return answers
-
-    def lookup_refusals(self, ids):
-        return run_slices(self.ledger.queries.lookup_refusals(ids, None))
-
-    def audit_subjects(self, ids):
-        return run_slices(self.ledger.queries.audit_subjects(ids))
-
-    def changes(self, after, *, follow):
-        return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
-
-    def replay(self, steps, *, planned_at):
-        luck = self.dice.random() if self.dice else 1
-        for _ in range(0 if luck < 0.05 else 2 if luck < 0.1 else 1):
-            (answer,) = send(self, ReplaySteps(steps, planned_at, "operator"))
-        if luck < 0.05 or 0.1 <= luck < 0.15:
-            raise OutcomeUnknown("interrupted")
-        return answer.timestamp, bytes(answer.results)
-
-
-def send(ledger, *requests, after=1):
-    asked = [CreateTransfers([one], "app") if isinstance(one, Transfer) else one for one in requests]
-    return ledger.apply(Command(ledger.time + after, asked))
-
-
-def applied(old, new, *, keeps_going=False, **choices):
-    """What was refused, and the plan afterwards."""
-    plan = partial(
-        all_missing, old, None, new, PlanOptions(**{"certain_until": TIME_MAX, "now_ns": new.time, **choices})
-    )
-    refused = replay_plan(plan, new, planned_at=new.time, keeps_going=keeps_going)
-    return refused, summarize_plan(plan(), with_ids=True)
-
-
-def cut_history(seed, kind=CommandMaker):
-    """The old ledger, the new one with its first commands, and all ids that were sent."""
-    dice, maker = Random(seed), kind(has_long_batches=seed % 4 == 2)
-    old, new, cut, command = Ledger(sizes=SIZES), Live(dice), dice.randrange(60), maker.first_command()
-    for number in range(60):
-        named = (by_somebody(one, dice) if isinstance(one, Operate) else one for one in command.requests)
-        command = Command(command.time, [replace(one, by=one.by or "cy") for one in named])
-        for ledger in (old, new) if number < cut else (old,):
-            ledger.apply(command)
-        maker.time, maker.next_expiry = old.time, old.next_expiry
-        maker.created = old.query_transfers(TransferQuery(limit=2000)).items
-        maker.pending = [one for one in maker.created if one.pending_status == "pending"]
-        command = maker.command(dice)
-    # In the outage, holds expire.
-    reopened = old.time + dice.choice((1, SECOND, 60 * SECOND))
-    for ledger in (old, new):
-        ledger.apply(Command(reopened, []))
-    return old, new, [*maker.sent, *(one.id for one in maker.wholes)]
-
-
-def by_somebody(change, dice):
-    return dice.choice((change, AuditEvent("eve", f"{change.action.name.lower()} {change.account_id}", change)))
+from tests.ledger.random_commands import SECOND
+from tests.reconcile.parted_ledgers import (
+    ACCOUNTS,
+    FREEZE,
+    GRANT,
+    HOLD,
+    OTHER,
+    PAID,
+    POST,
+    REVOKE,
+    SIZES,
+    SPENT,
+    Live,
+    accounts,
+    applied,
+    cut_history,
+    has,
+    named,
+    parted,
+    send,
+)
 
 
 def story(ledger, lapsed):
@@ -144,11 +81,6 @@ def story(ledger, lapsed):
             yield replace(event.transaction, legs=[leg.id for leg in event.transaction.legs], timestamp=0, balances={})
         else:
             yield replace(event, sequence=0, cursor="")
-
-
-def accounts(ledger):
-    found = ledger.list_accounts(AccountsQuery(limit=1000)).items
-    return [replace(one, created_at=0) for one in found if " " not in one.id]
 
 
 def holds(ledger):
@@ -181,38 +113,6 @@ def test_any_history_cut_anywhere_comes_back_however_often_that_is_interrupted(s
     restarted = Ledger(new.sealed, sizes=SIZES)
     restarted.load(new.snapshot().chunks())()
     assert restarted.state_digest() == digest
-
-
-ACCOUNTS = [
-    Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
-    *(Account(name, "EUR") for name in ("bank", "ben", "dan", "eve")),
-    *(Account(name, CURRENCY) for name in (FILES, RUNS)),
-]
-PAID, OTHER = Transfer("paid", "ann", "ben", 100), Transfer("other", "dan", "eve", 1)
-HOLD = Transfer("hold", "ann", "ben", 100, flags=TransferFlag.PENDING)
-POST = Transfer("post", "", "", 30, flags=TransferFlag.POST_PENDING, target_id="hold")
-SPENT = Transfer("spent", "ann", "bank", 1)
-FREEZE = AuditEvent("eve", "freeze ben", Operate(OperatorAction.FREEZE, "ben"))
-GRANT = AuditEvent("root", "add_access shop payer", Access("shop", "payer", b"1"))
-REVOKE = AuditEvent("root", "remove_access app", Access("app", ""))
-
-
-def parted(lost, since=(), *, shared=()):
-    """Ann has 100 in both."""
-    old, new = Ledger(), Live()
-    for ledger in (old, new):
-        send(ledger, CreateAccounts(ACCOUNTS), Transfer("funds", "bank", "ann", 100), *shared)
-    send(old, *lost)
-    send(new, *since, after=60 * SECOND)
-    return old, new
-
-
-def named(items):
-    return [item.ids[0] for item in items]
-
-
-def has(ledger, *ids):
-    return [one.id for one in ledger.lookup_transfers(ids) if one]
 
 
 @pytest.mark.parametrize(

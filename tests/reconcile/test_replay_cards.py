@@ -28,12 +28,12 @@ from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, POST, REVERSAL, TAKE_R
 from raftpay.ledger.tables.ledger_tables import CLOSING, CLOSING_DEBIT
 from raftpay.ledger.types import ReplaySteps
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.plan import PlanOptions
-from raftpay.reconcile.planner import all_missing, events_since
+from raftpay.reconcile.planner import events_since
 from raftpay.reconcile.replay import PlanSummary, read_spooled_plan, replay_plan, spool_plan, summarize_plan
 from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.ledger.random_cards import DAY, CardMaker
-from tests.reconcile.test_replay import (
+from tests.reconcile.commands import column
+from tests.reconcile.parted_ledgers import (
     ACCOUNTS,
     HOLD,
     OTHER,
@@ -46,9 +46,9 @@ from tests.reconcile.test_replay import (
     has,
     named,
     parted,
+    plan_of,
     send,
 )
-from tests.reconcile.test_report import column
 
 LAST = date(2028, 1, 31)
 LOCK = AuditEvent("eve", f"close_period {LAST}", days.close_period_setting(LAST))
@@ -84,10 +84,6 @@ def by_value_date(ledger):
             one = event.transfer
             sums[one.id, one.value_date or days.date_of(calendar.day_of(one.timestamp))] += one.amount
     return calendar, +sums
-
-
-def plan_of(old, new):
-    return all_missing(old, None, new, PlanOptions(certain_until=TIME_MAX, now_ns=new.time))
 
 
 @pytest.mark.parametrize("seed", range(14))

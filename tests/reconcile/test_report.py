@@ -1,20 +1,17 @@
 """`raftpay reconcile` on a cluster of processes that was restored from a backup older than its last payments."""
 
-import csv
 import json
 import shlex
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from raftpay.backup.repository import SavedState, open_backups
-from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.backup.repository import open_backups
 from raftpay.client import Client
 from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.failover.quorum_loss import survey_disks
 from raftpay.ledger import (
     Access,
     Account,
@@ -29,7 +26,6 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.payments import Noun
@@ -38,18 +34,12 @@ from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.report import ReportFiles, reconcile
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.root import root
 from raftpay_lab.drills.load import BATCH, TASKS, Payers
 from tests.conftest import QUICK
 from tests.payments.file_reader import read
-from tests.reconcile.test_replay import HOLD, POST, parted
-from tests.replica.test_replay import CLUSTER, LAST, node
-
-SIZES = WindowSizes()
-
-
-def raftpay(*words: str) -> Result:
-    return CliRunner().invoke(root, list(words))
+from tests.reconcile.commands import SIZES, backed_up, column, raftpay
+from tests.reconcile.parted_ledgers import HOLD, POST, parted
+from tests.replica.data_directory import LAST, node
 
 
 def pay_on_after_a_backup(cluster: LocalCluster, url: str) -> set[str]:
@@ -61,14 +51,6 @@ def pay_on_after_a_backup(cluster: LocalCluster, url: str) -> set[str]:
         payers.wait_for_more(1_000)
         cluster.kill_all()
     return {payers.transfer(number).id for number in payers.acknowledged()}
-
-
-def column(path: Path, name: str) -> list[str]:
-    """Of a file that exists only if there is something in it."""
-    if not path.exists():
-        return []
-    with path.open(newline="") as file:
-        return [row[name] for row in csv.DictReader(file)]
 
 
 @pytest.mark.long
@@ -166,19 +148,6 @@ def test_a_retried_payment_comes_back_with_its_file_not_beside_it(tmp_path: Path
     assert [column(files.decisions.path, name) for name in ("id", "command")] == [[again.id], [""]]
     assert (paid.is_good, paid.transfers[TransferFate.AGAIN].first) == (True, ["funds", again.id])
     assert (paid_twice.is_good, paid_twice.transfers[TransferFate.OTHERWISE].first) == (False, [wage.id])
-
-
-def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:
-    """A backup of the directory n1, and a cluster file to restore it with."""
-    (tmp_path / "backup").mkdir()
-    url, config = (tmp_path / "backup").as_uri(), tmp_path / "new" / "cluster.toml"
-    backups, path = open_backups(url, None), node(tmp_path / "n1", sizes=SIZES)
-    with surviving_ledger(survey_disks([path]), SIZES) as state:
-        applied = AppliedState(7, LAST, state.replica.ledger.state_digest())
-    old = take_backup(path, backups, lambda: applied)
-    config.parent.mkdir()
-    config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
-    return url, config, old
 
 
 def test_the_new_ledger_is_not_compared_with_its_own_backup(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from raftpay.local.ports import free_pairs
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.conftest import QUICK
-from tests.reconcile.test_report import column, raftpay
+from tests.reconcile.commands import column, raftpay
 
 ACCOUNTS = [Account(name, "EUR") for name in "abcdef"]
 ODD = {"order": "17", "=": "", " ": "a\n\u2028b"}

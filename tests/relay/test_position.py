@@ -21,10 +21,10 @@ from raftpay.relay.relay import Relay
 from raftpay_cli.root import run
 from tests.backup.states import saved_states
 from tests.relay.receivers import Receiver, configured, ids_of, pay, relaying, until
-from tests.server import test_admin_operations
+from tests.server import tls_cluster
 from tests.server.cluster import STEADY, backup_to, run_scenario
-from tests.server.test_limited_writes import TILL, with_shop
-from tests.server.test_recovery_operations import restored, running
+from tests.server.limited_shop import TILL, with_shop
+from tests.server.restores import restored, running
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 
@@ -34,7 +34,7 @@ async def reader(ledger, name, **limits):
 
 
 async def listed(ledger, client=None):
-    await test_admin_operations.level(ledger.cluster)
+    await tls_cluster.level(ledger.cluster)
     return (await (client or ledger.admin).status()).relays
 
 
@@ -179,7 +179,7 @@ def test_a_new_relay_that_only_stands_by_gives_no_warning(tmp_path, caplog):
 
 def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path):
     async def scenario():
-        async with test_admin_operations.running(tmp_path) as (_, client, _), Receiver() as shop, Receiver() as other:
+        async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop, Receiver() as other:
             first = relaying(client, tmp_path / "first", shop.table())
             async with first, relaying(client, tmp_path / "other", other.table()):
                 await until(lambda: shop.taken)
@@ -272,7 +272,7 @@ def test_a_limited_token_and_the_filter_leave_events_out(tmp_path):
 def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeypatch):
     async def scenario():
         monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 4)
-        async with test_admin_operations.running(tmp_path) as (_, client, _), Receiver() as shop:
+        async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop:
             for id_ in ("t1", "t2"):
                 await pay(client, id_)
                 async with relaying(client, tmp_path / "relay", shop.table()):
@@ -341,7 +341,7 @@ async def stops_until_told(cluster, plain, folder):
             with pytest.raises(CursorLost, match="undo its events after sequence 3"):
                 await Relay(client, configured(host, plain.table()), host).run()
         assert plain.taken == before
-        await test_admin_operations.level(cluster)
+        await tls_cluster.level(cluster)
         (stopped,) = (one for one in (await client.status()).relays if one.state == "stopped")
         await client._ask(Operations.steer_relay, SteerRelayRequest("skip", stopped.id, stopped.event))
         async with relaying(client, folder / "p1", plain.table()):

@@ -1,23 +1,18 @@
 """A file that release a4edf80 began is never paid twice. Its real `pay` begins each file; the present one goes on."""
 
 import json
-import re
-import shlex
-import time
 import unicodedata
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
 
-from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Transfer
+from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer
 from raftpay.ops import pay as first_api
 from raftpay.payments.ids import LegacyIds
-from raftpay_cli.root import run
-from tests.payments.scripted_node import Fate, ScriptedNode
-from tests.payments.thread_worker import workers_on_threads
+from tests.payments.scripted_node import Fate
+from tests.releases import back_office
+from tests.releases.back_office import Office
 from tests.releases.table import FIRST, Code, Release
 
 HEADER = "debit_account,credit_account,amount,currency\n"
@@ -25,53 +20,7 @@ WAGES = HEADER + "firm,ann,1,EUR\n" * 3 + "firm,bob,2,EUR\n" * 3
 DAY_NS = 24 * 3600 * 10**9
 
 
-@dataclass
-class Office:
-    """A ledger, and somebody who pays files into it."""
-
-    node: ScriptedNode
-    folder: Path
-    capsys: pytest.CaptureFixture[str]
-    printed: str = ""
-    said: str = ""
-
-    def apply(self, request: CreateAccounts | CreateTransfers) -> None:
-        self.node.ledger.apply(Command(max(self.node.ledger.time + 1, time.time_ns()), [request]))
-
-    def pay(self, text: str, options: str = "", *, name: str = "wages.csv", command: str = "pay") -> int:
-        """Pay with the present code, from another folder than the old release did."""
-        path = self.folder / "elsewhere" / name
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(text)
-        code = run(["--address", self.node.address, *command.split(), str(path), *shlex.split(options)])
-        self.printed, said = self.capsys.readouterr()
-        self.said = " ".join((self.printed + said).split())
-        return code
-
-    def paid_then(self, text: str, *places: int, name: str = "wages.csv") -> None:
-        """As if the old release had sent these lines of a file in whole euros, counted from 0; or all."""
-        ids, rows = LegacyIds(name), [line.split(",") for line in text.splitlines()[1:]]
-        lines = [Transfer("", debit, credit, 100 * int(amount), currency="EUR") for debit, credit, amount, _ in rows]
-        lines = [replace(line, id=ids.id_of(line)) for line in lines]
-        self.apply(CreateTransfers([lines[place] for place in places] or lines))
-
-    def rest(self) -> str:
-        """The --rest CODE that was offered."""
-        return str(re.findall(r"--rest [0-9]+-[0-9a-f]+", self.said)[0])
-
-    def has(self, *names: str) -> list[int]:
-        """What these accounts were paid, in minor units."""
-        return [account.credits_posted for account in self.node.ledger.lookup_accounts(names) if account]
-
-
-@pytest.fixture
-def office(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Office]:
-    with ScriptedNode() as node, workers_on_threads():
-        office = Office(node, tmp_path, capsys)
-        euros = [Account(name, "EUR") for name in ("firm", "ann", "bob", "cho")]
-        poor = Account("poor", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
-        office.apply(CreateAccounts([*euros, poor, Account("mine", "BTC"), Account("yours", "BTC")]))
-        yield office
+office = back_office.office
 
 
 # ---- with the real code of the release ------------------------------------------------------------------------------

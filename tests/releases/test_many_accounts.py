@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from raftpay import Account, Client, Transfer
+from tests.releases.operations import CodeOf, MakeNodes, bootstrap, command, restore, wait_backed_up
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Nodes
-from tests.releases.test_promises import CodeOf, MakeNodes, bootstrap, command, restore, wait_backed_up
 
 pytestmark = pytest.mark.usefixtures("earlier_releases")
 

@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,30 +15,26 @@ from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay_cli.root import run
 from raftpay_lab.sim.checks.mirror import LedgerMirror
 from tests.analytics.ledgers import balances_of, by_duckdb, by_pyarrow
+from tests.releases.operations import (
+    RESULTS,
+    CodeOf,
+    MakeNodes,
+    bootstrap,
+    command,
+    restore,
+    wait_backed_up,
+    wait_sealed,
+)
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
 from tests.releases.user import BULK
 
 pytestmark = pytest.mark.usefixtures("earlier_releases")
 
 
-CodeOf = Callable[[Release], Code]
-MakeNodes = Callable[..., Nodes]
-
 # a623c7f was no release: only what it stored is promised.
 PUBLISHED = [release for release in RELEASES if release.commit != "a623c7f"]
 HEADER = "debit_account,credit_account,amount,currency\n"
 WAGES = HEADER + "bank,staff,1.00,EUR\n" * 7
-# What `go_on` of user.py is told.
-RESULTS = [
-    "exists",
-    "id_already_failed",
-    "credit_account_frozen",
-    "exceeds_reversible_amount",
-    "created",
-    "created",
-    "created",
-    "pending_transfer_already_posted",
-]
 # A script. "@" stands for a prefix, so that it can run more than once on a ledger.
 SCRIPT = """
     account create @a EUR --no-overdraft --code 3 --reference r
@@ -113,24 +109,11 @@ def lost(release: Release, before: set[str], now: set[str]) -> list[str]:
     return sorted(fact for fact in before - now if not any(re.search(each, fact) for each in release.changed))
 
 
-def bootstrap(release: Release, old: Code, nodes: Nodes) -> None:
-    nodes.run(old)
-    old.run(nodes.directory, ["must", *(["found"] if release.needs_bootstrap else [])], ["open_accounts"])
-
-
 def credited(nodes: Nodes, account: str) -> int:
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
         (found,) = client.lookup_accounts([account])
     assert found is not None
     return found.credits_posted
-
-
-def wait_sealed(nodes: Nodes, count: int = 1) -> None:
-    def is_sealed() -> bool | None:
-        found = ([*(node.data / "archive").glob("*-transfers.parquet")] for node in nodes.config.nodes.values())
-        return min(map(len, found)) >= count or None
-
-    nodes.wait(is_sealed, DEADLINE_S, "history is not sealed")
 
 
 def latest_in_ci(releases):
@@ -211,15 +194,6 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
         assert credited(restored, "staff") == 700
 
 
-def restore(make_nodes: MakeNodes, target: str) -> Nodes:
-    """A running cluster of the present code with the ledger of that backup."""
-    nodes = make_nodes("restored")
-    PRESENT.run(nodes.directory, ["must", f"restore --from {target}"])
-    nodes.run(PRESENT)
-    PRESENT.run(nodes.directory, ["must", "open --yes"])
-    return nodes
-
-
 @pytest.mark.parametrize("release", latest_in_ci([release for release in PUBLISHED if release.rolls]), ids=str)
 def test_a_cluster_is_upgraded_node_by_node_under_load(
     capsys, release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
@@ -274,10 +248,6 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     nodes.kill_all()
     PRESENT.run(folder, ["must", f"backup verify --all --from {target}"])
     assert PRESENT.run(restore(make_nodes, target).directory, read) == [stored]
-
-
-def command(nodes: Nodes, line: str) -> int:
-    return run(["--config", str(nodes.config_path), "--deadline", str(DEADLINE_S), *line.split()])
 
 
 def upgrade_and_go_back(release: Release, old: Code, nodes: Nodes, target: str) -> None:
@@ -339,15 +309,3 @@ def use_new_features(nodes: Nodes, seen: list[Change], prefixes: list[str]) -> N
         assert [one.id for one in found if not one.target_id] == [f"{name}paid" for name in prefixes]
         assert [one.id for one in client.iter_transfers(TransferQuery(metadata=SALE.metadata))] == ["sale/0"]
         assert len(list(client.iter_accounts(AccountsQuery(reference="ü")))) == 6
-
-
-def wait_backed_up(nodes: Nodes) -> None:
-    """Wait until the continuous backup has everything that was acknowledged before this call."""
-    begun = time.monotonic()
-
-    def is_current() -> bool | None:
-        elapsed_s = time.monotonic() - begun
-        found = [status.shipping for status in map(nodes.probe, nodes.names) if status and status.shipping]
-        return any(each.is_shipping and each.behind_s + 1 < elapsed_s for each in found) or None
-
-    nodes.wait(is_current, DEADLINE_S, "the backup is stalled", pause_s=0.25)

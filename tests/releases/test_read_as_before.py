@@ -4,8 +4,8 @@ import pytest
 
 from raftpay.ledger import CreateTransfers, Transfer, TransferQuery
 from tests.payments.scripted_node import Fate
+from tests.releases.back_office import office  # noqa: F401 - a fixture
 from tests.releases.table import RELEASES
-from tests.releases.test_first_files import office  # noqa: F401 - a fixture
 
 SPACED = "debit_account, credit_account, amount, currency, reference\n\n" + "".join(
     f'firm, {payee}, 1.00, EUR, "Salary"\n' for payee in ("ann", "ann", "bob", "bob")

@@ -3,9 +3,9 @@
 from itertools import count
 
 from raftpay import Account, Client, Transfer
-from tests.faults.test_damage_everywhere import PAYLOAD, SNAPSHOTS, data_of, entry, logged
+from tests.faults.file_damage import PAYLOAD, SNAPSHOTS, data_of, entry, logged
+from tests.releases.operations import CodeOf, MakeNodes, bootstrap, command
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES
-from tests.releases.test_promises import CodeOf, MakeNodes, bootstrap, command
 
 SETTINGS = "[journal]\nsegment_bytes = 1048576\n[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n"
 

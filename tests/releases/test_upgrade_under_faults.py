@@ -8,8 +8,8 @@ import pytest
 
 from raftpay import Client
 from tests.releases.customers import Customers
+from tests.releases.operations import MakeNodes, bootstrap
 from tests.releases.table import DEADLINE_S, PRESENT, Code, compile_once
-from tests.releases.test_promises import MakeNodes, bootstrap
 from tests.releases.upgrade_under_faults import (
     FAULTS,
     LAST,

@@ -33,8 +33,8 @@ from raftpay_lab.drills.cluster_loss import nodes_of
 from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.verification import verify_ledger
 from tests.releases.customers import Customers
+from tests.releases.operations import RESULTS, bootstrap, wait_backed_up, wait_sealed
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, compile_once
-from tests.releases.test_promises import RESULTS, bootstrap, wait_backed_up, wait_sealed
 
 LAST: Final = RELEASES[-1]
 FAULTS: Final = ("kill", "blackout", "pause", "partition", "wipe")

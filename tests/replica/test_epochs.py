@@ -6,7 +6,7 @@ from raftpay.ledger import Account, Ledger
 from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.server.writes.requests import build_command, check_create_accounts
-from tests.replica.test_state_machine import packed
+from tests.replica.data_directory import packed
 
 CLOSED = Epoch().restored(7, lineage=8, index=30, time=4)
 

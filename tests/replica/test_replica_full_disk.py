@@ -9,7 +9,7 @@ from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage import overlay
 from raftpay.storage.atomic_files import run_steps
 from raftpay_lab.sim.world.disk import PLENTY_BYTES, SimDisk
-from tests.replica.test_replay import OPTIONS, SIZES, node
+from tests.replica.data_directory import OPTIONS, SIZES, node
 
 
 @pytest.fixture(scope="module")

@@ -16,12 +16,12 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import SnapshotResult
 from tests.server.cluster import STEADY, Cluster, run_scenario, until
-from tests.server.test_members import client_of, with_n4
-from tests.server.test_partial_history import PAID, compact, new, refilling
-from tests.server.test_scrubbing import IDLE, RunCluster, flip
-from tests.server.test_sealing import SIZES, pay, results_of
-from tests.server.test_table_files import SIZES as TABLE_SIZES
-from tests.server.test_table_files import files_of, filled
+from tests.server.joining import client_of, with_n4
+from tests.server.rotting_files import IDLE, RunCluster, flip
+from tests.server.sealed_history import SIZES, pay, results_of
+from tests.server.stored_tables import SIZES as TABLE_SIZES
+from tests.server.stored_tables import files_of, filled
+from tests.server.wiped_node import PAID, compact, new, refilling
 
 
 async def stop_and_lose_snapshots(cluster: Cluster, node: Node) -> None:

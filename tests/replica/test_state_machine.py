@@ -1,6 +1,5 @@
 """The machine: what apply makes of a command, and how its state travels."""
 
-import msgspec
 import pytest
 
 from raftpay.errors import CorruptionError, FormatVersionError
@@ -22,13 +21,10 @@ from raftpay.server.writes.requests import (
     check_create_transfers,
     check_single_request,
 )
+from tests.replica.data_directory import packed
 
 ACCOUNTS = [Account("alice", "EUR"), Account("bob", "EUR")]
 PAYMENT = Transfer("t1", "alice", "bob", 100)
-
-
-def packed(value: object) -> bytes:
-    return msgspec.msgpack.encode(value)
 
 
 def test_apply_gives_the_results_of_each_request_in_order() -> None:

@@ -10,7 +10,7 @@ from msgspec import structs
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.ledger.types import CreateAccounts, CreateTransfers, Operate, OperatorAction, Request, UpdateAccount
 from raftpay.storage.atomic_files import run_steps
-from tests.replica.test_table_files import SIZES, Node, name_of, payments, void
+from tests.replica.table_node import SIZES, Node, name_of, payments, void
 
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 CLOSING = int(TransferFlag.PENDING | TransferFlag.CLOSING_DEBIT)

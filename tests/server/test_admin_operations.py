@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
@@ -33,32 +31,10 @@ from raftpay.server.node import Node
 from raftpay.server.rpc import rpc_server
 from raftpay.wire.rpc import encode_request
 from raftpay.wire.tls import client_tls
-from tests.server.cluster import Cluster, run_scenario, until
-from tests.server.test_tls import make_config
+from tests.server.cluster import run_scenario, until
+from tests.server.tls_cluster import level, running
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
-
-
-@asynccontextmanager
-async def running(folder: Path) -> AsyncIterator[tuple[Cluster, AsyncClient, Path]]:
-    """Three nodes, a client that may do everything, and the folder of the certificates."""
-    config = make_config(folder)
-    assert config.tls is not None
-    cluster = Cluster(config)
-    try:
-        await cluster.start()
-        async with AsyncClient(config.client_addresses, certificate=config.certificate) as admin:
-            await admin.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
-            yield cluster, admin, config.tls.folder
-    finally:
-        await cluster.close()
-
-
-async def level(cluster: Cluster) -> None:
-    """Wait until every node has applied what is committed."""
-    nodes = cluster.nodes.values()
-    committed = max(node.raft.commit_index for node in nodes)
-    await until(lambda: all(node.raft.applied_index >= committed for node in nodes))
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from raftpay.protocol import OPERATIONS, LookupRequest, Operations, Role, Write
 from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.server.cluster import Cluster, run_scenario, until
-from tests.server.test_calls import Collected
+from tests.server.fake_connections import Collected
 
 WATCHING = {"log_in", "greet", "status", "indicators", "members", "state_digest"}
 READING = WATCHING | {

@@ -10,41 +10,12 @@ from raftpay.errors import (
     ProtocolError,
     RaftpayError,
 )
-from raftpay.server.rpc.callers import LOCAL, Caller
 from raftpay.server.rpc.calls import RefusalSender
 from raftpay.server.rpc.rpc_calls import RpcCall
-from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse
+from raftpay.wire.rpc import RpcError
+from tests.server.fake_connections import Collected
 
 ADDRESSES = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
-
-
-class Collected:
-    """An outlet that keeps what was sent."""
-
-    is_full = False
-    is_lost = False
-    in_flight = 1
-    lineage: int | None = None
-    last_write = None
-    sent_several = True
-
-    def __init__(self, caller: Caller = LOCAL) -> None:
-        self.caller = caller
-        self.responses: list[bytes] = []
-
-    def identify(self, caller: Caller) -> None:
-        self.caller = caller
-
-    def send(self, response: bytes) -> None:
-        self.responses.append(response)
-
-    def messages(self) -> list[RpcResponse]:
-        found = RpcDecoder().feed(b"".join(self.responses))
-        return [message for message in found if isinstance(message, RpcResponse)]
-
-    def only(self) -> RpcResponse:
-        (message,) = self.messages()
-        return message
 
 
 REFUSALS = [

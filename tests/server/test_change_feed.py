@@ -18,8 +18,8 @@ from raftpay import (
 )
 from raftpay.protocol import Role
 from tests.server.cluster import run_scenario, until
-from tests.server.test_admin_operations import running
-from tests.server.test_limited_writes import TILL, with_shop
+from tests.server.limited_shop import TILL, with_shop
+from tests.server.tls_cluster import running
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 

@@ -8,9 +8,9 @@ from raftpay import Account, AsyncClient, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from tests.backup.states import saved_states
-from tests.failover.test_standby import Both, both, following_closely, has
+from tests.failover.standby_pair import Both, both, following_closely, has
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import RunCluster, restored, running, target
+from tests.server.restores import RunCluster, restored, running, target
 
 __all__ = ["both", "following_closely", "target"]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from raftpay.ledger import Transfer
 from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
-from tests.server.test_scrubbing import IDLE, RunCluster, begin
-from tests.server.test_sealing import results_of, sealed
+from tests.server.rotting_files import IDLE, RunCluster, begin
+from tests.server.sealed_history import results_of, sealed
 
 
 @asynccontextmanager

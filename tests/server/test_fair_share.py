@@ -19,7 +19,6 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.epochs import Epoch
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.queries.reads import HEAVY_MAX, QueryScheduler
-from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.server.writes.requests import ITEMS_MAX, check_create_transactions, check_create_transfers
@@ -28,33 +27,11 @@ from raftpay.wire.fair_share import TURN_BUDGET_S
 from raftpay.wire.rpc import encode_request
 from tests.client.clock import run_unhurried
 from tests.server.cluster import STEADY, run_scenario, until
-from tests.server.test_calls import Collected
-from tests.server.test_query_scheduler import Line
-from tests.server.test_sealing import LedgerFixture
+from tests.server.fake_connections import GREEDY, MODEST, Collected, connect
+from tests.server.sealed_history import LedgerFixture
 
-GREEDY, MODEST = known_client("greedy", "payer"), known_client("modest", "payer")
 MOST = {f"{key:x}": "é" * 250 for key in range(16)}
 LEG = Transfer("", "alice", "bob", 1)
-
-
-class Wire(Line):
-    def write(self, data):
-        assert data
-
-    def close(self):
-        self.is_read = False
-
-    abort = close
-
-    def get_write_buffer_size(self):
-        return 0
-
-
-def connect(rpc_server, caller):
-    connection, wire = rpc_server.connect(), Wire()
-    connection.caller = caller
-    connection.connection_made(wire)
-    return connection
 
 
 def write_of(caller, count=1):

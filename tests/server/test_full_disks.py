@@ -7,7 +7,7 @@ from raftpay.ledger import OperatorAction, Transfer
 from raftpay.protocol import OperateRequest, Operations, Role
 from raftpay.storage.disk import RealDisk
 from tests.server.cluster import run_scenario, until
-from tests.server.test_admin_operations import running
+from tests.server.tls_cluster import running
 
 
 def test_writes_are_refused_but_access_can_be_revoked(in_process_nodes, tmp_path, monkeypatch) -> None:

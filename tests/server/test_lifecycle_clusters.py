@@ -18,10 +18,10 @@ from raftpay.raft.rules.replication import Replication
 from raftpay_cli.root import run
 from tests.backup.states import saved_states
 from tests.gateway.web import in_thread
-from tests.reconcile.test_report import raftpay
+from tests.reconcile.commands import raftpay
 from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
-from tests.server.test_admin_operations import level
-from tests.server.test_recovery_operations import restored, running
+from tests.server.restores import restored, running
+from tests.server.tls_cluster import level
 
 
 async def verdicts(cluster):

@@ -1,9 +1,6 @@
 """A token for some accounts settles its own holds and no others, and learns nothing of other accounts from results."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -24,11 +21,9 @@ from raftpay.ledger import (
     AccountsQuery,
     AuditEvent,
     Condition,
-    CreateTransferResult,
     OperatorAction,
     Transaction,
     Transfer,
-    TransferFlag,
 )
 from raftpay.ledger.command_codec import encode_events
 from raftpay.ledger.types import AMOUNT_MAX
@@ -37,50 +32,12 @@ from raftpay.server.rpc.callers import token_hash
 from raftpay.server.writes.ownership_marks import _mark, _mark_id
 from raftpay.server.writes.requests import CheckedRequest, build_command, check_single_request
 from raftpay.wire.tls import client_tls
-from tests.server.cluster import Client, Cluster, run_scenario, until
-from tests.server.test_admin_operations import level, running
+from tests.server.cluster import Client, run_scenario, until
+from tests.server.limited_shop import TILL, F, R, hold, results, settle, with_shop
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 
-F, R = TransferFlag, CreateTransferResult
-TILL = "shop:till"
 NOT_THEIRS = "somebody else placed the hold"
-
-
-@dataclass
-class Ledger:
-    """A running cluster in which the shop's account has 1,000. admin: may do everything."""
-
-    cluster: Cluster
-    admin: AsyncClient
-    tls: Path
-
-    async def bearer(self, token: str) -> AsyncClient:
-        await level(self.cluster)
-        return AsyncClient(self.cluster.config.client_addresses, certificate=self.tls / "any", token=token)
-
-    async def limited(self, name: str, prefix: str = "shop:") -> AsyncClient:
-        return await self.bearer(await self.admin.add_access(name, Role.PAYER, accounts=prefix))
-
-
-@asynccontextmanager
-async def with_shop(folder: Path) -> AsyncIterator[Ledger]:
-    async with running(folder) as (cluster, admin, tls):
-        await admin.create_account(Account(TILL, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS))
-        await admin.create_transfer(Transfer("funds", "a", TILL, 1000))
-        yield Ledger(cluster, admin, tls)
-
-
-def hold(id_: str, flags: int = 0, amount: int = 1) -> Transfer:
-    return Transfer(id_, TILL, "b", amount, flags=F.PENDING | flags)
-
-
-def settle(target: str, flags: int = F.VOID_PENDING, amount: int | None = None) -> Transfer:
-    return Transfer(new_id(), TILL, "", amount, flags=flags, target_id=target)
-
-
-async def results(client: AsyncClient, *events: Transfer) -> list[CreateTransferResult]:
-    return [outcome.result for outcome in await client.create_transfers(events)]
 
 
 def test_only_its_own_holds_are_settled_also_under_another_leader(tmp_path: Path) -> None:

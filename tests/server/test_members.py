@@ -3,32 +3,17 @@
 import shutil
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import replace
 
 import pytest
 
-from raftpay.client import AsyncClient, Rejected
-from raftpay.config import ClusterConfig, NodeConfig
-from raftpay.ledger import Account, Transfer
-from raftpay.local.ports import free_ports
+from raftpay.client import Rejected
+from raftpay.ledger import Transfer
 from raftpay.raft.configurations import new_member
 from raftpay.server.node import Node
 from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.joining import client_of, with_n4
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
-
-
-def with_n4(config: ClusterConfig) -> ClusterConfig:
-    """The same cluster file with a section for a node that joins."""
-    peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
-    n4 = NodeConfig("n4", peer, client, config.node("n1").data.with_name("n4"), joins=True)
-    return replace(config, nodes={**config.nodes, "n4": n4})
-
-
-async def client_of(cluster: Cluster) -> AsyncClient:
-    client = AsyncClient([node.client for node in cluster.config.nodes.values()], deadline_s=20)
-    await client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
-    return client
 
 
 def test_a_node_is_added_and_the_leader_removed_while_money_moves(run_cluster: RunCluster) -> None:

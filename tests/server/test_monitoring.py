@@ -1,7 +1,6 @@
 """/alive, /ready and /metrics of nodes on one loop."""
 
 import asyncio
-import http.client
 import socket
 from contextlib import ExitStack, closing, suppress
 
@@ -14,18 +13,12 @@ from raftpay.local.ports import free_ports
 from raftpay.server.watch import monitoring
 from raftpay.server.watch.monitoring import HealthPort
 from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.monitoring_port import get
 
 
 @pytest.fixture(autouse=True)
 def _quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "REFRESH_INTERVAL_S", 0.05)
-
-
-def get(port: int, path: str, method: str = "GET") -> tuple[int, str]:
-    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
-        connection.request(method, path)
-        response = connection.getresponse()
-        return response.status, response.read().decode()
 
 
 async def answer_with(port: int, path: str, words: str) -> tuple[int, str]:

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftpay.failover import standby
-from tests.failover.test_standby import Both, both, following_closely, has, stop_shipping, take_over, target
+from tests.failover.standby_pair import Both, both, following_closely, has, stop_shipping, take_over
 from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.restores import target
 
 __all__ = ["both", "following_closely", "target"]
 

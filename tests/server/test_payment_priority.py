@@ -14,8 +14,7 @@ from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.wire.rpc import encode_request
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
-from tests.server.test_calls import Collected
-from tests.server.test_fair_share import GREEDY, MODEST, connect
+from tests.server.fake_connections import GREEDY, MODEST, Collected, connect
 
 STEP_S = 10 * COSTLY_S
 

@@ -12,7 +12,7 @@ from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
 from raftpay.wire.rpc import encode_request
 from tests.server.cluster import run_scenario, until
-from tests.server.test_calls import Collected
+from tests.server.fake_connections import Collected, Line
 
 
 def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
@@ -128,29 +128,6 @@ def test_a_query_that_raises_is_the_only_one_refused() -> None:
         assert answered.error is None
 
     run_scenario(scenario)
-
-
-class Line(asyncio.Transport):
-    """A connection that always has more to say."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.is_read = True
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        assert high
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-    def pause_reading(self) -> None:
-        self.is_read = False
-
-    def resume_reading(self) -> None:
-        self.is_read = True
-
-    def is_closing(self) -> bool:
-        return False
 
 
 def test_who_sends_megabytes_is_read_a_part_a_turn_and_a_few_in_each() -> None:

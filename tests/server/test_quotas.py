@@ -12,7 +12,7 @@ from raftpay.health.conditions import evidence_in
 from raftpay.ledger import CreateTransferResult, OperatorAction
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.slices import run_slices
-from tests.ledger.test_report_queries import Pair
+from tests.ledger.business_days import Pair
 from tests.server.cluster import STEADY, run_scenario, until
 
 F, R = TransferFlag, CreateTransferResult

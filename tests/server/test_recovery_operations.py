@@ -2,8 +2,6 @@
 
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,43 +10,17 @@ import pytest
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
-from raftpay.config import parse
 from raftpay.failover import takeover
 from raftpay.ledger import Transfer, TransferFlag
-from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay_lab.drills.restoring import restore
 from tests.backup.states import saved_states
-from tests.server.cluster import STEADY, Client, Cluster, backup_to, cluster_text, run_scenario, until
+from tests.server import restores
+from tests.server.cluster import STEADY, Client, backup_to, run_scenario, until
+from tests.server.restores import RunCluster, restored, running
 
-RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 HOUR_NS = 3600 * 10**9
 
 
-@pytest.fixture
-def target(tmp_path: Path) -> Path:
-    folder = tmp_path / "target"
-    folder.mkdir()
-    return folder
-
-
-def restored(
-    target: Path, path: Path, settings: str = STEADY, bootstrap: int | None = None, *, is_copy: bool = False
-) -> Cluster:
-    """A cluster in that folder, not started yet, with everything that was backed up."""
-    config = parse(cluster_text(settings), path / "cluster.toml")
-    backups = BackupRepository(FolderStore(target))
-    history = backups.history(config.cluster_id, bootstrap)
-    restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
-    return Cluster(config, is_bootstrapped=True)
-
-
-@asynccontextmanager
-async def running(cluster: Cluster, **options: object) -> AsyncIterator[Cluster]:
-    try:
-        await cluster.start(**options)
-        yield cluster
-    finally:
-        await cluster.close()
+target = restores.target
 
 
 def test_a_restored_ledger_is_closed_until_somebody_opens_it(

@@ -24,7 +24,7 @@ from raftpay_cli.root import run
 from raftpay_lab.drills.restoring import restore
 from tests.backup.states import saved_states
 from tests.server.cluster import Cluster, backup_to, run_scenario, until
-from tests.server.test_recovery_operations import running
+from tests.server.restores import running
 
 pytestmark = pytest.mark.long
 

@@ -2,44 +2,21 @@
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
 
 from raftpay.errors import CorruptionError, DiskFullError
-from raftpay.ledger import Account, AccountRecord, CreateAccountResult, Transfer
-from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.server.node import Node
-from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
-from tests.server.test_scrubbing import BUSY, IDLE, RunCluster, flip, make_segments_small, pay_much, repaired
-from tests.server.test_sealing import results_of
-
-SIZES = WindowSizes(block_entries=16, segment_entries=64, group_accounts=16)
-ACCOUNTS = [Account(name, "EUR", reference=f"of {name}") for name in ("alice", "bob", *(f"a{n}" for n in range(38)))]
-
-
-def files_of(node: Node, kind: str = "") -> list[str]:
-    newest = node.replica.snapshots.newest
-    return [file.name for file in (newest.header.table_files if newest else ()) if file.name.endswith(kind)]
+from raftpay.ledger import AccountRecord, CreateAccountResult, Transfer
+from tests.server.cluster import Client, Cluster, run_scenario, until
+from tests.server.rotting_files import BUSY, IDLE, RunCluster, flip, pay_much, repaired
+from tests.server.sealed_history import results_of
+from tests.server.stored_tables import ACCOUNTS, SIZES, files_of, filled
 
 
 async def references(client: Client) -> list[str]:
     found = await client.call("lookup_accounts", [account.id for account in ACCOUNTS], "local")
     return [record.reference for record in msgspec.convert(found, list[AccountRecord])]
-
-
-@asynccontextmanager
-async def filled(run_cluster: RunCluster, settings: str, **options: bool) -> AsyncIterator[tuple[Cluster, Client]]:
-    """A cluster whose nodes have stored two groups of accounts without being asked."""
-    async with run_cluster(STEADY + settings, start=False) as cluster:
-        make_segments_small(cluster)
-        await cluster.start(sizes=SIZES, **options)
-        client = await cluster.client(await cluster.leader())
-        await client.call("create_accounts", msgspec.msgpack.encode(ACCOUNTS))
-        await until(lambda: all(len(files_of(node, "details")) == 2 for node in cluster.nodes.values()))
-        yield cluster, client
 
 
 def test_a_lookup_that_meets_damage_is_refused_and_has_the_file_repaired(run_cluster: RunCluster) -> None:

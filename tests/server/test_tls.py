@@ -7,28 +7,12 @@ from pathlib import Path
 import pytest
 
 from raftpay.admin import certificates
-from raftpay.admin.cluster_files import make_cluster
 from raftpay.client import AsyncClient
-from raftpay.config import ClusterConfig, load
+from raftpay.config import ClusterConfig
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer
-from raftpay.local.ports import free_ports
-from raftpay.wire.tls import NodeTls
 from tests.server.cluster import Cluster, run_scenario, until
-
-NODES = ("n1", "n2", "n3")
-
-
-def make_config(folder: Path) -> ClusterConfig:
-    """As `raftpay init` makes it, each node with an address of its own."""
-    hosts = {name: f"127.0.0.{number}" for number, name in enumerate(NODES, 2)}
-    peer_port, client_port = free_ports(2)
-    made = make_cluster(folder / "pay", "pay", hosts, peer_port=peer_port, client_port=client_port)
-    assert not [*made["n1"].glob("**/*ca.key")]
-    for name, host in made.items():
-        # What was copied to a host is all that its node needs.
-        NodeTls("pay", name, host / "tls" / f"node-{name}.crt")
-    return load(folder / "pay" / "cluster.toml")
+from tests.server.tls_cluster import NODES, make_config
 
 
 class Payer:

@@ -29,7 +29,7 @@ from raftpay.ledger import (
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, NO_CURRENCY
 from raftpay.protocol import AccessInfo, Role
 from tests.server.cluster import run_scenario
-from tests.server.test_limited_writes import TILL, F, R, hold, results, settle, with_shop
+from tests.server.limited_shop import TILL, F, R, hold, results, settle, with_shop
 
 INCOMING = Transfer("incoming", "a", TILL, 5, flags=F.PENDING)
 FORCED = Transfer("forced", TILL, "a", 5000, flags=F.FORCED)
@@ -232,7 +232,7 @@ def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(in_process_nodes
 
 
 def test_an_echo_shows_a_limited_token_no_account_that_it_cannot_look_up(in_process_nodes, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.server.test_limited_writes.AsyncClient", RecordClient)
+    monkeypatch.setattr("tests.server.limited_shop.AsyncClient", RecordClient)
     register, own = (
         Account(FILES_ACCOUNT, NO_CURRENCY),
         Account("shop:new", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),

@@ -12,8 +12,7 @@ from raftpay.ledger import Access, AuditEvent, Command, Ledger, Transfer
 from raftpay.protocol import Role
 from raftpay.server.rpc.tokens import USES_NAME, expiring_tokens
 from tests.server.cluster import Cluster, run_scenario, until
-from tests.server.test_admin_operations import level, running
-from tests.server.test_tls import make_config
+from tests.server.tls_cluster import level, make_config, running
 
 DAY = 86_400 * 10**9
 

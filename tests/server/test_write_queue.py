@@ -6,7 +6,7 @@ import pytest
 from raftpay.server.rpc.rpc_calls import RpcCall, RpcConnection
 from raftpay.server.writes.requests import CheckedRequest
 from raftpay.server.writes.write_queue import QueuedWrite, WriteQueue
-from tests.server.test_calls import Collected
+from tests.server.fake_connections import Collected
 
 FULL = 8190
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError, StorageError
 from raftpay.storage.directory import DataDirectory, lock_if_unused
-from tests.storage.test_disk import failing_with
+from tests.storage.damage import failing_with
 
 HOLDER = """
 import sys

@@ -14,6 +14,7 @@ from raftpay.storage.disk import SECTOR_BYTES, Disk, RealDisk, storage_error
 from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.syscalls import drop_cached, try_bypass_cache
 from raftpay_lab.sim.world.disk import SimDelays, SimDisk, SimFile
+from tests.storage.damage import failing_with
 
 
 @pytest.fixture(params=["real", "simulated", "after a spill"])
@@ -178,15 +179,6 @@ def test_discarded_files_are_gone_after_the_wait_even_if_one_was_gone_before(dis
     disk.discard(files)()
 
     assert disk.list() == []
-
-
-def failing_with(number: int):
-    """Return a stand-in for a system call that fails with this errno."""
-
-    def fail(*_arguments, **_options):
-        raise OSError(number, os.strerror(number))
-
-    return fail
 
 
 def test_a_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

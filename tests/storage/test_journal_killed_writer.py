@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.journal import Journal
 from tests.storage.journal_model import payload_of
-
-OPTIONS = JournalOptions(segment_bytes=1 << 18, first_segment_bytes=1 << 16, reserve_bytes=0)
+from tests.storage.writer_options import OPTIONS
 
 WRITER = """
 import sys, threading
 from pathlib import Path
 from raftpay.storage.disk import RealDisk
-from tests.storage.test_journal_killed_writer import OPTIONS, payload_of
+from tests.storage.writer_options import OPTIONS
+from tests.storage.journal_model import payload_of
 from raftpay.storage.journal import Journal
 
 journal = Journal.open(RealDisk(Path(sys.argv[1])), OPTIONS)

@@ -30,10 +30,8 @@ from raftpay.storage.journal_format import (
 )
 from raftpay.storage.superblock_mirror import MIRROR_NAME
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
+from tests.storage.damage import FIRST, RECORD, forget_hint, overwrite, segments_of
 from tests.storage.journal_model import TINY
-
-RECORD = 40 + 104  # of a 100-byte payload
-FIRST = 512  # byte of the first record
 
 
 def journal_of(disk: SimDisk, count: int, *, synced: int) -> Journal:
@@ -43,22 +41,6 @@ def journal_of(disk: SimDisk, count: int, *, synced: int) -> Journal:
         if index == synced:
             journal.sync()
     return journal
-
-
-def overwrite(disk: SimDisk, name: str, offset: int, data: bytes) -> None:
-    file = disk.open(name)
-    file.pwrite(data, offset)
-    file.fdatasync()
-
-
-def forget_hint(disk: SimDisk) -> None:
-    """The marks do not know what was synced, as after a power loss under a release without their mirror."""
-    disk.remove(MIRROR_NAME)
-    overwrite(disk, "journal/marks", 2 * SUPERBLOCK_SLOT_BYTES, bytes(SUPERBLOCK_SLOT_BYTES))
-
-
-def segments_of(disk: SimDisk) -> list[str]:
-    return [f"journal/{name}" for name in disk.list("journal") if name.endswith(".seg")]
 
 
 def test_a_torn_tail_is_cut_and_reported() -> None:

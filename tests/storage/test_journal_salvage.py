@@ -17,8 +17,8 @@ from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import cluster_hash, encode_record
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
+from tests.storage.damage import FIRST, RECORD, forget_hint, overwrite, segments_of
 from tests.storage.journal_model import TINY
-from tests.storage.test_journal_recovery import FIRST, RECORD, forget_hint, overwrite, segments_of
 
 SEGMENT = "journal/00000001.seg"
 NO_SNAPSHOT = EntryId(0, 0)

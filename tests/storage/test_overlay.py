@@ -11,7 +11,7 @@ from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk, SpillDisk
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.storage.test_disk import failing_with
+from tests.storage.damage import failing_with
 
 
 def test_what_is_written_is_read_back_and_does_not_reach_the_disk(tmp_path: Path) -> None:

@@ -13,32 +13,15 @@ from raftpay.storage.atomic_files import read_whole, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import (
-    SnapshotHeader,
-    SnapshotInfo,
-    SnapshotResult,
     SnapshotStore,
     StateFile,
     part_name,
 )
 from raftpay.storage.table_files import TableFolder, check_table, table_name
 from raftpay_lab.sim.world.disk import SimDisk
+from tests.storage.sample_snapshots import CLUSTER, snapshot, table
 
-CLUSTER = "pay-1"
 BLOCKS = [b"first", b"", b"third" * 20]
-
-
-def table(store: SnapshotStore, content: bytes, kind: str = "balances") -> StateFile:
-    written = run_slices(store.tables.write(kind, [content]))
-    return StateFile(table_name(kind, written.digest), written.size_bytes, written.digest)
-
-
-def snapshot(store: SnapshotStore, index: int, files: list[StateFile]) -> SnapshotInfo:
-    written = SnapshotResult()
-    run_steps(store.write(SnapshotHeader(store.cluster, index, 1, b"", files), [b"state"], written))
-    assert written.info is not None
-    store.forget(store.adopt(written.info))
-    run_steps(store.sweep())
-    return written.info
 
 
 def all_blocks(disk: Disk, name: str, size_bytes: int, checksum: int) -> list[bytes]:

@@ -13,7 +13,7 @@ from raftpay.raft import messages
 from raftpay.raft.messages import AppendEntries, LogEntry, ReadIndexReply
 from raftpay.replica.state_machine import LedgerStateMachine
 from tests.raft.engine_group import Lab
-from tests.raft.test_node import Group, with_group
+from tests.raft.node_group import Group, with_group
 
 
 def test_s9_a_proposer_that_gave_up_changes_nothing_on_any_node(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from raftpay.errors import ProtocolError
 from raftpay.raft.messages import HelloReply, RequestVote, decode, encode
 from raftpay.wire.frames import encode_frame
 from tests.raft.engine_group import Lab
-from tests.raft.test_transport import Peer, dial, hello_from, receive, with_peers
+from tests.raft.loopback_peers import Peer, dial, hello_from, receive, with_peers
 
 
 class Intruder:

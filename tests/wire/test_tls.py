@@ -26,6 +26,7 @@ from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.sockets import dial, listen
 from raftpay.wire.tls import ANY_NODE, NodeTls, OutgoingTls, TlsContext, client_in, client_tls, node_name
 from raftpay.wire.tls_transport import Handshakes
+from tests.wire import sample_certificates
 
 DEADLINE_S = 20.0
 
@@ -70,17 +71,7 @@ class Caller(Echo):
         return answer
 
 
-@pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The certificates of the clusters "pay", and in the folder "other" of one with the same name."""
-    folder = tmp_path_factory.mktemp("tls")
-    for place in (folder, folder / "other"):
-        certificates.make_authorities("pay", place)
-        for node in ("n1", "n2"):
-            certificates.make_node_certificate("pay", place, node)
-        certificates.make_client_certificate("pay", place, "alice")
-    certificates.make_client_certificate("pay", folder, "late", days=-1)
-    return folder
+made = sample_certificates.made
 
 
 def with_port(made: Path, test: Callable[[str, NodeTls], Awaitable[None]]) -> None:

@@ -12,9 +12,9 @@ from click.testing import Result
 from raftpay import TransferQuery
 from raftpay_cli.exits import ExitCode
 from raftpay_lab.bench.accounts import PREFIX
-from tests.cli.test_root import raftpay
+from tests.cli.command_tree import raftpay
 from tests.server.cluster import run_scenario
-from tests.server.test_admin_operations import running
+from tests.server.tls_cluster import running
 
 
 def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_path: Path) -> None:

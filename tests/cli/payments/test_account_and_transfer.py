@@ -3,35 +3,18 @@
 import csv
 import datetime
 import json
-from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 from msgspec import structs
 
 from raftpay.client import Client, new_id
 from raftpay.ledger import BalanceRecord
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.root import root
+from tests.cli.payments import commands
+from tests.cli.payments.commands import answer, open_account, raftpay
 
-
-@pytest.fixture(autouse=True)
-def this_cluster(cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RAFTPAY_CONFIG", str(cluster.config_path))
-
-
-def raftpay(*words: str) -> Result:
-    return CliRunner().invoke(root, words)
-
-
-def answer(*words: str) -> Any:
-    """The JSON of a command that is expected to end with 0."""
-    done = raftpay("--json", *words)
-    assert done.exit_code == ExitCode.OK, done.stderr
-    return json.loads(done.stdout)
+this_cluster = commands.this_cluster
 
 
 def refusal(*words: str) -> tuple[str, str]:
@@ -39,12 +22,6 @@ def refusal(*words: str) -> tuple[str, str]:
     done = raftpay("--json", *words)
     assert done.exit_code == ExitCode.REFUSED, done.stdout
     return json.loads(done.stdout)["result"], done.stderr
-
-
-def open_account(currency: str = "EUR", *options: str) -> str:
-    account_id = f"account:{new_id()}"
-    assert answer("account", "create", account_id, currency, *options)["result"] == "created"
-    return account_id
 
 
 def balances(account_id: str) -> tuple[int, int, int, int]:

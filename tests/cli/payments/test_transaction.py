@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftpay_cli.exits import ExitCode
-from tests.cli.payments.test_account_and_transfer import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
+from tests.cli.payments.commands import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
 
 
 def events(*words):

@@ -22,10 +22,10 @@ from raftpay_lab.bench.remarks import remarks_on
 from raftpay_lab.bench.results import TimeSlice
 from raftpay_lab.bench.wallet import NativeBackend, Visit
 from raftpay_lab.drills.load import WARM_UP_S
-from tests.cli.test_root import raftpay
+from tests.cli.command_tree import raftpay
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
-from tests.lab.bench.test_comparison import result as measured
+from tests.lab.bench.sample_results import result as measured
 
 cluster = own_cluster
 

@@ -13,7 +13,7 @@ import pytest
 from raftpay import Client, Transfer, TransferQuery
 from raftpay.config import load
 from raftpay_cli.exits import ExitCode
-from tests.cli.cluster.test_up import Up, directory, prepare, raftpay, run_up  # noqa: F401 - a fixture
+from tests.cli.cluster.up_process import Up, directory, prepare, raftpay, run_up  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.usefixtures("processes"), pytest.mark.long]
 

@@ -9,7 +9,7 @@ from raftpay.history.chain import lookup_name
 from raftpay.history.verification import check_derived
 from raftpay.storage.atomic_files import read_whole, write_file
 from tests.history.histories import PLAIN, run
-from tests.history.test_queries import EagerArchive, SideBySide, check_accounts
+from tests.history.side_by_side import EagerArchive, SideBySide, check_accounts
 
 pytestmark = pytest.mark.medium
 

@@ -30,7 +30,7 @@ from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk, RealFile
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk, SimFile
 from tests.history.histories import PLAIN, HistoryMaker, run
-from tests.history.test_queries import STEADY, EagerArchive, SideBySide, check_ids, check_rows
+from tests.history.side_by_side import STEADY, EagerArchive, SideBySide, check_ids, check_rows
 
 pytestmark = pytest.mark.medium
 

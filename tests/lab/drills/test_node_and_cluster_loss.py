@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -26,15 +25,9 @@ from raftpay_lab.drills.cluster_loss import wait_backed_up
 from raftpay_lab.drills.report import DrillLog
 from raftpay_lab.drills.standby import _followed
 from tests.conftest import QUICK
+from tests.lab.drills.commands import drill
 
 pytestmark = pytest.mark.usefixtures("processes")
-
-
-def drill(*words: str, expected: ExitCode = ExitCode.OK) -> dict[str, Any]:
-    done = CliRunner().invoke(root, ["drill", *words, "--json"])
-    assert done.exit_code == expected, done.output
-    report: dict[str, Any] = json.loads(done.stdout)
-    return report
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from raftpay_lab.drills.report import DistanceCost, DrillLog, WebhookCounts, Zon
 from raftpay_lab.drills.report_page import lost_count, placement_summary, render_page, zone_row
 from raftpay_lab.drills.zones.cases import charge_losses, longest_wait_s, webhook_findings
 from raftpay_lab.drills.zones.links import CLIENTS, DelayedLinks, ProxiedPort
-from tests.lab.drills.test_node_and_cluster_loss import drill
+from tests.lab.drills.commands import drill
 
 SILENT = ZoneCase(
     zone="main",

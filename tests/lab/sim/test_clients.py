@@ -17,7 +17,7 @@ from raftpay_lab.sim.checks.client_history import ClientHistory
 from raftpay_lab.sim.scenarios.request_generators import QueryGenerator
 from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.trace import SimTrace, ViolationError
-from tests.lab.sim.test_invariants import first_failure
+from tests.lab.sim.runs import first_failure
 
 PAYMENT = Transfer("t1", "a", "b", 100)
 

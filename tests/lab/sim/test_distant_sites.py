@@ -17,7 +17,7 @@ from raftpay_lab.sim.settings import CLUSTER, SimSettings, client_address
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.world.network import LinkProfile
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.test_slow_nodes import configure
+from tests.lab.sim.runs import configure
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

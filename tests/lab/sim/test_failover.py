@@ -9,9 +9,10 @@ from raftpay.storage.journal import Entry
 from raftpay_lab.sim.scenarios.backup_scenario import HEALTHIER_WEIGHT, LEASE_S, TARGET, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.scenarios.failover import SWITCHED_S
 from raftpay_lab.sim.settings import CLUSTER
-from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.node_process import SimProcess
+from tests.lab.sim.runs import run
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -28,14 +29,6 @@ STEPS: dict[str, Callable[[Simulation, SimProcess, SimProcess], object]] = {
     "the opening is logged": lambda _, __, successor: len(successor.node.service.group_commit.proposer.in_flight),
     "the ledger is open": lambda _, __, successor: successor.replica.machine.epoch.is_open,
 }
-
-
-def run(simulation: Simulation) -> None:
-    try:
-        with without_logs_and_gc():
-            simulation.run()
-    finally:
-        simulation.close()
 
 
 @pytest.mark.parametrize("ending", [ScenarioEnding.SWITCH, ScenarioEnding.PROMOTION])

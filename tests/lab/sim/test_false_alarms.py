@@ -3,7 +3,6 @@
 Each test stages its situation and asserts that it occurred, so that it does not depend on what a seed draws.
 """
 
-from contextlib import closing
 from random import Random
 
 import msgspec
@@ -24,22 +23,13 @@ from raftpay_lab.sim.checks.message_checks import STEP_DOWN_SLACK_S, TimingCheck
 from raftpay_lab.sim.faults.slow_nodes import APART_S, StepAsideChecker, work
 from raftpay_lab.sim.faults.volume_faults import NOTICED_S
 from raftpay_lab.sim.scenarios.request_generators import ApplicationGenerator
-from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.trace import RunCounts, SimTrace, ViolationError
 from raftpay_lab.sim.world.disk import PowerLossError
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.test_self_promotion import LONG_S, logged_pause, two_sites
+from tests.lab.sim import runs
+from tests.lab.sim.armed_sites import LONG_S, logged_pause, two_sites
 
-
-@pytest.fixture
-def idle(simulator):
-    """Three simulated nodes that have elected a leader, without clients or faults."""
-    run = Simulation(SimPlan(1, kinds=()), links={})
-    with closing(run):
-        run.cluster.start()
-        run.cluster.bootstrap()
-        run._wait(2.0)
-        yield run
+idle = runs.idle
 
 
 def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping():

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import replace
 
 import msgspec
 import pytest
@@ -25,12 +24,13 @@ from raftpay.storage.journal import Journal
 from raftpay.wire.rpc import encode_response
 from raftpay_lab.sim.checks.invariants import CommittedEntry, DurabilityClaims
 from raftpay_lab.sim.checks.linearizability import RecordedQuery, RequestHistory
-from raftpay_lab.sim.simulation import SimOutcome, SimPlan, Simulation, check_kinds, shrink, simulate
+from raftpay_lab.sim.simulation import SimPlan, Simulation, check_kinds, shrink, simulate
 from raftpay_lab.sim.trace import SimTrace, ViolationError
 from raftpay_lab.sim.world.disk import SimDisk
 from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.mutations.catalogue import WITHOUT_NODE_INVARIANTS
 from tests.lab.sim.mutations.operators import taken_out
+from tests.lab.sim.runs import first_failure
 
 
 @pytest.fixture(autouse=True)
@@ -38,11 +38,6 @@ def without_node_invariants() -> Iterator[None]:
     """Turn off the nodes' own asserts, which would find some of these faults before the simulator does."""
     with taken_out(WITHOUT_NODE_INVARIANTS):
         yield
-
-
-def first_failure(seeds: range, like: SimPlan) -> SimOutcome:
-    outcomes = (simulate(replace(like, seed=seed)) for seed in seeds)
-    return next(outcome for outcome in outcomes if outcome.violation)
 
 
 def test_an_acknowledgement_before_the_fsync_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from raftpay_lab.sim.settings import SEALED_EARLY, SimSettings
 from raftpay_lab.sim.simulation import RECOVERY_S, SimPlan, Simulation
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.test_failover import run
+from tests.lab.sim.runs import run
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

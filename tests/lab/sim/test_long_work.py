@@ -9,8 +9,8 @@ from raftpay.server.rpc.rpc_calls import RpcCall, begin_request
 from raftpay.wire.rpc import RpcRequest
 from raftpay_lab.sim.faults.slow_nodes import work
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.test_false_alarms import idle
-from tests.server.test_calls import Collected
+from tests.lab.sim.runs import idle
+from tests.server.fake_connections import Collected
 
 __all__ = ["idle"]
 

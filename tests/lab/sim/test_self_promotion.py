@@ -1,7 +1,7 @@
 """An armed standby promotes itself, and each of its conditions alone holds it back."""
 
 import asyncio
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from hashlib import sha256
 
@@ -12,7 +12,7 @@ from pyrage.x25519 import Identity
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.takeover_records import TrustRecord
-from raftpay.failover import auto_promotion, standby
+from raftpay.failover import standby
 from raftpay.failover.auto_promotion import ArmingState, AutoPromoter
 from raftpay.failover.standby import SilenceTimer, StandbyFollower
 from raftpay.ledger import Account
@@ -21,91 +21,14 @@ from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay.storage.journal import Entry
 from raftpay_lab.sim.scenarios.backup_scenario import (
     HEALTHIER_WEIGHT,
-    LEASE_S,
-    TARGET,
-    BackupScenario,
     QuietPeriod,
-    ScenarioEnding,
     draw_scenario,
 )
 from raftpay_lab.sim.settings import CLUSTER
 from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
-from raftpay_lab.sim.world.cluster import program_for
-from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
+from tests.lab.sim.armed_sites import ARMED, HOUR_NS, LONG_S, SILENCE_S, logged_pause, two_sites
 from tests.lab.sim.mutations.operators import Instead, ReadAs, Returns, Skipped, taken_out
-
-ARMED = BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, is_armed=True)
-# Shorter than an operator may choose, to save simulated time.
-SILENCE_S, LONG_S, HOUR_NS = 4.0, 8.0, 3600 * 10**9
-
-
-class Sites:
-    """An idle cluster and its armed standby, without faults, for a test to steer."""
-
-    def __init__(self, run, has_account):
-        self.run, self.wait, self.record = run, run._wait, run.standby.unattended.record
-        self.store = run.backup.new_route().open_store(TARGET)
-        run.cluster.start()
-        run.cluster.bootstrap()
-        run.standby._client_history = run.workload.client_history
-        self.operator = program_for(run.cluster.world, "127.0.0.3:1", run.cluster.world.names, run._rng)
-        run.standby._programs.append(self.operator)
-        if has_account:
-            self.ask(lambda client: client.create_accounts([Account("a", "EUR")]))
-        run.schedule.after(0.0, run.standby._fill)
-        assert self.until(lambda: run.standby.cluster and leader_of(run.standby.cluster.members))
-        self.standby, process = run.standby.cluster, leader_of(run.standby.cluster.members).process
-        self.cuts, self.origin = self.standby.world.site.route.cuts, process.replica.machine.epoch.origin_id
-        self.change(standby=process.raft.bootstrap_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
-        process.node.promoter._term = 0
-        self.wait(0.2)
-        self.lease = f"end-{CLUSTER}-{self.origin:x}/lease-"
-
-    @property
-    def leader(self):
-        return leader_of(self.standby.members)
-
-    def ask(self, query):
-        self.operator.begin(lambda: query(self.operator.client))
-        self.wait(2.0)
-
-    def change(self, **fields):
-        self.record.change(lambda old: structs.replace(old, **fields))
-
-    def until(self, is_so, seconds=30.0):
-        for _ in range(int(seconds / 0.05)):
-            if is_so():
-                return True
-            self.wait(0.05)
-        return False
-
-    def has_decided(self):
-        return bool(self.record.read()[1].evidence)
-
-    def is_open(self):
-        return self.leader and self.leader.process.replica.machine.epoch.is_open
-
-    def status(self):
-        found, process = [], self.leader.process
-        process.loop.deliver(lambda: found.append(process.node.service.reporter.status()))
-        self.wait(0.01)
-        return found[0]
-
-    def lose(self):
-        self.run.cluster.switch_off()
-
-
-@contextmanager
-def two_sites(*, has_account=True):
-    run = Simulation(SimPlan(3, kinds=(), scenario=replace(ARMED, lease_s=2.0)), links={})
-    with (
-        closing(run),
-        without_logs_and_gc(),
-        pytest.MonkeyPatch.context() as patch,
-    ):
-        patch.setattr(auto_promotion, "SILENCE_S_MIN", 0.0)
-        yield Sites(run, has_account)
 
 
 def paying(sites):
@@ -141,11 +64,6 @@ def voter_down(sites):
 
 def pause(sites):
     sites.change(paused_until_ns=sites.run.backup.route.clock_ns() + HOUR_NS)
-
-
-def logged_pause(sites):
-    sites.ask(lambda client: client.pause_automation(3600))
-    sites.lose()
 
 
 def other_cas(sites):

@@ -18,19 +18,11 @@ from raftpay_lab.sim.faults.fault_plan import AT_THE_END_S, SWARM_KINDS_MAX, Fau
 from raftpay_lab.sim.faults.injector import KINDS
 from raftpay_lab.sim.simulation import FAULTS_MAX_S, FAULTS_MIN_S, SimPlan, Simulation, simulate
 from raftpay_lab.sim.world.node import leader_of
+from tests.lab.sim.runs import FIRST_SEED, explain
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
-FIRST_SEED = 20_000
 FRESH = [random.randrange(10**9) for _ in range(3)]
-
-
-def explain(plan: SimPlan) -> str:
-    """What a run broke and how to see it again; "" if it kept every promise."""
-    outcome = simulate(plan)
-    if not outcome.violation:
-        return ""
-    return "\n".join([*outcome.last_events, f"{outcome.violation}: {outcome.what}", f"replay: {plan.command()}"])
 
 
 @pytest.mark.parametrize("seed", [pytest.param(FIRST_SEED + n, marks=[pytest.mark.fast] * (n < 3)) for n in range(12)])

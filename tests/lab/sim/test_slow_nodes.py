@@ -3,7 +3,6 @@
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 import pytest
 
@@ -13,6 +12,7 @@ from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.node import SimNode, leader_of
+from tests.lab.sim.runs import configure
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -39,12 +39,6 @@ def starve(simulation: Simulation, member: SimNode):
 def slow_links(simulation: Simulation, member: SimNode):
     others = [other.name for other in simulation.members if other is not member]
     return slow_nodes.slow_links(simulation.network, member.name, others, random.Random(0))
-
-
-def configure(simulation: Simulation, **options) -> None:
-    for member in simulation.members:
-        engine = member.process.raft._engine
-        engine.options = engine.membership._options = replace(engine.options, **options)
 
 
 @pytest.mark.parametrize("sicken", [starve, slow_links])

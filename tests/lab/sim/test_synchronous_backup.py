@@ -22,8 +22,8 @@ from raftpay_lab.sim.settings import CLUSTER
 from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.world.cluster import program_for
 from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
-from tests.lab.sim.test_failover import run
-from tests.lab.sim.test_self_promotion import two_sites
+from tests.lab.sim.armed_sites import two_sites
+from tests.lab.sim.runs import run
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -30,7 +30,7 @@ from raftpay.payments.formats.cell_display import ERROR, formatted
 from raftpay.payments.formats.workbook_styles import read_displays
 from tests.payments.dialects import edited, workbook
 from tests.payments.file_reader import events, read
-from tests.payments.formats.test_table_dialects import CELLS, FIRM, HEADER, payments
+from tests.payments.formats.table_reader import CELLS, FIRM, HEADER, payments
 
 
 def bills():

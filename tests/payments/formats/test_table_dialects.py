@@ -17,23 +17,11 @@ from raftpay.ledger import AccountFlag
 from raftpay.payments import Layout, Noun, csv_writer
 from tests.payments import dialects
 from tests.payments.file_reader import events, read, rejections
+from tests.payments.formats.table_reader import CELLS, FIRM, HEADER, payments
 
-HEADER = "debit_account,credit_account,amount,currency,reference\n"
 TYPED = "debit_account,credit_account,currency,amount,reference\n"
 SEMICOLONS = HEADER.replace(",", ";")
-FIRM = {"set": {"debit_account": "firm"}}
 IBAN = "DE89370400440532013000"
-
-
-def payments(data, **layout):
-    """Raises ConfigError also for a malformed line."""
-    batches = read(data.encode() if isinstance(data, str) else data, layout=Layout(**layout))
-    if malformed := rejections(batches):
-        raise ConfigError(malformed[0].reason)
-    return [
-        (each.debit_account, each.credit_account, each.amount, each.currency, each.reference)
-        for each in events(batches)
-    ]
 
 
 @pytest.mark.long
@@ -143,7 +131,6 @@ def declaring_a_gigabyte():
     return data.getvalue()
 
 
-CELLS = HEADER.strip().split(",")
 REFUSALS = {
     "1234 or 1.234": (HEADER + 'a,b,"1,234",KWD,\n', "'1,234' could mean 1234 or 1.234 KWD"),
     "a thousand or one": (HEADER + "a,b,1.000,EUR,\na,b,12.34,EUR,\n", "could mean 1000 or 1 EUR"),

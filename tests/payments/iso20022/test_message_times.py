@@ -7,8 +7,8 @@ import pytest
 from raftpay import Account, Client
 from raftpay.testing import InMemoryClient
 from raftpay.times import parse_time
+from tests.payments.iso20022.back_office import Office
 from tests.payments.iso20022.messages import UETRS, pacs008, pain001, statuses
-from tests.payments.iso20022.test_submission import Office
 from tests.payments.scripted_node import Fate, ScriptedNode
 
 HOUR_NS = 3600 * 10**9

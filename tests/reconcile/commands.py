@@ -1,0 +1,42 @@
+"""Prepares a backup for `raftpay reconcile`, runs commands, and reads the files of the report."""
+
+import csv
+from pathlib import Path
+
+from click.testing import CliRunner, Result
+
+from raftpay.backup.repository import SavedState, open_backups
+from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.config import render_local
+from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.local.ports import free_pairs
+from raftpay_cli.root import root
+from tests.replica.data_directory import CLUSTER, LAST, node
+
+SIZES = WindowSizes()
+
+
+def raftpay(*words: str) -> Result:
+    return CliRunner().invoke(root, list(words))
+
+
+def column(path: Path, name: str) -> list[str]:
+    """Of a file that exists only if there is something in it."""
+    if not path.exists():
+        return []
+    with path.open(newline="") as file:
+        return [row[name] for row in csv.DictReader(file)]
+
+
+def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:
+    """A backup of the directory n1, and a cluster file to restore it with."""
+    (tmp_path / "backup").mkdir()
+    url, config = (tmp_path / "backup").as_uri(), tmp_path / "new" / "cluster.toml"
+    backups, path = open_backups(url, None), node(tmp_path / "n1", sizes=SIZES)
+    with surviving_ledger(survey_disks([path]), SIZES) as state:
+        applied = AppliedState(7, LAST, state.replica.ledger.state_digest())
+    old = take_backup(path, backups, lambda: applied)
+    config.parent.mkdir()
+    config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+    return url, config, old

@@ -1,0 +1,31 @@
+"""A ledger to send commands to before it is compared with another."""
+
+from raftpay.ledger import (
+    Command,
+    CreateTransferResult,
+    CreateTransfers,
+    Ledger,
+    Transfer,
+    TransferQuery,
+    TransferRecord,
+)
+from tests.ledger.real import RealState
+
+
+class Told(RealState):
+    """A ledger to send commands to."""
+
+    def __init__(self) -> None:
+        super().__init__(Ledger(), page_limit=1000)
+
+    def apply(self, command: Command) -> None:
+        self.ledger.apply(command)
+
+    def results(self, transfers: list[Transfer]) -> list[CreateTransferResult]:
+        """Send these transfers one by one."""
+        commands = ([CreateTransfers([transfer])] for transfer in transfers)
+        answers = [self.ledger.apply(Command(self.ledger.time + 1, command))[0] for command in commands]
+        return [CreateTransferResult(answer.results[0]) for answer in answers]
+
+    def transfers(self) -> dict[str, TransferRecord]:
+        return {record.id: record for record in self.query_transfers(TransferQuery())}

@@ -1,0 +1,80 @@
+"""Stand-ins for the connections from which a node takes requests and to which it replies."""
+
+import asyncio
+
+from raftpay.server.rpc.callers import LOCAL, Caller, known_client
+from raftpay.wire.rpc import RpcDecoder, RpcResponse
+
+GREEDY, MODEST = known_client("greedy", "payer"), known_client("modest", "payer")
+
+
+class Collected:
+    """An outlet that keeps what was sent."""
+
+    is_full = False
+    is_lost = False
+    in_flight = 1
+    lineage: int | None = None
+    last_write = None
+    sent_several = True
+
+    def __init__(self, caller: Caller = LOCAL) -> None:
+        self.caller = caller
+        self.responses: list[bytes] = []
+
+    def identify(self, caller: Caller) -> None:
+        self.caller = caller
+
+    def send(self, response: bytes) -> None:
+        self.responses.append(response)
+
+    def messages(self) -> list[RpcResponse]:
+        found = RpcDecoder().feed(b"".join(self.responses))
+        return [message for message in found if isinstance(message, RpcResponse)]
+
+    def only(self) -> RpcResponse:
+        (message,) = self.messages()
+        return message
+
+
+class Line(asyncio.Transport):
+    """A connection that always has more to say."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_read = True
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        assert high
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        self.is_read = False
+
+    def resume_reading(self) -> None:
+        self.is_read = True
+
+    def is_closing(self) -> bool:
+        return False
+
+
+class Wire(Line):
+    def write(self, data):
+        assert data
+
+    def close(self):
+        self.is_read = False
+
+    abort = close
+
+    def get_write_buffer_size(self):
+        return 0
+
+
+def connect(rpc_server, caller):
+    connection, wire = rpc_server.connect(), Wire()
+    connection.caller = caller
+    connection.connection_made(wire)
+    return connection

@@ -1,0 +1,5 @@
+"""The options with which a writer process and its test both open a journal."""
+
+from raftpay.storage.journal import JournalOptions
+
+OPTIONS = JournalOptions(segment_bytes=1 << 18, first_segment_bytes=1 << 16, reserve_bytes=0)
