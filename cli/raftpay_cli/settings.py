@@ -60,10 +60,11 @@ class CliSettings:
     def directory(self, data: Path | None) -> Path:
         """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data.
 
-        Raises ConfigError if --address names a node of another cluster.
+        Raises ConfigError if only --address says which cluster is meant, and it names another one.
         """
         directory = self._directory(data)
-        if self.given_addresses and (directory / CONFIG_NAME).exists():
+        is_named = data is not None or self.config is not None
+        if self.given_addresses and not is_named and (directory / CONFIG_NAME).exists():
             from raftpay.config import load  # noqa: PLC0415 - as in `cluster`
 
             ports = {split_address(address)[1] for address in load(directory / CONFIG_NAME).client_addresses}

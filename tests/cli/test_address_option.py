@@ -47,12 +47,15 @@ def test_commands_that_need_the_cluster_file_still_reach_the_given_addresses(tun
 
 
 @pytest.mark.parametrize("words", [["down"], ["local", "kill", "n1"], ["local", "wipe", "n1"]])
-def test_the_local_cluster_is_not_taken_for_the_one_at_an_address(tmp_path, words):
-    (tmp_path / "cluster.toml").write_text(render_local(cluster_id="local", ports=free_pairs(3)))
+def test_the_local_cluster_is_not_taken_for_the_one_at_an_address(tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "raftpay-data").mkdir()
+    (tmp_path / "raftpay-data/cluster.toml").write_text(render_local(cluster_id="local", ports=free_pairs(3)))
 
-    said = raftpay(*words, f"--data={tmp_path}", "--address=127.0.0.1:1", code=ExitCode.USAGE)
+    said = raftpay(*words, "--address=127.0.0.1:1", code=ExitCode.USAGE)
 
     assert "--address names none of its nodes" in said
+    raftpay("down", "--data=raftpay-data", "--address=127.0.0.1:1", code=ExitCode.NODE_FAILED)
 
 
 def test_a_command_that_asks_no_node_still_works_and_says_so(tmp_path):
