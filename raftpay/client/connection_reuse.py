@@ -5,11 +5,13 @@ A handshake costs far more than a payment, and nodes ration them. But a node acc
 2. Only the socket changes hands. The new client logs in and names its lineage, as it does on a new connection.
 3. It sends no request before the node has accepted its token, and a refusal closes the connection. That matters:
    a node that refuses a token goes on serving the connection under the one before.
+4. If the token before was revoked meanwhile, the node refuses everything on that connection, even a login. So a refusal
+   counts against the new token only if the handshake after it succeeds.
 """
 
 import asyncio
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -72,7 +74,7 @@ class _ReusableConnection(Connection):
             login = self._ask_together(method, params)
             greeting = self.pool.known.greeting
             self._early = greeting, self._ask_together(Operations.greet.name, greeting)
-            return login
+            return self._loop.create_task(_judge_login(login, self._early[1]))
         return super().ask(method, params, wait_s, is_internal=is_internal)
 
     def _ask_together(self, method: str, params: Params) -> asyncio.Future[ReplyOrError]:
@@ -84,6 +86,18 @@ class _ReusableConnection(Connection):
 
         self.request(method, params, on_reply, coalesces=True, is_internal=True)
         return future
+
+
+async def _judge_login(login: Awaitable[ReplyOrError], handshake: Awaitable[ReplyOrError]) -> ReplyOrError:
+    """Return the reply to a login on a socket that was taken over, unless it is about the token before (rule 4)."""
+    reply = await login
+    if _is_success(reply) or _is_success(await handshake):
+        return reply
+    return ConnectionError("the connection ended before the node had judged the token")
+
+
+def _is_success(reply: ReplyOrError) -> bool:
+    return not isinstance(reply, ConnectionError) and reply.error is None
 
 
 class _NodeSockets:

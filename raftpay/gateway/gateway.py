@@ -178,12 +178,7 @@ class Gateway:
             if has_tokens:
                 self.connections.assign(request.connection.transport, token)
             self._begin(request, route, token)
-            is_active = False
             try:
-                if not route.waits_for_events and not (is_active := self._active.try_enter(token)):
-                    is_active = await self._active.wait(token)
-                    if not is_active or request.connection.has_ended:
-                        raise self._overloaded(request)
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )
@@ -194,8 +189,6 @@ class Gateway:
                 self._requests.add(token, -1)
                 if not route.waits_for_events:
                     self.capacity.end(token)
-                if is_active:
-                    self._active.leave(token)
         except ClientError as error:
             raise await self._explained(self._problem_of(error, token, lineage), request, token, lineage) from error
         except ProblemError as error:
@@ -284,6 +277,8 @@ class Gateway:
             if route.has_body:
                 data = await request_parser.read_body(request, length, limits.body_s_max)
                 given["body"] = data if route.decoder is None else request_parser.decode_body(data, route.decoder)
+            if not route.waits_for_events:
+                await self._take_place(call)
             if lineage is None:
                 reply = await route.handler(call, **given)
             else:
@@ -296,16 +291,24 @@ class Gateway:
                 reply = _encode(reply)
             if len(reply) > _SHORT_BYTES:
                 return await _send_long(call, route, reply)
-            call.headers["Content-Type"] = route.gives
-            if not request.keep_alive or request.version != "1.1" or request.method == "HEAD":
-                call.headers |= SERVER
-            return HttpReply(call.status, call.headers, reply)
+            return _short_reply(call, route, reply)
         except HeadAnswered:
             return call.stream
         finally:
+            call.leave_place()
             if length:
                 self._body_bytes.add(token, -length)
             clients.release(call.client)
+
+    async def _take_place(self, call: ApiCall) -> None:
+        """Wait until the call's token may use the nodes. A call has no place while it waits for its own caller."""
+        if self._active.try_enter(call.token):
+            call.place = self._active
+            return
+        if await self._active.wait(call.token):
+            call.place = self._active
+        if call.place is None or call.request.connection.has_ended:
+            raise self._overloaded(call.request)
 
     async def _metrics(self, request: HttpRequest, token: str) -> HttpReply:
         """Serve /metrics. It requires a token, like /v1/activity, because this port may be public."""
@@ -395,6 +398,14 @@ async def _with_backup(route: Route, call: ApiCall, **given: object) -> object:
     await call.client.wait_for_backup()
     call.headers[WAIT] = "backup"
     return reply
+
+
+def _short_reply(call: ApiCall, route: Route, body: bytes) -> HttpReply:
+    request = call.request
+    call.headers["Content-Type"] = route.gives
+    if not request.keep_alive or request.version != "1.1" or request.method == "HEAD":
+        call.headers |= SERVER
+    return HttpReply(call.status, call.headers, body)
 
 
 async def _send_long(call: ApiCall, route: Route, body: bytes) -> ReplyStream:

@@ -24,7 +24,7 @@ from raftpay.errors import ConfigError
 from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
-from raftpay.gateway.limits import Limits
+from raftpay.gateway.limits import ActiveTokens, Limits
 from raftpay.gateway.problems import problem
 from raftpay.gateway.replies import SERVER
 from raftpay.wire.fair_share import FairShare
@@ -78,6 +78,13 @@ class ApiCall(msgspec.Struct):
     # The status and extra headers of the reply, which the handler may change.
     status: int = 200
     headers: dict[str, str] = {}
+    # Set while this call counts among the active tokens.
+    place: ActiveTokens | None = None
+
+    def leave_place(self) -> None:
+        if self.place is not None:
+            self.place.leave(self.token)
+            self.place = None
 
     @property
     def stream(self) -> ReplyStream:
@@ -87,6 +94,7 @@ class ApiCall(msgspec.Struct):
 
     def begin(self, media_type: str, length: int | None = None) -> None:
         """Send the headers of a long or streamed reply. Raises HeadAnswered for a HEAD request."""
+        self.leave_place()  # From now on the reader sets the pace.
         # Without X-Accel-Buffering, nginx would buffer a streamed reply.
         buffering = {"X-Accel-Buffering": "no"} if length is None else {}
         headers = {"Content-Type": media_type, **buffering, **self.headers, **SERVER}

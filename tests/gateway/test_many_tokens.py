@@ -131,3 +131,30 @@ def test_a_token_whose_turn_does_not_come_holds_up_nobody():
         assert active.try_enter("a")
 
     asyncio.run(main())
+
+
+def test_the_revocation_of_one_token_is_no_refusal_of_the_next_on_its_socket(on_one_node, admin, dials):
+    valid = admin.add_access("stays", Role.READER)
+
+    async def scenario(client_of):
+        for name in ("leaves1", "leaves2", "leaves3"):
+            await client_of(await asyncio.to_thread(admin.add_access, name, Role.READER)).units()
+            await asyncio.to_thread(admin.remove_access, name)
+            assert await client_of(valid).lookup_accounts(["nobody"]) == [None]
+
+    on_one_node(scenario)
+
+
+def test_a_caller_that_sends_its_body_slowly_keeps_no_other_token_waiting(secure_cluster, admin):
+    slow, other = (admin.add_access(name, Role.PAYER) for name in ("slow", "other"))
+    nodes_ca = server.nodes_ca_of(secure_cluster.config.certificate)
+    with in_thread(GatewayOptions(secure_cluster.addresses, nodes_ca, limits=Limits(active_tokens_max=1))) as web:
+        stalled, asking = web.connect(), web.connect()
+        with contextlib.closing(stalled), contextlib.closing(asking):
+            headers = {"Content-Type": "application/json", "Content-Length": "99", "Expect": "100-continue"}
+            stalled.request("POST", "/v1/transfers", headers=headers | {"Authorization": f"Bearer {slow}"})
+            assert b"100 Continue" in stalled.sock.recv(100)
+
+            asking.request("GET", "/v1/accounts/nobody", headers={"Authorization": f"Bearer {other}"})
+
+            assert asking.getresponse().status == 404
