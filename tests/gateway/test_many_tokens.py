@@ -152,7 +152,7 @@ def test_a_caller_that_sends_its_body_slowly_keeps_no_other_token_waiting(secure
         stalled, asking = web.connect(), web.connect()
         with contextlib.closing(stalled), contextlib.closing(asking):
             headers = {"Content-Type": "application/json", "Content-Length": "99", "Expect": "100-continue"}
-            stalled.request("POST", "/v1/transfers", headers=headers | {"Authorization": f"Bearer {slow}"})
+            stalled.request("PUT", "/v1/accounts/a", headers=headers | {"Authorization": f"Bearer {slow}"})
             assert b"100 Continue" in stalled.sock.recv(100)
 
             asking.request("GET", "/v1/accounts/nobody", headers={"Authorization": f"Bearer {other}"})
