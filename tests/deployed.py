@@ -12,9 +12,9 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 
 from raftpay.admin.bootstrap import bootstrap_cluster
@@ -24,6 +24,7 @@ from raftpay.client import Client
 from raftpay.config import load
 from raftpay.ledger import Account, Transfer
 from raftpay.local.ports import free_ports
+from tests import waiting
 from tests.hosts import Hosts
 
 DEADLINE_S = 30.0
@@ -40,11 +41,7 @@ LOOPBACK = {"n1": "127.0.0.2", "n2": "127.0.0.3", "n3": "127.0.0.4"}
 Nodes = dict[str, subprocess.Popen[bytes]]
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} within {DEADLINE_S:g} s"
-        time.sleep(0.05)
+wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=0.05)
 
 
 def payments(client: Client) -> Iterator[None]:
@@ -68,9 +65,9 @@ def replace_certificates(folder: Path, nodes: Nodes) -> Iterator[None]:
                 shutil.copy(path, folder / HOSTS[name] / "tls")
             node.send_signal(signal.SIGHUP)
         logs = [folder / f"{name}.log" for name in nodes]
-        until(
+        wait_until(
             lambda logs=logs, number=number: all(log.read_text().count("certificates read") == number for log in logs),
-            "the nodes do not read their new certificates",
+            "the nodes read their new certificates",
         )
         yield
 
@@ -93,7 +90,7 @@ def run(folder: Path, nodes: Nodes, hosts: Hosts | None) -> None:
         client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
         pay = payments(client)
         next(pay)
-        until(are_together, "the nodes do not find each other")
+        wait_until(are_together, "the nodes find each other")
         for _ in replace_certificates(folder, nodes):
             next(pay)
         if hosts is None:
@@ -104,11 +101,11 @@ def run(folder: Path, nodes: Nodes, hosts: Hosts | None) -> None:
         hosts.cut(HOSTS[leader.name])
         next(pay)
         hosts.join(HOSTS[leader.name])
-        until(are_together, "a host whose cable was put back is not found again")
+        wait_until(are_together, "a host whose cable was put back is found again")
 
         hosts.move("host2")
         next(pay)
-        until(are_together, "a host that has moved is not found again")
+        wait_until(are_together, "a host that has moved is found again")
         next(pay)
 
 

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from raftpay.local.ports import free_ports
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
-from tests.deployed import until
+from tests.deployed import wait_until
 
 pytestmark = pytest.mark.long
 
@@ -71,7 +71,7 @@ class Site:
         log = self.folder / name / "log"
         reloads = log.read_text().count("certificates read")
         self.nodes[name].send_signal(signal.SIGHUP)
-        until(lambda: log.read_text().count("certificates read") > reloads, f"{name} does not reload")
+        wait_until(lambda: log.read_text().count("certificates read") > reloads, f"{name} reloads")
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def test_a_compromised_node_is_locked_out_and_replaced_while_payments_go_on(site
             site.copy_and_reload("n3")
         if " member replace " in line:
             site.start("n6")
-            until(lambda: '"name":"n2"' not in "".join(run("raftpay member list --json").split()), "n2 stays")
+            wait_until(lambda: '"name":"n2"' not in "".join(run("raftpay member list --json").split()), "n2 is removed")
         run("raftpay transfer bank ann 1.00")
 
     # The new CA's certificate is public, so the thief may have it too.
@@ -151,5 +151,5 @@ def test_a_stolen_backup_key_opens_nothing_of_the_new_backup(site):
         run(f"raftpay node ready --name {name}")
         run("raftpay transfer bank ann 1.00")
 
-    until(lambda: attempt(verify).exit_code == ExitCode.OK, "the new backup cannot be verified")
+    wait_until(lambda: attempt(verify).exit_code == ExitCode.OK, "the new backup is verified")
     assert attempt(verify.replace("backup.identity", "old-keys/backup.identity")).exit_code != ExitCode.OK

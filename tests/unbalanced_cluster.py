@@ -3,8 +3,9 @@
 import asyncio
 
 from raftpay.config import load
-from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
+from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario
 from tests.server.restores import running
+from tests.waiting import until
 
 
 def with_money_from_nowhere(folder, look):

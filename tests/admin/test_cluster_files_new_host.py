@@ -17,7 +17,7 @@ from raftpay.errors import ConfigError
 from raftpay.local.ports import free_ports
 from raftpay.protocol import MemberInfo
 from raftpay.storage.directory import DataDirectory
-from tests.deployed import payments, until
+from tests.deployed import payments, wait_until
 
 RAFTPAY = [sys.executable, "-m", "raftpay_cli"]
 
@@ -147,7 +147,7 @@ def test_a_dead_machine_and_the_leader_are_replaced_and_no_other_host_or_client_
         done = subprocess.run(command, cwd=tmp_path / "pay", stdout=subprocess.PIPE, check=True)
         assert json.loads(done.stdout)["folder"] == str(tmp_path / "pay" / new)
         start(new)
-        until(lambda: next(pay) or old not in voting(), f"{old} is not removed")
+        wait_until(lambda: next(pay) or old not in voting(), f"{old} is removed")
 
     def voting():
         return {one.name: one.is_voter for one in client.members(address=config.node("n1").client).members}

@@ -20,10 +20,11 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
 from tests.backup.paying import pay
 from tests.backup.states import saved_states
-from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario
 from tests.server.rotting_files import IDLE, begin, bytes_of, flip, place_of
 from tests.server.sealed_history import SIZES, sealed
 from tests.storage.journal_model import is_intact
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 

@@ -15,7 +15,8 @@ from raftpay.backup import log_shipper
 from raftpay.backup.keys import make_key_files
 from raftpay.server.watch.monitoring import status_metrics
 from tests.manual import ROOT
-from tests.server.cluster import backup_to, run_scenario, until
+from tests.server.cluster import backup_to, run_scenario
+from tests.waiting import until
 
 TARGET = "s3://pay-backup/example"
 

@@ -9,7 +9,6 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +24,7 @@ from raftpay.client import ids, runner
 from raftpay.protocol import EpochInfo
 from tests.client.background import background, transfer
 from tests.client.peer import peers, stay_silent
+from tests.waiting import wait_until
 
 LIMIT_S = 120.0
 # Python warns of every fork of a process with threads.
@@ -123,7 +123,7 @@ def test_a_fork_waits_until_the_thread_is_between_two_callbacks(processes, monke
         def hold_until_a_fork_is_near() -> None:
             with lock:
                 is_held.set()
-                wait_until(lambda: bool(own._inbox))
+                wait_until(lambda: bool(own._inbox), deadline_s=LIMIT_S)
 
         own._call_soon(hold_until_a_fork_is_near)
         assert is_held.wait(LIMIT_S)
@@ -248,13 +248,6 @@ for number in range(6):
 IDS = [f"t{number}" for number in range(6)]
 
 
-def wait_until(is_so: Callable[[], bool]) -> None:
-    ends_s = time.monotonic() + LIMIT_S
-    while not is_so():
-        assert time.monotonic() < ends_s
-        time.sleep(0.02)
-
-
 @contextmanager
 def serving(folder: Path, node: str, arguments: list[str], files: tuple[int, ...] = ()) -> Iterator[subprocess.Popen]:
     """Run a server of the application, and check that it stops cleanly."""
@@ -297,6 +290,6 @@ def test_celery_workers_use_the_client_of_their_parent(tmp_path: Path) -> None:
     command = "celery --app tasks worker --pool prefork --concurrency 2 --without-mingle --without-gossip"
 
     with background() as peer, serving(tmp_path, peer.node.address, command.split()) as server:
-        wait_until(lambda: len(peer.node.created) == 7 or server.poll() is not None)
+        wait_until(lambda: len(peer.node.created) == 7 or server.poll() is not None, deadline_s=LIMIT_S)
 
     assert sorted(peer.node.created) == ["at-import", *IDS]

@@ -14,7 +14,7 @@ from raftpay.config import load
 from raftpay_cli.exits import ExitCode
 from tests.containers.aws import Aws
 from tests.containers.lab import FOLDER, ZONES, report
-from tests.containers.page import block, shell, until
+from tests.containers.page import block, shell, wait_until
 from tests.containers.shop import Shop
 from tests.releases.table import RELEASES
 
@@ -51,12 +51,12 @@ def survey():
 
 
 def leader():
-    return until(lambda: survey().leader, "a node leads").name
+    return wait_until(lambda: survey().leader, "a node leads").name
 
 
 def settle():
     """Wait until all pods are ready, and check that each node is where the cluster file says."""
-    until(lambda: [*map(is_ready, pods())] == [True] * 5, "all nodes are ready")
+    wait_until(lambda: [*map(is_ready, pods())] == [True] * 5, "all nodes are ready")
     sh("kubectl -n pay rollout status deployment --timeout=10m")
     zones = {pod["metadata"]["labels"]["raftpay/name"]: ZONES[pod["spec"]["nodeName"]] for pod in pods()}
     assert zones == {node.name: LABELS[node.zone] for node in config().nodes.values()}
@@ -83,7 +83,7 @@ def run_commands():
     assert "n1 is not stopped" in sh("./raftpay.sh --volume n1 exec true", code=ExitCode.NODE_FAILED)
     seen = sh("./raftpay.sh exec sh -c 'stat -f -c %T .; find . -type f ! -name \"*.crt\" | sort'")
     assert seen.split() == ["tmpfs", "./backup.key", "./cluster.toml", "./tls/client-operator.key"]
-    until(lambda: not pods("raftpay-operator"), "the script's pods are gone")
+    wait_until(lambda: not pods("raftpay-operator"), "the script's pods are gone")
 
 
 def upgrade():
@@ -123,7 +123,7 @@ def drain_all():
 
 
 def cut_zone(shop):
-    until(lambda: config().node(leader()).zone == "main", "the leader is in its zone")
+    wait_until(lambda: config().node(leader()).zone == "main", "the leader is in its zone")
     machines = [machine for machine in ZONES if ZONES[machine] == LABELS["main"]]
     before = pod_ids()
     for machine in machines:
@@ -151,7 +151,7 @@ def serves(pod, port, certificate):
 
 
 def renew_certificates():
-    until(lambda: len(pods("raftpay-gateway")) == 2, "the old gateways are gone")
+    wait_until(lambda: len(pods("raftpay-gateway")) == 2, "the old gateways are gone")
     checks = [
         partial(serves, pod, port, SITE / f"tls/{kind}-{pod['metadata']['labels']['raftpay/name']}.crt")
         for app, kind, port in (("raftpay", "node", 7201), ("raftpay-gateway", "gateway", 7300))
@@ -160,7 +160,7 @@ def renew_certificates():
     before = (SITE / "tls/node-n1.crt").read_text()
     sh(block("raftpay cert node"))
     assert (len(checks), (SITE / "tls/node-n1.crt").read_text() != before) == (7, True)
-    until(lambda: all(check() for check in checks), "the same pods serve the new certificates")
+    wait_until(lambda: all(check() for check in checks), "the same pods serve the new certificates")
 
 
 def rebuild_node():
@@ -205,14 +205,14 @@ def resume_relays():
         (endpoint,) = json.loads(sh("./raftpay.sh relay status --json || [ $? = 1 ]"))["endpoints"]
         return endpoint["state"] == "stopped" and endpoint["event"]
 
-    sh(block("relay skip", ("CURSOR", until(stopping_event, "the relays have noticed the loss"))))
+    sh(block("relay skip", ("CURSOR", wait_until(stopping_event, "the relays have noticed the loss"))))
 
 
 def replace_node():
     # The zone has no third machine, so the old node must make room.
     sh("kubectl -n pay scale statefulset raftpay-n2 --replicas=0")
     sh(block("member replace"))
-    until(lambda: survey().member_addresses.keys() == {"n1", "n3", "n4", "n5", "n6"}, "the old node is removed")
+    wait_until(lambda: survey().member_addresses.keys() == {"n1", "n3", "n4", "n5", "n6"}, "the old node is removed")
     sh(block("delete statefulset"))
 
 

@@ -2,8 +2,10 @@
 
 import re
 import subprocess
-import time
+from functools import partial
 from pathlib import Path
+
+from tests import waiting
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/operate/containers.md"
 DEADLINE_S = 600
@@ -29,9 +31,4 @@ def shell(folder, script, *, code=0, **options):
     return ended.stderr if code else ended.stdout
 
 
-def until(condition, what):
-    deadline = time.monotonic() + DEADLINE_S
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"waited {DEADLINE_S} s until {what}"
-        time.sleep(1)
-    return found
+wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=1)

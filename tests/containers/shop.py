@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 
 from tests.containers import images
 from tests.containers.lab import HUB, report
-from tests.containers.page import until
+from tests.containers.page import wait_until
 from tests.gateway.web import Http
 from tests.systemd.application import Receiver
 
@@ -62,7 +62,7 @@ class Shop:
 
     def wait_for_payments(self, count=20):
         goal = len(self.acknowledged) + count
-        until(lambda: len(self.acknowledged) >= goal or not self._payer.is_alive(), "payments go on")
+        wait_until(lambda: len(self.acknowledged) >= goal or not self._payer.is_alive(), "payments go on")
         assert self._payer.is_alive(), "a payment was refused"
 
     def repeat_after(self, since):
@@ -89,5 +89,5 @@ class Shop:
         """Each payment has reached the receiver as one event, or as two if it was lost and `repeated`."""
         cursors = self._receiver.cursors
         payments = list(self.acknowledged)
-        until(lambda: all(cursors.get(one) for one in payments), "the relays have delivered every payment")
+        wait_until(lambda: all(cursors.get(one) for one in payments), "the relays have delivered every payment")
         assert sum(len(cursors[one]) for one in payments) <= len(payments) + repeated

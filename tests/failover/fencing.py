@@ -7,7 +7,8 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.ledger import Transfer
 from raftpay.server.node import Node
 from tests.backup.states import saved_states
-from tests.server.cluster import Client, Cluster, until
+from tests.server.cluster import Client, Cluster
+from tests.waiting import until
 
 # Steady enough for three nodes on a slow core, and quick to elect after a restart.
 RAFT = "[raft]\nelection_timeout_min_s = 0.8\nelection_timeout_max_s = 1.2\n"

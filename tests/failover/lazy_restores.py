@@ -20,7 +20,8 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import SIZES, CountingStore, back_up, batch
 from tests.replica.data_directory import CLUSTER, OPTIONS
-from tests.server.cluster import Cluster, cluster_text, until
+from tests.server.cluster import Cluster, cluster_text
+from tests.waiting import until
 
 # The last snapshot follows entry 60, and has five sealed segments.
 BATCHES, SEGMENTS = 62, 5

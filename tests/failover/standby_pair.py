@@ -14,8 +14,9 @@ from raftpay.failover import standby as following
 from raftpay.ledger import Transfer
 from raftpay.server.node import Node
 from tests.backup.states import saved_states
-from tests.server.cluster import STEADY, Client, Cluster, backup_to, until
+from tests.server.cluster import STEADY, Client, Cluster, backup_to
 from tests.server.restores import RunCluster, restored, running
+from tests.waiting import until
 
 # The first cluster, a client of its leader, and the standby.
 Both = Callable[[], AbstractAsyncContextManager[tuple[Cluster, Client, Cluster]]]

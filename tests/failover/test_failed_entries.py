@@ -14,7 +14,8 @@ from raftpay.replica.failed_entries import try_read_failure
 from raftpay.storage.disk import RealDisk
 from tests.reconcile.commands import backed_up, raftpay
 from tests.replica.data_directory import LAST, SNAPSHOT_AT
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
+from tests.waiting import until
 
 
 @pytest.fixture

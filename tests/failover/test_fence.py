@@ -21,9 +21,10 @@ from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.requests import check_single_request
 from tests.backup.paying import pay
 from tests.failover.fencing import RAFT, begun, close_all, is_paid, refusal
-from tests.server.cluster import backup_to, run_scenario, until
+from tests.server.cluster import backup_to, run_scenario
 from tests.server.fake_connections import Collected
 from tests.server.restores import RunCluster, target
+from tests.waiting import until
 
 __all__ = ["target"]
 

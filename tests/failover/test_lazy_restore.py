@@ -43,7 +43,8 @@ from tests.backup.ledgers import BOOTSTRAP_ID, FIRST, SIZES, batch
 from tests.backup.states import saved_states
 from tests.failover.lazy_restores import BATCHES, OLD, SEGMENTS, Backup, refund, result_of, running, until_complete
 from tests.replica.data_directory import CLUSTER, OPTIONS, content
-from tests.server.cluster import Cluster, cluster_text, run_scenario, until
+from tests.server.cluster import Cluster, cluster_text, run_scenario
+from tests.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -19,8 +19,9 @@ from raftpay.server.node import Node
 from tests.backup.states import saved_states
 from tests.failover import standby_pair
 from tests.failover.standby_pair import Both, has, pay, stop_shipping, take_over
-from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario
 from tests.server.restores import RunCluster, restored, running, target
+from tests.waiting import until
 
 __all__ = ["target"]
 

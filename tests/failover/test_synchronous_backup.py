@@ -30,8 +30,9 @@ from tests.backup.states import saved_states
 from tests.failover.fencing import RAFT, begun, close_all, is_paid, refusal
 from tests.failover.standby_pair import has, pay
 from tests.reconcile.commands import raftpay
-from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario
 from tests.server.restores import RunCluster, restored, running, target
+from tests.waiting import until
 
 __all__ = ["target"]
 

@@ -29,8 +29,9 @@ from raftpay.storage.marker_files import LEASED_TARGETS_NAME
 from raftpay_lab.drills.restoring import restore
 from tests.backup.states import saved_states
 from tests.failover.fencing import begun, close_all
-from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
+from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario
 from tests.server.restores import running, target
+from tests.waiting import until
 
 __all__ = ["target"]
 

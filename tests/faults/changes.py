@@ -34,6 +34,7 @@ from raftpay import (
 )
 from raftpay.local.cluster import LocalCluster
 from raftpay_lab.sim.checks.mirror import LedgerMirror
+from tests.waiting import until
 
 DEADLINE_S = 300.0
 NAMES = [f"a{number}" for number in range(50)]
@@ -100,12 +101,17 @@ class Payer:
             await asyncio.sleep(0.05)
 
 
-async def until(condition, *tasks):
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():
-            for task in tasks:
-                assert not task.done(), task.result()
-            await asyncio.sleep(0.02)
+async def run_until(condition, *tasks):
+    """Fails as soon as one of the tasks ends before the condition holds."""
+
+    def holds():
+        if condition():
+            return True
+        for task in tasks:
+            assert not task.done(), task.result()
+        return False
+
+    await until(holds, deadline_s=DEADLINE_S, pause_s=0.02)
 
 
 def sealed(cluster, name):
@@ -124,19 +130,19 @@ async def run(cluster, *, kills, rows):
         try:
             for _ in range(kills):
                 goal = payer.rounds + 2
-                await until(lambda goal=goal: payer.rounds >= goal, *tasks)
+                await run_until(lambda goal=goal: payer.rounds >= goal, *tasks)
                 leader = await asyncio.to_thread(cluster.wait_leader, timeout_s=DEADLINE_S)
                 cluster.kill(leader)
-                await until(lambda goal=payer.rounds + 1: payer.rounds >= goal, *tasks)
+                await run_until(lambda goal=payer.rounds + 1: payer.rounds >= goal, *tasks)
                 cluster.start_node(leader)
                 await asyncio.to_thread(cluster.wait_ready, timeout_s=DEADLINE_S)
-            await until(lambda: len(payer.made) >= rows, *tasks)
+            await run_until(lambda: len(payer.made) >= rows, *tasks)
             is_over.set()
             await paying
-            await until(lambda: all(sealed(cluster, name) >= rows // 140_000 for name in cluster.names), following)
-            await until(lambda: live.kinds["hold.expired"] == payer.rounds, following)
+            await run_until(lambda: all(sealed(cluster, name) >= rows // 140_000 for name in cluster.names), following)
+            await run_until(lambda: live.kinds["hold.expired"] == payer.rounds, following)
             end = (await client.changes_page("end")).cursor
-            await until(lambda: live.mirror.cursor == end, following)
+            await run_until(lambda: live.mirror.cursor == end, following)
         finally:
             for task in tasks:
                 task.cancel()

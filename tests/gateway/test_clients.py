@@ -11,8 +11,9 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.gateway.gateway import GatewayOptions
 from tests.backup.states import saved_states
 from tests.gateway.web import in_thread
-from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, backup_to, run_scenario
 from tests.server.restores import restored, running
+from tests.waiting import until
 
 REFUSED = (409, "restored", "not_this_time", "never")
 

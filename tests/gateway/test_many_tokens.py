@@ -15,7 +15,7 @@ from raftpay.gateway.limits import ActiveTokens, Limits
 from raftpay.protocol import Role
 from tests.gateway.merchants import check_merchants
 from tests.gateway.web import in_thread
-from tests.server.cluster import until
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from bench.traffic import proxies
 from raftpay.local.ports import free_ports
 from raftpay.protocol import Role
 from tests.gateway.web import Http, certify, in_process
-from tests.waiting import wait_for
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 
@@ -88,7 +88,7 @@ class Callers:
 
     def wait_for_more(self):
         paid, throttled = len(self.paid), self.refusals[429]
-        wait_for(lambda: len(self.paid) > paid + 5 and self.refusals[429] > throttled + 5)
+        wait_until(lambda: len(self.paid) > paid + 5 and self.refusals[429] > throttled + 5)
 
 
 def test_gateways_restart_in_turn_under_payments_streams_and_a_revoked_token(proxy, secure_cluster, admin, tmp_path):
@@ -124,13 +124,13 @@ def test_gateways_restart_in_turn_under_payments_streams_and_a_revoked_token(pro
         for gateway in gateways:
             gateway.kill()
             gateway.wait()
-        wait_for(lambda: callers.connections > connections + 1)
+        wait_until(lambda: callers.connections > connections + 1)
         stack.enter_context(in_process(ports[0], *options))
         callers.wait_for_more()
         callers.is_paying = False
         programs[0].result()
         events = web.get(f"/v1/changes?after={callers.start}&limit=1000")["items"]
-        wait_for(lambda: min(len(callers.streamed), len(callers.polled)) >= len(events))
+        wait_until(lambda: min(len(callers.streamed), len(callers.polled)) >= len(events))
 
     assert [program.result() for program in programs] == [None] * 4
     assert callers.streamed == callers.polled == events

@@ -18,7 +18,7 @@ from raftpay.wire import tls_watch
 from tests.conftest import own_cluster
 from tests.gateway import kills
 from tests.gateway.web import Http, certify, in_process, in_thread
-from tests.waiting import wait_for
+from tests.waiting import wait_until
 
 cluster = own_cluster
 
@@ -49,17 +49,17 @@ def test_a_dead_worker_is_replaced_and_none_outlives_the_command(processes, endi
     port, no_node = free_ports(2)
     web = Http(f"http://127.0.0.1:{port}")
     with in_process(port, "--workers", 2, "--address", f"127.0.0.1:{no_node}") as process:
-        wait_for(lambda: len(workers_of(process)) == 2)
+        wait_until(lambda: len(workers_of(process)) == 2)
         first = workers_of(process)
 
         for worker in first:
             os.kill(worker, signal.SIGKILL)
-        wait_for(lambda: len(workers_of(process) - first) == 2)
+        wait_until(lambda: len(workers_of(process) - first) == 2)
         assert web("GET", "/healthz").status == 200
         process.send_signal(ending)
 
         assert process.wait(60) == code
-        wait_for(lambda: is_refused(web))
+        wait_until(lambda: is_refused(web))
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.long)])
@@ -75,7 +75,7 @@ def test_sighup_loads_a_new_certificate_and_keeps_the_old_one_if_it_is_unusable(
             time.sleep(0.1)
             return log.read_text().count(said) >= 2 * workers
 
-        wait_for(has_said)
+        wait_until(has_said)
 
     with log.open("w") as stderr, in_process(port, "--workers", workers, *options, stderr=stderr) as process:
         assert web("GET", "/healthz").status == 200
@@ -96,14 +96,14 @@ def test_all_workers_and_their_replacements_use_a_renewed_certificate_without_a_
     certify(tmp_path)
     with log.open("w") as stderr, in_process(port, "--workers", 2, *options, stderr=stderr) as process:
         web = Http(f"https://127.0.0.1:{port}", context=certify(tmp_path))
-        wait_for(lambda: log.read_text().count("certificate reloaded") == 3)
+        wait_until(lambda: log.read_text().count("certificate reloaded") == 3)
         assert {web("GET", "/healthz").status for _ in range(5)} == {200}
 
         (tmp_path / "key").unlink()
         first = workers_of(process)
         for worker in first:
             os.kill(worker, signal.SIGKILL)
-        wait_for(lambda: len(workers_of(process) - first) == 2)
+        wait_until(lambda: len(workers_of(process) - first) == 2)
 
         assert web("GET", "/healthz").status == 200
 
@@ -119,11 +119,11 @@ def test_only_a_certificate_that_is_valid_now_replaces_the_old_one(cluster, tmp_
     with in_thread(GatewayOptions(cluster.addresses), HttpsCertificate(tmp_path / "crt", tmp_path / "key")) as web:
         web.context = context
         certify(tmp_path, shift_s=shift_s)
-        wait_for(lambda: "expected one that is valid now" in caplog.text)
+        wait_until(lambda: "expected one that is valid now" in caplog.text)
         assert 3400 < metric(b"left") <= 3600
 
         web.context = certify(tmp_path, shift_s=1000)
-        wait_for(lambda: "certificate reloaded" in caplog.text)
+        wait_until(lambda: "certificate reloaded" in caplog.text)
         assert 4400 < metric(b"left") <= 4600
         assert metric(b"lifetime") == 7200
 
@@ -160,7 +160,7 @@ def test_sigterm_answers_a_request_whose_body_is_late_and_a_long_poll(cluster):
 
         process.terminate()
         assert poll.getresponse().read().startswith(b'{"items":[],"next"')
-        wait_for(lambda: is_refused(web))
+        wait_until(lambda: is_refused(web))
         late.sendall(body)
 
         assert late.recv(4096).startswith(b"HTTP/1.1 201 Created\r\nConnection: close\r\n")

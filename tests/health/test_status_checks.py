@@ -21,8 +21,9 @@ from raftpay.ledger import Account
 from raftpay.protocol import Operations, RelayRequest, Role
 from raftpay.protocol.relays import RelayProgress, RelayReport
 from tests.backup.states import saved_states
-from tests.server.cluster import backup_to, run_scenario, until
+from tests.server.cluster import backup_to, run_scenario
 from tests.server.restores import restored, running, target
+from tests.waiting import until
 
 __all__ = ["target"]
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from tests.raft.engine_group import PlainHost
 from tests.raft.loopback_peers import free_addresses
-from tests.server.cluster import until
+from tests.waiting import until
 
 DEADLINE_S = 30
 

@@ -23,7 +23,7 @@ from raftpay.raft.io.file_transfer import entry_name
 from raftpay.raft.messages import FileFetch, HealthStats
 from raftpay.storage.journal import Entry
 from tests.raft.node_group import Group, Member, with_group
-from tests.server.cluster import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 

@@ -32,7 +32,7 @@ from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls
 from tests.client.clock import run_unhurried
 from tests.raft.loopback_peers import DEADLINE_S, Peer, dial, free_addresses, hello_from, receive, with_peers
-from tests.server.cluster import until
+from tests.waiting import until
 
 
 def test_messages_arrive_in_the_order_they_were_sent() -> None:

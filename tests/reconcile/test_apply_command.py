@@ -17,9 +17,10 @@ from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.reconcile.commands import raftpay
-from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, backup_to, run_scenario
 from tests.server.fake_connections import Collected
 from tests.server.restores import restored, running
+from tests.waiting import until
 
 FORGED = [Step(CreateTransfers([Transfer("forged", "a", "b", 1)], "ann"))]
 LOST = [

@@ -14,8 +14,9 @@ from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.gateway.web import in_thread
 from tests.reconcile.commands import raftpay
-from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, backup_to, run_scenario
 from tests.server.restores import restored, running
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 

@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import nats
@@ -18,18 +19,15 @@ from raftpay.local.ports import free_ports
 from raftpay.relay import endpoints
 from raftpay.relay.events import RelayEvent
 from raftpay.relay.relay import Relay, sender_of
+from tests import waiting
 
 SECRETS = [f"whsec_{base64.b64encode(bytes([number]) * 32).decode()}" for number in (1, 2)]
 # Releases of NATS differ in what they do with a refused message: name another one here to test it.
 NATS_SERVER = os.environ.get("NATS_SERVER") or Path(sys.prefix, "programs/bin/nats-server")
 
 
-async def until(condition):
-    """condition: plain or async. Returns what it has found."""
-    async with asyncio.timeout(90):
-        while not (found := await asked if asyncio.iscoroutine(asked := condition()) else asked):  # noqa: ASYNC110 - other processes bring it about
-            await asyncio.sleep(0.01)
-        return found
+# Relays and brokers may be other processes, which take longer.
+until = partial(waiting.until, deadline_s=90, pause_s=0.01)
 
 
 class Receiver:

@@ -15,13 +15,14 @@ from raftpay.server.node import Node
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import SnapshotResult
-from tests.server.cluster import STEADY, Cluster, run_scenario, until
+from tests.server.cluster import STEADY, Cluster, run_scenario
 from tests.server.joining import client_of, with_n4
 from tests.server.rotting_files import IDLE, RunCluster, flip
 from tests.server.sealed_history import SIZES, pay, results_of
 from tests.server.stored_tables import SIZES as TABLE_SIZES
 from tests.server.stored_tables import files_of, filled
 from tests.server.wiped_node import PAID, compact, new, refilling
+from tests.waiting import until
 
 
 async def stop_and_lose_snapshots(cluster: Cluster, node: Node) -> None:

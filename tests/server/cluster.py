@@ -21,6 +21,7 @@ from raftpay.local.ports import free_pairs
 from raftpay.raft.engine import Engine
 from raftpay.server.node import Node
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
+from tests.waiting import until
 
 DEADLINE_S = 20.0
 
@@ -38,24 +39,6 @@ def run_scenario(scenario: Callable[[], Coroutine[None, None, None]]) -> None:
             await scenario()
 
     asyncio.run(with_deadline())
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for what other tasks of this loop bring about, and tell no one of."""
-    loop = asyncio.get_running_loop()
-    came_true: asyncio.Future[None] = loop.create_future()
-
-    def look() -> None:
-        if came_true.done():
-            return
-        if condition():
-            came_true.set_result(None)
-        else:
-            loop.call_later(0.002, look)
-
-    look()
-    async with asyncio.timeout(DEADLINE_S):
-        await came_true
 
 
 class Client:

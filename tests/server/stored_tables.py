@@ -8,8 +8,9 @@ import msgspec
 from raftpay.ledger import Account
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
-from tests.server.cluster import STEADY, Client, Cluster, until
+from tests.server.cluster import STEADY, Client, Cluster
 from tests.server.rotting_files import RunCluster, make_segments_small
+from tests.waiting import until
 
 SIZES = WindowSizes(block_entries=16, segment_entries=64, group_accounts=16)
 ACCOUNTS = [Account(name, "EUR", reference=f"of {name}") for name in ("alice", "bob", *(f"a{n}" for n in range(38)))]

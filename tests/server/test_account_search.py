@@ -5,7 +5,8 @@ import threading
 
 from raftpay import Account, AccountsQuery, AsyncClient, Transfer
 from raftpay.ledger.query import account_index
-from tests.server.cluster import DEADLINE_S, STEADY, run_scenario, until
+from tests.server.cluster import DEADLINE_S, STEADY, run_scenario
+from tests.waiting import until
 
 
 def test_lookups_payments_and_probes_pass_a_search_that_waits(run_cluster, monkeypatch):

@@ -31,8 +31,9 @@ from raftpay.server.node import Node
 from raftpay.server.rpc import rpc_server
 from raftpay.wire.rpc import encode_request
 from raftpay.wire.tls import client_tls
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.tls_cluster import level, running
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 

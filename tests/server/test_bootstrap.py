@@ -13,7 +13,8 @@ from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import MembershipError
 from raftpay.ledger import Account, CreateTransferResult, Transfer
 from raftpay.local.ports import free_ports
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 SALARY = Transfer("salary", "bank", "alice", 1000)

@@ -8,8 +8,9 @@ from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import OPERATIONS, LookupRequest, Operations, Role, Write
 from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
 from tests.server.fake_connections import Collected
+from tests.waiting import until
 
 WATCHING = {"log_in", "greet", "status", "indicators", "members", "state_digest"}
 READING = WATCHING | {

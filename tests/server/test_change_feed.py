@@ -17,9 +17,10 @@ from raftpay import (
     TransferQuery,
 )
 from raftpay.protocol import Role
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.limited_shop import TILL, with_shop
 from tests.server.tls_cluster import running
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 

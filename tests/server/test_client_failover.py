@@ -9,8 +9,9 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from tests.backup.states import saved_states
 from tests.failover.standby_pair import Both, both, following_closely, has
-from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, backup_to, run_scenario
 from tests.server.restores import RunCluster, restored, running, target
+from tests.waiting import until
 
 __all__ = ["both", "following_closely", "target"]
 

@@ -11,7 +11,8 @@ import pytest
 from raftpay import AsyncClient
 from raftpay.ledger import TIME_MAX, Account, Transfer, TransferFlag
 from raftpay.server.node import Node
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 DAY_S = 86400

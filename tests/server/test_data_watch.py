@@ -6,9 +6,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from raftpay.ledger import Transfer
-from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
+from tests.server.cluster import STEADY, Client, Cluster, run_scenario
 from tests.server.rotting_files import IDLE, RunCluster, begin
 from tests.server.sealed_history import results_of, sealed
+from tests.waiting import until
 
 
 @asynccontextmanager

@@ -10,7 +10,8 @@ from raftpay import AsyncClient
 from raftpay.errors import DivergedLedgerError
 from raftpay.ledger import Account, Transfer
 from raftpay.server.node import Node
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 

@@ -26,9 +26,10 @@ from raftpay.server.writes.write_queue import QueuedWrite, WriteQueue, WriteThro
 from raftpay.wire.fair_share import TURN_BUDGET_S
 from raftpay.wire.rpc import encode_request
 from tests.client.clock import run_unhurried
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
 from tests.server.fake_connections import GREEDY, MODEST, Collected, connect
 from tests.server.sealed_history import LedgerFixture
+from tests.waiting import until
 
 MOST = {f"{key:x}": "é" * 250 for key in range(16)}
 LEG = Transfer("", "alice", "bob", 1)

@@ -10,8 +10,9 @@ from raftpay.protocol import HistoryRequest, Operations
 from raftpay.raft.node_health import STARVED, HealthMonitor
 from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.fake_connections import Collected
+from tests.waiting import until
 
 
 def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypatch):

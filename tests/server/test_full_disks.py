@@ -6,8 +6,9 @@ from raftpay.errors import NotCommitted
 from raftpay.ledger import OperatorAction, Transfer
 from raftpay.protocol import OperateRequest, Operations, Role
 from raftpay.storage.disk import RealDisk
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.tls_cluster import running
+from tests.waiting import until
 
 
 def test_writes_are_refused_but_access_can_be_revoked(in_process_nodes, tmp_path, monkeypatch) -> None:

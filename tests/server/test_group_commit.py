@@ -28,8 +28,9 @@ from raftpay.server.writes.group_commit import OVERTAKING_MAX
 from raftpay.server.writes.proposer import ROUND_TRIP_STEP_US
 from raftpay.server.writes.requests import check_create_transfers, check_single_request
 from raftpay.server.writes.write_replies import ROWS_MAX
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
 from tests.server.fake_connections import Collected
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 

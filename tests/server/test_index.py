@@ -9,9 +9,10 @@ from raftpay.history.index.account_index import AccountSegmentIndex
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger import CreateTransferResult, Transfer
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.rotting_files import BUSY, IDLE, RunCluster, begin, bytes_of, flip, repaired
 from tests.server.sealed_history import pay, results_of, sealed
+from tests.waiting import until
 
 SETTINGS = IDLE + "[history]\ncache_bytes_max = 4096\n"
 AGAIN = Transfer("t0", "alice", "bob", 987_654)

@@ -10,8 +10,9 @@ from raftpay.client import Rejected
 from raftpay.ledger import Transfer
 from raftpay.raft.configurations import new_member
 from raftpay.server.node import Node
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
 from tests.server.joining import client_of, with_n4
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 

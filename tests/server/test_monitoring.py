@@ -12,8 +12,9 @@ from raftpay.ledger import Transfer
 from raftpay.local.ports import free_ports
 from raftpay.server.watch import monitoring
 from raftpay.server.watch.monitoring import HealthPort
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
 from tests.server.monitoring_port import get
+from tests.waiting import until
 
 
 @pytest.fixture(autouse=True)

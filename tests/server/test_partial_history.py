@@ -23,10 +23,11 @@ from raftpay.raft.rules.member_changes import MemberChanges
 from raftpay.server.node import HOLD_VARIABLE, Node
 from raftpay.storage.snapshots import has_summaries
 from tests.lab.sim.mutations.operators import Returns, taken_out
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.joining import with_n4
 from tests.server.sealed_history import EXISTS, SIZES, pay, results_of, sealed, statement
 from tests.server.wiped_node import PAID, compact, new, refilling
+from tests.waiting import until
 
 OLD = Transfer("t5", "alice", "bob", 1)
 REFUND = Transfer("refund-1", "", "", None, flags=int(TransferFlag.REVERSAL), target_id="t7")

@@ -12,8 +12,9 @@ import pytest
 
 from raftpay.failover import standby
 from tests.failover.standby_pair import Both, both, following_closely, has, stop_shipping, take_over
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
 from tests.server.restores import target
+from tests.waiting import until
 
 __all__ = ["both", "following_closely", "target"]
 

@@ -11,8 +11,9 @@ from raftpay.server.rpc.calls import Call
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
 from raftpay.wire.rpc import encode_request
-from tests.server.cluster import run_scenario, until
+from tests.server.cluster import run_scenario
 from tests.server.fake_connections import Collected, Line
+from tests.waiting import until
 
 
 def test_a_query_waits_for_one_step_of_each_other_connection() -> None:

@@ -13,7 +13,8 @@ from raftpay.ledger import CreateTransferResult, OperatorAction
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.slices import run_slices
 from tests.ledger.business_days import Pair
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
+from tests.waiting import until
 
 F, R = TransferFlag, CreateTransferResult
 LIMITS = f"{STEADY}[limits]\naccounts_max = 4\nopen_holds_max = 2\n"

@@ -18,8 +18,9 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.snapshot.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
 from tests.server.sealed_history import EXISTS, FAILED, SIZES, pay, results_of, sealed
+from tests.waiting import until
 
 SMALL_COMMANDS = STEADY + "[commit]\ncommand_events_max = 64\n"
 

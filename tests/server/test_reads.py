@@ -8,7 +8,8 @@ import pytest
 from raftpay.client import AsyncClient
 from raftpay.ledger import AMOUNT_MAX, CurrencyTotals, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
-from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
+from tests.server.cluster import STEADY, Client, Cluster, run_scenario
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 

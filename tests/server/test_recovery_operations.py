@@ -14,8 +14,9 @@ from raftpay.failover import takeover
 from raftpay.ledger import Transfer, TransferFlag
 from tests.backup.states import saved_states
 from tests.server import restores
-from tests.server.cluster import STEADY, Client, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, Client, backup_to, run_scenario
 from tests.server.restores import RunCluster, restored, running
+from tests.waiting import until
 
 HOUR_NS = 3600 * 10**9
 

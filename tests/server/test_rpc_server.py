@@ -12,7 +12,8 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer
 from raftpay.server.node import Node
 from raftpay.wire.rpc import encode_request, encode_response
-from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
+from tests.server.cluster import STEADY, Client, Cluster, run_scenario
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 

@@ -13,7 +13,8 @@ from raftpay.health.doctor import Doctor
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, PeerSample, Sample
 from raftpay.server.watch import host_stats
 from raftpay.server.watch.sampler import FILE_NAME, SLOT_BYTES, SampleFile
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
+from tests.waiting import until
 
 
 def written(folder, samples):

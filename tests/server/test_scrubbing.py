@@ -13,7 +13,7 @@ from raftpay.history.verification import check_archive
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.replica import scrubber
 from raftpay.server.node import Node
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
 from tests.server.rotting_files import (
     BUSY,
     IDLE,
@@ -28,6 +28,7 @@ from tests.server.rotting_files import (
 )
 from tests.server.sealed_history import SIZES, pay, results_of, sealed, statement
 from tests.storage.journal_model import is_intact
+from tests.waiting import until
 
 
 def packed_by_duckdb(file: Path, said: dict[str, str]) -> bytes:

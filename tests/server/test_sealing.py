@@ -20,8 +20,9 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.snapshots import is_segment_file
-from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
+from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario
 from tests.server.sealed_history import EXISTS, FAILED, SIZES, LedgerFixture, pay, results_of, sealed, statement
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 OTHER_AMOUNT = int(CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT)

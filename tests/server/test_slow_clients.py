@@ -11,7 +11,8 @@ from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.slow_clients import SlowClientGuard
 from raftpay.wire.limits import LOG_EVERY_S, LogThrottle
 from raftpay.wire.rpc import encode_request
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
+from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 LIMITS = LimitsConfig(message_timeout_s=10.0, waiting_bytes_max=1000)

@@ -23,8 +23,9 @@ from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay_cli.root import run
 from raftpay_lab.drills.restoring import restore
 from tests.backup.states import saved_states
-from tests.server.cluster import Cluster, backup_to, run_scenario, until
+from tests.server.cluster import Cluster, backup_to, run_scenario
 from tests.server.restores import running
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 

@@ -18,7 +18,8 @@ from raftpay.admin.probe import probe
 from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError, FormatVersionError, RaftError, StorageError
 from raftpay.ledger import CreateTransferResult, Transfer
-from tests.server.cluster import Cluster, cluster_text, run_scenario, until
+from tests.server.cluster import Cluster, cluster_text, run_scenario
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("processes")
 

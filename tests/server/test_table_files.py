@@ -8,10 +8,11 @@ import pytest
 
 from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.ledger import AccountRecord, CreateAccountResult, Transfer
-from tests.server.cluster import Client, Cluster, run_scenario, until
+from tests.server.cluster import Client, Cluster, run_scenario
 from tests.server.rotting_files import BUSY, IDLE, RunCluster, flip, pay_much, repaired
 from tests.server.sealed_history import results_of
 from tests.server.stored_tables import ACCOUNTS, SIZES, files_of, filled
+from tests.waiting import until
 
 
 async def references(client: Client) -> list[str]:

@@ -11,8 +11,9 @@ from raftpay.client import AsyncClient
 from raftpay.config import ClusterConfig
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
 from tests.server.tls_cluster import NODES, make_config
+from tests.waiting import until
 
 
 class Payer:

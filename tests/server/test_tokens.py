@@ -11,8 +11,9 @@ from raftpay.health import status_checks
 from raftpay.ledger import Access, AuditEvent, Command, Ledger, Transfer
 from raftpay.protocol import Role
 from raftpay.server.rpc.tokens import USES_NAME, expiring_tokens
-from tests.server.cluster import Cluster, run_scenario, until
+from tests.server.cluster import Cluster, run_scenario
 from tests.server.tls_cluster import level, make_config, running
+from tests.waiting import until
 
 DAY = 86_400 * 10**9
 

@@ -6,7 +6,8 @@ import pytest
 
 from raftpay import Transfer
 from raftpay.raft import client_traffic
-from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.cluster import STEADY, run_scenario
+from tests.waiting import until
 
 
 def test_a_follower_passes_on_a_request_for_another_leader(run_cluster):

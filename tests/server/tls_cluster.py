@@ -10,7 +10,8 @@ from raftpay.config import ClusterConfig, load
 from raftpay.ledger import Account
 from raftpay.local.ports import free_ports
 from raftpay.wire.tls import NodeTls
-from tests.server.cluster import Cluster, until
+from tests.server.cluster import Cluster
+from tests.waiting import until
 
 NODES = ("n1", "n2", "n3")
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 
 from raftpay.ledger import Transfer
 from raftpay.server.node import Node
-from tests.server.cluster import STEADY, Cluster, until
+from tests.server.cluster import STEADY, Cluster
 from tests.server.sealed_history import SIZES, pay, results_of, sealed
+from tests.waiting import until
 
 # The ids t0 to t599 are sealed. Longer ids are outside the ranges of all segments.
 PAID = 600

@@ -11,7 +11,7 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,7 @@ import raftpay
 from raftpay import Client, TransferQuery
 from raftpay.admin.certificates import make_gateway_certificate
 from raftpay.config import load
+from tests import waiting
 from tests.hosts import NETWORK, Hosts
 from tests.releases.table import RELEASES
 from tests.systemd import guide
@@ -34,11 +35,7 @@ SHOP: Final = "shop.example"
 VERIFY_HOST: Final = "verify"
 
 
-def until(condition: Callable[[], object], what: str) -> None:
-    deadline_s = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline_s, f"not within {DEADLINE_S} s: {what}"
-        time.sleep(0.5)
+wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=0.5)
 
 
 def shell(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -75,7 +72,7 @@ class Story:
         for machine, advice in zip(self._machines.values(), re.findall(r"then run:\n(.*)", said), strict=True):
             run("ssh", machine.name, advice)
         do(guide.bootstrap(), self._folder)
-        until(lambda: shell(guide.check(), self._site).returncode == 0, "the gateway and the backup work")
+        wait_until(lambda: shell(guide.check(), self._site).returncode == 0, "the gateway and the backup work")
         assert {status["version"] for status in self._statuses()} == {RELEASES[-1].hold}
         self._payer.start()
 
@@ -110,7 +107,7 @@ class Story:
     def verify_on_another_host(self) -> None:
         host = self._verify_host
         host.power_on()
-        until(host.is_up, "the verify host is up")
+        wait_until(host.is_up, "the verify host is up")
         (wheel,) = self._folder.glob("present/*.whl")
         run("scp", "-rp", wheel, ROOT / "deploy", self._site / "backup.identity", f"{host.name}:")
         # Its last command waits for the first test, and fails with it.
@@ -161,14 +158,14 @@ class Story:
 
     def wait_for_payments(self) -> None:
         wanted = len(self._payer.acknowledged) + 5
-        until(lambda: len(self._payer.acknowledged) >= wanted or not self._payer.is_alive(), "payments go on")
+        wait_until(lambda: len(self._payer.acknowledged) >= wanted or not self._payer.is_alive(), "payments go on")
         assert self._payer.is_alive(), "a payment was refused"
 
     def count(self) -> None:
         self._payer.stop()
         paid = self._payer.acknowledged
         assert self._payments_in_the_ledger() == paid
-        until(lambda: paid[-1] in self._receiver.cursors, "the last webhook arrives")
+        wait_until(lambda: paid[-1] in self._receiver.cursors, "the last webhook arrives")
         assert {payment: len(cursors) for payment, cursors in self._receiver.cursors.items()} == dict.fromkeys(paid, 1)
         assert self._payer.repeats, "no fault reached the application"
         do(f"raftpay check --deadline {DEADLINE_S}\n{guide.check()}", self._site)
@@ -183,7 +180,7 @@ class Story:
         do(guide.restore(), self._site)
         for node in NODES:
             do(guide.copy_restored_data(node), self._site)
-        until(lambda: shell("raftpay open --yes", self._site).returncode == 0, "the restored ledger opens")
+        wait_until(lambda: shell("raftpay open --yes", self._site).returncode == 0, "the restored ledger opens")
         old = " ".join(f"--old {node}-old" for node in NODES)
         do(f"raftpay reconcile {old} --apply --yes\nraftpay admit --yes", self._site)
         self._wait_until_ready(*NODES)
@@ -202,7 +199,7 @@ class Story:
         for node in nodes:
             self._machines[node].power_on()
         for node in nodes:
-            until(self._machines[node].is_up, f"the host of {node} is up")
+            wait_until(self._machines[node].is_up, f"the host of {node} is up")
 
     def _statuses(self) -> list[dict[str, object]]:
         self._wait_until_ready(*NODES)
@@ -225,7 +222,7 @@ class Story:
             except OSError:
                 return False
 
-        until(is_served, f"{name} is served")
+        wait_until(is_served, f"{name} is served")
 
 
 def main(folder: Path, cgroups: list[Path]) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 from raftpay.wire.limits import SOURCES_LOGGED_MAX, ThrottledLog
-from tests.server.cluster import until
+from tests.waiting import until
 
 
 def test_each_source_gets_one_line_in_a_period_and_the_rest_is_counted(caplog, monkeypatch):
