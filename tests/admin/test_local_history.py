@@ -55,7 +55,9 @@ def test_old_segments_are_known_from_their_catalog_but_must_still_exist(
     path = node(tmp_path / "n1")
     manifests = ChainReader(RealDisk(path), STORE).manifests(CLUSTER)
     first = sorted(path.glob("*/00000000-*.parquet"))
-    for file in (*first, *path.glob("*/00000000-*.lookup")):
+    lookups = list(path.glob("*/00000000-*.lookup"))
+    assert lookups
+    for file in (*first, *lookups):
         file.write_bytes(b"not read")
 
     assert known_history(path, None, SIZES).manifests == manifests

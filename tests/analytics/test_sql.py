@@ -255,10 +255,14 @@ def test_a_query_opens_only_the_files_of_the_views_that_it_names(tmp_path: Path)
     def ask(query: str) -> list[tuple[Any, ...]]:
         return list(run_sql(sealed.path, manifests, query).rows)
 
-    for file in sealed.path.glob("archive/0000000[12]-*-transfers.parquet"):
+    later_files = list(sealed.path.glob("archive/0000000[12]-*-transfers.parquet"))
+    assert later_files
+    for file in later_files:
         file.write_bytes(b"damaged")
     assert ask("DESCRIBE transfers"), "only the first file of each format is opened before rows are read"
-    for file in sealed.path.glob("archive/*-accounts.parquet"):
+    account_files = list(sealed.path.glob("archive/*-accounts.parquet"))
+    assert account_files
+    for file in account_files:
         file.unlink()
 
     assert ask("SELECT 1") == [(1,)]

@@ -110,6 +110,7 @@ def test_each_branch_that_coverage_py_knows_in_the_core_has_a_probe():
 
     reference = coverage.Coverage(branch=True, data_file=None)
     reference.get_data().add_arcs({})
+    assert [package for package in PACKAGES if not any((ROOT / package).rglob("*.py"))] == []
     for path in (path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         probes = ProbeList()
         python_with_probes(path.read_text(), path.name, probes, path)
@@ -123,5 +124,7 @@ def test_each_branch_that_coverage_py_knows_in_the_core_has_a_probe():
 def test_a_branch_of_compiled_code_that_cannot_get_a_probe_is_refused():
     with pytest.raises(ValueError, match=r"rules\.pxi:2: expected the whole `if` on this line"):
         cython_with_probes("x = 1\nif x: x = 2\n", "rules.pxi", ProbeList())
-    for path in (ROOT / "raftpay/native").rglob("*.p[xy][ix]"):
+    sources = list((ROOT / "raftpay/native").rglob("*.p[xy][ix]"))
+    assert sources
+    for path in sources:
         cython_with_probes(path.read_text(), path.name, ProbeList())

@@ -232,7 +232,9 @@ def test_a_full_disk_changes_nothing_and_sealing_can_be_tried_again() -> None:
 def test_derived_files_that_are_lost_are_made_again() -> None:
     disk, rows = SimDisk(), segments(7, 40, 0, 40)
     sealed(disk, rows)
-    for name in disk.list("index"):
+    derived = disk.list("index")
+    assert derived
+    for name in derived:
         disk.remove(f"index/{name}")
 
     archive = opened(disk)
@@ -259,7 +261,9 @@ def test_no_derived_file_keeps_the_archive_from_opening(kind, tmp_path) -> None:
     wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
     contents = [file.read_bytes() for file in sorted(tmp_path.glob("*/index/*"))]
 
-    for file, content in product(sorted(ours.glob("index/*")), [b"", contents[0][:100], *contents, None]):
+    derived = sorted(ours.glob("index/*"))
+    assert derived
+    for file, content in product(derived, [b"", contents[0][:100], *contents, None]):
         file.unlink(missing_ok=True)
         if content is None:
             file.symlink_to(tmp_path)  # Not even root can open this.

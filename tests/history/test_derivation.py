@@ -46,7 +46,9 @@ def assert_whole(archive):
         run(archive.index.work())
     own, leader = archive.disk.root / "index", archive.disk.root.with_name("leader") / "index"
     assert sorted(file.name for file in own.iterdir()) == sorted(file.name for file in leader.iterdir())
-    assert all(file.read_bytes() == (leader / file.name).read_bytes() for file in own.glob("*.lookup"))
+    lookups = list(own.glob("*.lookup"))
+    assert lookups
+    assert all(file.read_bytes() == (leader / file.name).read_bytes() for file in lookups)
     assert run_slices(SealedFiles(archive).find(sorted(IDS))).keys() == IDS
     assert not deriving_threads()
 

@@ -212,9 +212,10 @@ def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
     pair.seal(3, 200)
     told: list[str] = []
     pair.archive.on_repaired.append(told.append)
-    for name in pair.disk.list("index"):
-        if name.endswith(".lookup"):
-            pair.disk.flip_bit(f"index/{name}", 4096 + 50)
+    lookups = [name for name in pair.disk.list("index") if name.endswith(".lookup")]
+    assert lookups
+    for name in lookups:
+        pair.disk.flip_bit(f"index/{name}", 4096 + 50)
     pair.disk.capacity_bytes = 0
 
     check_ids(pair)
@@ -246,9 +247,10 @@ def test_a_lookup_file_that_cannot_be_read_is_made_again_from_its_segment() -> N
     """Seed 536864343 of the simulator: a node stopped at the row that it could not read, at each start."""
     pair = SideBySide(Random(4))
     pair.seal(3, 200)
-    for name in pair.disk.list("index"):
-        if name.endswith(".lookup"):
-            pair.disk.fail_sectors(f"index/{name}", 4096, 4096)
+    lookups = [name for name in pair.disk.list("index") if name.endswith(".lookup")]
+    assert lookups
+    for name in lookups:
+        pair.disk.fail_sectors(f"index/{name}", 4096, 4096)
 
     check_ids(pair)
     check_rows(pair)

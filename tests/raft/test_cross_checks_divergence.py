@@ -142,7 +142,7 @@ def test_no_snapshot_is_made_while_it_may_hold_a_diverged_ledger(clock: Clock) -
     for member in both:
         member.engine.cross_checks.divergence.record_sample(member.engine.applied_index + 1, 3)
     lab.run_s(1)
-    assert all(member.snapshots.index > 0 for member in both if member.snapshots is not None)
+    assert all(member.snapshots.index > 0 for member in both)
 
 
 @pytest.mark.parametrize(("size", "gone"), [(3, ["n3"]), (5, ["n3", "n4", "n5"])])

@@ -27,7 +27,9 @@ from tests.waiting import until
 
 async def stop_and_lose_snapshots(cluster: Cluster, node: Node) -> None:
     await cluster.close_node(node)
-    for path in (node.node_config.data / "snapshots").glob("*.snap"):
+    snapshots = list((node.node_config.data / "snapshots").glob("*.snap"))
+    assert snapshots
+    for path in snapshots:
         path.write_bytes(b"damaged")
 
 

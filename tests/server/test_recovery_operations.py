@@ -169,7 +169,9 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
         async with running(restored(target, tmp_path / "new", settings)) as new:
             leader = await new.leader()
             # States of format 1 name no nodes: the restore has noted them.
-            for state in target.glob("states/*"):
+            states = list(target.glob("states/*"))
+            assert states
+            for state in states:
                 state.rename(tmp_path / state.name)
             client = await new.client(leader)
             nodes = (await client.call("opening"))["predecessor"]["nodes"]

@@ -59,6 +59,25 @@ def encoded_again(message: RpcMessage) -> bytes:
     return msgspec.msgpack.encode(message)
 
 
+def kinds_and_ids(stream: bytes, count: int) -> list[tuple[int, int]]:
+    """Read the first messages of the stream with plain msgpack."""
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(stream)
+    found = []
+    for _ in range(count):
+        assert unpacker.read_array_header() == 4
+        found.append((unpacker.unpack(), unpacker.unpack()))
+        unpacker.skip()
+        unpacker.skip()
+    return found
+
+
+def assert_begins_with(stream: bytes, received: list[RpcMessage]) -> None:
+    """The decoder has neither invented a message nor skipped one."""
+    again = b"".join(map(encoded_again, received))
+    assert kinds_and_ids(again, len(received)) == kinds_and_ids(stream, len(received))
+
+
 @given(messages=st.lists(MESSAGES, max_size=6), cuts=CUTS)
 def test_messages_survive_any_cutting_of_the_stream(messages: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(messages)
@@ -85,7 +104,7 @@ def test_any_bytes_give_messages_or_a_protocol_error(stream: bytes, cuts: list[i
     except ProtocolError:
         received = []
 
-    assert all(isinstance(message, RpcRequest | RpcResponse) for message in received)
+    assert_begins_with(stream, received)
 
 
 @given(stream=st.binary(max_size=300).map(lambda tail: b"\x94" + tail), cuts=CUTS)
@@ -95,7 +114,7 @@ def test_any_bytes_behind_a_good_start_give_messages_or_a_protocol_error(stream:
     except ProtocolError:
         received = []
 
-    assert all(isinstance(message, RpcRequest | RpcResponse) for message in received)
+    assert_begins_with(stream, received)
 
 
 @given(messages=st.lists(MESSAGES, min_size=1, max_size=4), cuts=CUTS, data=st.data())
@@ -112,7 +131,7 @@ def test_a_mutated_stream_gives_messages_or_a_protocol_error(
     except ProtocolError:
         received = []
 
-    assert all(isinstance(message, RpcRequest | RpcResponse) for message in received)
+    assert_begins_with(stream, received)
 
 
 @given(value=st.binary(max_size=200))
@@ -144,7 +163,7 @@ def test_any_bytes_in_a_value_give_the_value_or_a_protocol_error(value: bytes) -
         pytest.param(msgpack.packb([0, 1.0, "m", []]), "got `float`", id="float id"),
         pytest.param(msgpack.packb([0, 1, b"m", []]), "Expected `str`, got `bytes`", id="method as bin"),
         pytest.param(msgpack.packb([0, 1, "m" * 65, []]), "length <= 64", id="method too long"),
-        pytest.param(msgpack.packb([1, 1, "broken", None]), "Expected `object | null`, got `str`", id="error as str"),
+        pytest.param(msgpack.packb([1, 1, "broken", None]), r"Expected `object \| null`, got `str`", id="error as str"),
         pytest.param(b"\x94\x00\x01\xa1\xff\x90", "(?i)utf-8", id="no utf-8"),
         pytest.param(b"\x94\x00\x01\xa3\xed\xa0\x80\x90", "(?i)utf-8", id="a surrogate"),
         pytest.param(b"\x94\x00\xc1", "invalid msgpack", id="an unused opcode"),
