@@ -23,7 +23,7 @@ def simulator(name: str, options: str, minutes: float) -> Step:
 
 
 # The long one has `make model`.
-TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 12), tier("long", "test-long", 44)]
+TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 12), tier("long", "test-long", 60)]
 SIMULATOR = [
     simulator("sim", "", 3),
     simulator("sim-synchronous", "--synchronous", 2),
@@ -51,7 +51,7 @@ STEPS = [
     Step("fuzz-http", "make fuzz-http", 10, counts.of_pytest, cores=2),
     FAILPOINTS,
     *SIMULATOR,
-    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 35, totals(cases=r"^([\d,]+) cases, 0 failed$")),
+    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 40, totals(cases=r"^([\d,]+) cases, 0 failed$")),
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
