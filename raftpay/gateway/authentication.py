@@ -10,6 +10,7 @@ an address is no answer, because behind a proxy right and wrong tokens share one
 2. A login is suspect if its address has sent a wrong token recently. Other logins do not wait for suspect ones.
 3. Addresses take turns, and so do the token names within one address. A thousand requests with one revoked token take a
    single place in the queue.
+4. An address whose last login was right may have more at once, because after a start every merchant has to log in.
 """
 
 import asyncio
@@ -152,6 +153,7 @@ class LocalGuard:
 
 
 _AT_ONCE: Final = 4
+_PROVEN_AT_ONCE: Final = 32
 _REMEMBERED_MAX: Final = 10_000
 # If an address with too many failed logins repeats a wrong token within this time, the nodes are not asked again. The
 # time is short because the token may be granted any moment.
@@ -171,6 +173,8 @@ class Logins:
         self._refusals: OrderedDict[str, tuple[float, str]] = OrderedDict()
         self._queues: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
         self._paused_until_s = 0.0
+        # The addresses whose last login was right. Each valid token adds at most one.
+        self._proven: set[str] = set()
 
     async def check(self, token: str, source: str) -> None:
         """Validate a token that came from the address `source`. Raises ProblemError or ClientError."""
@@ -185,11 +189,13 @@ class Logins:
                     await wait_in_queue(1, "name", source, token.partition(".")[0])
                     if self._is_accepted(token, source, arrived_s):
                         return
-                    await wait_in_queue(_AT_ONCE, "address", source)
-                    if self._failures_of(source):
-                        await wait_in_queue(1, "suspects")
-                        await asyncio.sleep(self._paused_until_s - time.monotonic())
-                    await wait_in_queue(_AT_ONCE, "all")
+                    await wait_in_queue(_PROVEN_AT_ONCE, "any of address", source)
+                    if source not in self._proven or self._failures_of(source):
+                        await wait_in_queue(_AT_ONCE, "address", source)
+                        if self._failures_of(source):
+                            await wait_in_queue(1, "suspects")
+                            await asyncio.sleep(self._paused_until_s - time.monotonic())
+                        await wait_in_queue(_AT_ONCE, "all")
             except TimeoutError:
                 detail = "the nodes did not judge the token in time. Send the request again"
                 raise problem("unavailable", detail) from None
@@ -216,6 +222,7 @@ class Logins:
                 self._refusals.popitem(last=False)
             raise self._refusal(source, str(error)) from error
         self.accepted.add(token)
+        self._proven.add(source)
 
     def _failures_of(self, source: str) -> int:
         ends_s, count = self._failures.get(source, (0.0, 0))
@@ -226,6 +233,7 @@ class Logins:
 
     def _refusal(self, source: str, why: str) -> ProblemError:
         """Count a failed login from this address, and return its error: 401, or 429 once there were too many."""
+        self._proven.discard(source)
         count = self._failures_of(source)
         ends_s = self._failures.pop(source)[0] if count else time.monotonic() + self._limits.failed_logins_s
         self._failures[source] = ends_s, count + 1

@@ -185,3 +185,29 @@ def test_wrong_tokens_are_paced_and_never_lock_out_a_new_right_one(wrong, source
     times = [time_s for token, time_s in tried if token != "shop.right"]
     assert len(times) <= (30 if "{}" in wrong else 2)
     assert all(later - earlier > 0.004 for earlier, later in pairwise(times[4:]))
+
+
+def test_an_address_has_many_logins_at_once_only_while_they_are_right():
+    running = set()
+    widths = []
+
+    async def try_token(token):
+        running.add(token)
+        widths.append(len(running))
+        await asyncio.sleep(0)
+        running.remove(token)
+        if token.endswith("wrong"):
+            raise Rejected("unknown", code="token")
+
+    async def main():
+        async def widths_of(kind, count):
+            widths.clear()
+            await asyncio.gather(*(logins.check(f"{n}.{kind}", "proxy") for n in range(count)), return_exceptions=True)
+            return widths
+
+        logins = Logins(Limits(failed_login_pause_s=0), try_token)
+        assert max(await widths_of("first", 10)) == 4
+        assert max(await widths_of("right", 100)) == 32
+        assert (await widths_of("wrong", 100))[32:] == [1] * 68
+
+    asyncio.run(main())
