@@ -26,7 +26,8 @@ export PYTHONDONTWRITEBYTECODE =
 # Without the hook that compiles, so that `make --jobs` can install more meanwhile.
 .venv/installed: pyproject.toml requirements/run.lock
 	@echo '[1/3] Creating .venv. Only the first run has to do these three steps.'
-	@$(PYTHON) -m venv .venv
+	@# Making it again with another Python would mix the libraries of the two.
+	@$(BIN)/python -m pip --version > /dev/null 2>&1 || $(PYTHON) -m venv .venv
 	@echo '[2/3] Installing the packages of requirements/run.lock.'
 	@$(INSTALL) --require-hashes -r requirements/run.lock
 	@echo '[3/3] Installing raftpay.'
