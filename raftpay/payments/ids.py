@@ -101,7 +101,7 @@ class LegacyIds:
         of_line = self._of_name.copy()
         of_line.update(_encode(_content(payment)))
         digits = of_line.hexdigest()
-        if not self._is_new(key := int(digits[:16], 16) or 1):
+        if not self._try_insert(key := int(digits[:16], 16) or 1):
             self._repetitions[key] = repetition = self._repetitions.get(key, 0) + 1
             of_line.update(_encode(repetition))
             digits = of_line.hexdigest()
@@ -109,7 +109,7 @@ class LegacyIds:
             self._resize(len(self._seen))
         return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
-    def _is_new(self, key: int) -> bool:
+    def _try_insert(self, key: int) -> bool:
         """Insert the key into the hash table, and return whether it was absent. The value 0 marks an empty slot."""
         seen = self._seen
         slot = key % len(seen)
@@ -127,4 +127,4 @@ class LegacyIds:
         self._seen = array("Q", [0]) * (keys * 3 // 2 + 1)
         self._free_slots = keys
         for key in filter(None, old):
-            self._is_new(key)
+            self._try_insert(key)

@@ -46,7 +46,7 @@ class MistakeFilter:
         # While the rest of a linked chain or transaction is being withheld, the id of the mistake behind it. Else "".
         self._chain = ""
 
-    def is_mistake(self, id_: str) -> bool:
+    def try_match(self, id_: str) -> bool:
         names = [f"{prefix}*" for prefix in self._prefixes if id_.startswith(prefix)]
         names += [id_] if id_ in self._ids else []
         for name in names:
@@ -72,9 +72,9 @@ class MistakeFilter:
         return [self.revise(leg) for leg in legs]
 
     def _is_named(self, then: TransferRecord) -> bool:
-        # `sum` is used and not `any`, because `is_mistake` must see every name to record which ones have matched.
+        # `sum` is used and not `any`, because `try_match` must see every name to record which ones have matched.
         names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
-        return sum(map(self.is_mistake, names)) > 0
+        return sum(map(self.try_match, names)) > 0
 
     def revise(self, found: TransferFinding) -> TransferFinding:
         then = found.then

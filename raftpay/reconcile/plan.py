@@ -88,9 +88,9 @@ class PlanOptions:
         return {*self.skipped_before} - {*self.include}
 
     def was_skipped(self, ids: Sequence[str]) -> bool:
-        return self.is_among(self._still_skipped, ids) and not any(id_ in self.include for id_ in ids)
+        return self.try_match(self._still_skipped, ids) and not any(id_ in self.include for id_ in ids)
 
-    def is_among(self, names: Collection[str], ids: Sequence[str]) -> bool:
+    def try_match(self, names: Collection[str], ids: Sequence[str]) -> bool:
         if not names:
             return False
         patterns = (f"{id_[:length]}*" for id_ in ids for length in self._lengths)

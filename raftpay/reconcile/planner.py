@@ -171,7 +171,7 @@ class _Planner(LedgerComparison):
             self._mistake_filter.check_all_seen()
 
     def _settled(self, item: PlanItem) -> PlanItem:
-        if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not PlanVerdict.OMITTED:
+        if self._choices.try_match(self._choices.skip, item.ids) and item.verdict is not PlanVerdict.OMITTED:
             item = item.with_verdict(PlanVerdict.OMITTED, "You named it with --skip")
         elif item.verdict is not PlanVerdict.OMITTED and self._choices.was_skipped(item.ids):
             item = item.with_verdict(
@@ -254,7 +254,7 @@ class _Planner(LedgerComparison):
             return item.with_verdict(
                 PlanVerdict.OMITTED, "A period was closed in the new ledger, whose days therefore stand"
             )
-        if self._choices.is_among(self._choices.include, item.ids):
+        if self._choices.try_match(self._choices.include, item.ids):
             return item
         if is_lock and number >= self._differs_from:
             why = "Payments of this period are missing or new, so it would be closed with other figures than before"
@@ -266,7 +266,7 @@ class _Planner(LedgerComparison):
     def _accounts(self, chain: list[AccountRecord], found: dict[str, AccountRecord | None]) -> Iterator[PlanItem]:
         missing = []
         for then in chain:
-            if (now := found[then.id]) is None and self._is_mistake(then.id):
+            if (now := found[then.id]) is None and self._try_match_mistake(then.id):
                 yield PlanItem("accounts", [then.id], None, PlanVerdict.OMITTED, _MISTAKE)
             elif now is None:
                 missing.append(then)
@@ -275,7 +275,7 @@ class _Planner(LedgerComparison):
                 item = PlanItem(
                     "accounts", [then.id], None, PlanVerdict.LEFT, f"{why}. If it is the same, add --include"
                 )
-                yield from [] if self._choices.is_among(self._choices.include, item.ids) else [item]
+                yield from [] if self._choices.try_match(self._choices.include, item.ids) else [item]
             elif self._was_opened_otherwise(then, now):
                 why = "It was opened again with another limit or other metadata, and that stands"
                 yield PlanItem("account changes", [then.id], None, PlanVerdict.OMITTED, why)
@@ -291,8 +291,8 @@ class _Planner(LedgerComparison):
         }
         return any(differs[kind] and Affected(f"account.{kind}", now.id) not in self._decided for kind in differs)
 
-    def _is_mistake(self, id_: str) -> bool:
-        return self._mistake_filter is not None and self._mistake_filter.is_mistake(id_)
+    def _try_match_mistake(self, id_: str) -> bool:
+        return self._mistake_filter is not None and self._mistake_filter.try_match(id_)
 
     # ---- account changes and audit events
 
@@ -325,7 +325,7 @@ class _Planner(LedgerComparison):
         item = PlanItem(kind, ids, self._step(unit, change), what=act or describe(event))
         if change is None:
             yield PlanItem(kind, ids[-1:], item.step, what=act)
-        elif self._is_mistake(name):
+        elif self._try_match_mistake(name):
             yield item.with_verdict(PlanVerdict.OMITTED, _MISTAKE)
         elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
             # Always replay the declaration of a custom unit. The ledger refuses it if the unit has other decimals now,
@@ -338,7 +338,9 @@ class _Planner(LedgerComparison):
         elif verdict := self._absent.get(("account", event.account_id)):
             yield item.with_verdict(verdict, f"It needs the account {name}")
         elif (
-            self._mistake_filter is None or _is_revocation(change) or self._choices.is_among(self._choices.include, ids)
+            self._mistake_filter is None
+            or _is_revocation(change)
+            or self._choices.try_match(self._choices.include, ids)
         ):
             yield item
         else:
@@ -401,7 +403,7 @@ class _Planner(LedgerComparison):
         if all(leg.fate is TransferFate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
             # A request that was replayed with --include looks like a late resend too. Do not ask about it again, unless
             # --skip also names it.
-            if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
+            if not self._choices.try_match(self._choices.include, ids) or self._choices.try_match(
                 self._choices.skip, ids
             ):
                 why = f"{REPEATED_TOO_LATE}. Refund what was not owed, then add --skip"
@@ -449,7 +451,7 @@ class _Planner(LedgerComparison):
             why = next(filter(None, map(self.doubt, filter(self._can_be_doubtful, item.records))), "")
         return (
             item.with_verdict(PlanVerdict.LEFT, f"{why}. {_INCLUDE}")
-            if why and not self._choices.is_among(include, item.ids)
+            if why and not self._choices.try_match(include, item.ids)
             else item
         )
 

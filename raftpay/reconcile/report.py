@@ -135,7 +135,7 @@ def reconcile(
     if files is not None:
         files.units |= units_in(old.settings)
     for account in compare_accounts(old, new):
-        if mistake_filter is not None and mistake_filter.is_mistake(account.then.id):
+        if mistake_filter is not None and mistake_filter.try_match(account.then.id):
             continue
         tally = summary.missing_accounts if account.now is None else summary.altered_accounts
         tally.add(account.then.id, account.then.currency)

@@ -91,7 +91,7 @@ class TableSurvey:
             is_common = is_paired and len(fields) >= width and fields[one].strip() and fields[other].strip()
             if is_common and _CENTS(fields[amount or 0]) and type(fields[amount or 0]) is str:
                 cents += 1
-            elif record.problem or self._is_skipped(record, is_payment=bool(is_common)):
+            elif record.problem or self._try_skip(record, is_payment=bool(is_common)):
                 continue
             elif amount is not None and amount < len(fields):
                 self._count_amount(fields[amount])
@@ -120,7 +120,7 @@ class TableSurvey:
             self.marks[mark] += 1
             self.has_thousandths |= len(reading.partition(".")[2]) == 3
 
-    def _is_skipped(self, record: TableRow, *, is_payment: bool) -> bool:
+    def _try_skip(self, record: TableRow, *, is_payment: bool) -> bool:
         columns = self._columns
         cells = [cell.strip() for cell in record.fields]
         if len(self.skipped_rows) + len(self._trailing) >= _SKIPPED_ROWS_MAX:
@@ -144,9 +144,9 @@ class TableSurvey:
         ):
             (self.skipped_rows if filled[0].startswith("#") else self._trailing)[record.line] = None
             return True
-        return columns.amount in columns.places and self._is_total(record, cells)
+        return columns.amount in columns.places and self._try_skip_total(record, cells)
 
-    def _is_total(self, record: TableRow, cells: list[str]) -> bool:
+    def _try_skip_total(self, record: TableRow, cells: list[str]) -> bool:
         places = self._columns.places
         place = places[self._columns.amount]
         payee = places.get("credit_account", places.get("id", 0))

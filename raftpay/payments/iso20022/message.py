@@ -237,7 +237,7 @@ class IsoMessage:
         day = self.parser.header["GrpHdr/CreDtTm"] if block[date].startswith(_AT_ONCE) else block[date]
         self.day = max(self.day, day[: len(_AT_ONCE)])
         self._block_number += 1
-        if self._is_new_debtor(debtor):
+        if self._try_add_debtor(debtor):
             # Record the MsgId under each debtor account. Payment ids contain the first debtor, so a resent message
             # without its first block gets new ids, and only these records stop it from paying again.
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
@@ -248,7 +248,7 @@ class IsoMessage:
         payment_id = uetr or _id_from_bank(read_agent(fields, "DbtrAgt"), transaction_id)
         if not payment_id:
             raise MessageError("CH21", "nothing identifies it: expected a UETR, or a TxId and a DbtrAgt")
-        if self._is_new_debtor(debtor) and not self.record_ids:
+        if self._try_add_debtor(debtor) and not self.record_ids:
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
         names = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
         return _credit_transfer(names, debtor, fields, amount, currency), names
@@ -285,7 +285,7 @@ class IsoMessage:
         read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
         return transfer_of(read | {"target_id": target}, TransferFlag.REVERSAL), names
 
-    def _is_new_debtor(self, debtor: str) -> bool:
+    def _try_add_debtor(self, debtor: str) -> bool:
         if debtor in self.debtors or len(self.debtors) == DEBTORS_MAX:
             return False
         self.debtors[debtor] = None

@@ -313,7 +313,7 @@ class LinearizableReads:
         `ahead` prefetches data for `steps` and must not raise. It runs during the wait if no other read is active.
         `is_heavy` and `wanted` are explained at PendingQuery.
         """
-        if self._has_room(call):
+        if self._try_admit(call):
             self._waiting.append(PendingQuery(call, steps, is_heavy, wanted))
             self._scheduler.update_counts(call, 1)
             if self._round is None:
@@ -328,7 +328,7 @@ class LinearizableReads:
         self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False, wanted: object = None
     ) -> None:
         """Run `steps` to answer the call from this node's current state, which may be stale."""
-        if self._has_room(call):
+        if self._try_admit(call):
             self._scheduler.update_counts(call, 1)
             self._scheduler.add_counted([PendingQuery(call, steps, is_heavy, wanted)])
 
@@ -351,7 +351,7 @@ class LinearizableReads:
         if age_s > age_max_s / 2 and self._round is None:
             self._start_round()
 
-    def _has_room(self, call: Call) -> bool:
+    def _try_admit(self, call: Call) -> bool:
         name, counts, sizes = call.caller.name, self._scheduler.counts, self._scheduler.sizes
         # Limit the waiting reads. A connection's only request gets twice the limit, so a flood cannot lock it out.
         if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):

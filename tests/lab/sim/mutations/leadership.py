@@ -35,7 +35,7 @@ def refuse_proposals(applier: Applier) -> None:
 def join_round(
     reads: LinearizableReads, call: Call, steps: Iterator[None], ahead: object = None, **options: object
 ) -> None:
-    if reads._has_room(call):
+    if reads._try_admit(call):
         (reads._waiting if reads._round is None else reads._served).append(PendingQuery(call, steps, **options))
         reads._scheduler.update_counts(call, 1)
         if reads._round is None:
