@@ -382,14 +382,16 @@ class LinearizableReads:
         barrier.add_done_callback(self._confirmed)
         self._deadline_s = self._loop.time() + self._timeout_s
         if self._timer is None:
-            self._timer = self._loop.call_at(self._deadline_s, self._on_timer, barrier)
+            self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self.round_count)
 
-    def _on_timer(self, watched: "asyncio.Future[object]") -> None:
+    def _on_timer(self, watched_round: int) -> None:
         self._timer = None
-        if watched is self._round:
-            watched.cancel()
-        elif isinstance(self._round, asyncio.Future):
-            self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self._round)
+        if not isinstance(self._round, asyncio.Future):
+            return
+        if watched_round == self.round_count:
+            self._round.cancel()
+        else:
+            self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self.round_count)
 
     def _confirmed(self, barrier: "asyncio.Future[object]") -> None:
         """Run or refuse the reads of the finished read barrier, then start the next barrier if reads are waiting."""
