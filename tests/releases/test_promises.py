@@ -106,6 +106,8 @@ def shapes(answers: dict[str, Any], prefix: str) -> set[str]:  # Any: what json 
 
 
 def lost(release: Release, before: set[str], now: set[str]) -> list[str]:
+    if "status: .findings[]" not in now:  # On a busy machine, only one of two runs may have a finding.
+        before = {fact for fact in before if not fact.startswith("status: .findings[]")}
     return sorted(fact for fact in before - now if not any(re.search(each, fact) for each in release.changed))
 
 

@@ -261,6 +261,9 @@ def test_a_payment_whose_listing_takes_longer_than_the_lease_is_acknowledged():
 
     with writing(lease_s=2.0) as primary, taken_out([Around(Lifecycle.may_acknowledge, record)]):
         for slow_s in (2.6, 2.8, 3.0, 3.2):
+            # Begin between two blocks. Otherwise the repeat of the listing may be slow too, and there is no third.
+            while primary.leader.process.raft.gate.is_holding:
+                primary.run._wait(0.01)
             primary.route.latency_s = 2.5
             primary.run._wait(slow_s)
             assert primary.leader.process.raft.gate.is_holding
