@@ -414,7 +414,8 @@ class _Reader:
     # Return a numeric setting's value, after checking its type and range. It is an int or a float, hence Any.
     def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:
         whole = isinstance(field.default, int)
-        low, high = field.metadata["low"], field.metadata["high"]
+        low = field.metadata["low"]
+        high = field.metadata["high"]
         # `bool` needs its own test because it is a subclass of `int`. NaN is refused by the range comparison.
         if isinstance(value, int if whole else int | float) and not isinstance(value, bool) and low <= value <= high:
             return value if whole else float(value)
@@ -432,7 +433,8 @@ def _tls(reader: _Reader, document: Mapping[str, object]) -> TlsConfig:
 
 def _backup(reader: _Reader, document: Mapping[str, object]) -> BackupConfig:
     table = reader.table("backup", document)
-    names, fields = ("lease_s", "interval_s"), BackupConfig.__dataclass_fields__
+    names = ("lease_s", "interval_s")
+    fields = BackupConfig.__dataclass_fields__
     reader.check_keys("backup", table, ("target", "key", "keep", "synchronous", *names))
     times = {name: reader.number("backup", fields[name], table[name]) for name in names if name in table}
     keep = reader.text("backup", "keep", table, form=DAYS, expected=DAYS_FORM) if "keep" in table else None
@@ -451,7 +453,8 @@ def _standby(reader: _Reader, document: Mapping[str, object]) -> StandbyConfig:
 
 def _place(reader: _Reader, section: str, field: str, table: Mapping[str, object]) -> tuple[str, Path | None]:
     """Read a backup URL and its optional key file from the [backup] or [standby] section."""
-    form, expected = re.compile(r"(file:///|s3://)[^\0]+"), "file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
+    form = re.compile(r"(file:///|s3://)[^\0]+")
+    expected = "file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
     url = reader.text(section, field, table, form=form, expected=expected)
     key = reader.text(section, "key", table, form=_FILE, expected="a file") if "key" in table else None
     return url, None if key is None else reader.path.parent / key
@@ -554,7 +557,8 @@ def name_complaint(name: str) -> str:
 
 def _check_relations(reader: _Reader, config: ClusterConfig) -> None:
     """Raise ConfigError if keys that are valid by themselves contradict each other."""
-    raft, limits = config.raft, config.limits
+    raft = config.raft
+    limits = config.limits
     zones = {node.zone for node in config.nodes.values()}
     unplaced = [node for node in config.nodes.values() if not node.zone]
     if unplaced and all(node.spare for node in unplaced):

@@ -175,10 +175,14 @@ class EntryFailedError(EngineStoppedError):
     """Applying a committed entry raised an exception, which is a bug. `cause` is its type and where it was raised."""
 
     def __init__(self, index: int, payload: bytes, error: Exception) -> None:
-        self.index, self.payload, self.cause = index, payload, type(error).__name__
+        self.index = index
+        self.payload = payload
+        self.cause = type(error).__name__
         trace = error.__traceback__
         while trace is not None:
-            code, line, trace = trace.tb_frame.f_code, trace.tb_lineno, trace.tb_next
+            code = trace.tb_frame.f_code
+            line = trace.tb_lineno
+            trace = trace.tb_next
             self.cause = f"{type(error).__name__} in {code.co_name} ({code.co_filename.rpartition('/')[2]}:{line})"
         super().__init__(
             f"entry {index} could not be applied: {str(error) or 'an exception without a message'}, {self.cause}. "
@@ -199,7 +203,8 @@ class Refused(RaftpayError):
     # `outcome` is an Outcome. It is typed Any because this module must not import the client.
     def __init__(self, message: str, outcome: Any = None, position: int = 0) -> None:
         super().__init__(message)
-        self.outcome, self.position = outcome, position
+        self.outcome = outcome
+        self.position = position
 
 
 class WebhookError(RaftpayError):
@@ -290,4 +295,5 @@ class CursorLost(Rejected):
 
     def __init__(self, *args: object, code: str = "", field: str = "", rewind_to: str = "", sequence: int = 0) -> None:
         super().__init__(*args, code=code, field=field)
-        self.rewind_to, self.sequence = rewind_to, sequence
+        self.rewind_to = rewind_to
+        self.sequence = sequence

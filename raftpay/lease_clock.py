@@ -23,14 +23,16 @@ class LeaseClock:
     """A clock that counts the time since boot, plus every forward jump of the wall clock. It never goes back."""
 
     def __init__(self, boot_ns: Callable[[], int], wall_ns: Callable[[], int]) -> None:
-        self._boot_ns, self._wall_ns = boot_ns, wall_ns
+        self._boot_ns = boot_ns
+        self._wall_ns = wall_ns
         # The expected difference between the wall clock and the boot clock. A change in it reveals a jump.
         self._offset_ns = wall_ns() - boot_ns()
         self._steps_ns = 0
 
     def now_s(self) -> float:
         # Read the wall clock first. In the other order, a delay between the readings would look like a forward jump.
-        wall_ns, boot_ns = self._wall_ns(), self._boot_ns()
+        wall_ns = self._wall_ns()
+        boot_ns = self._boot_ns()
         step_ns = wall_ns - boot_ns - self._offset_ns
         if step_ns > _STEP_NS_MIN:
             self._offset_ns += step_ns

@@ -44,7 +44,8 @@ class TimeRange(NamedTuple):
 def timestamp_of(time_ns: int) -> str:
     """Format a time as RFC 3339 in UTC, with nanoseconds."""
     # The text is built by hand, because datetime's formatting would dominate the time to render a page of transfers.
-    minute, rest = time_ns // 60_000_000_000, str(time_ns % 60_000_000_000 + 10**11)
+    minute = time_ns // 60_000_000_000
+    rest = str(time_ns % 60_000_000_000 + 10**11)
     return f"{_day(minute // 1440)}{_MINUTES[minute % 1440]}{rest[1:3]}.{rest[3:]}Z"
 
 
@@ -68,7 +69,8 @@ def parse_time(text: str) -> TimeRange:
     if found is None or (found["fraction"] and len(found["clock"].replace(":", "")) < len("hhmmss")):
         raise ValueError(f"{text!r} is not a date or time such as {_EXAMPLES}")
     try:
-        day, zone = date.fromisoformat(found["day"]), _zone(found)
+        day = date.fromisoformat(found["day"])
+        zone = _zone(found)
         if found["clock"]:
             start = _instant(datetime.combine(day, time.fromisoformat(found["clock"]), zone))
             start += int((found["fraction"] or "").ljust(9, "0"))
@@ -106,7 +108,9 @@ def _as_iso(text: str) -> str:
     named = [number for number, name in enumerate(MONTHS, 1) if name.startswith(found["m"].lower())]
     if not (named or found["m"].isdigit()):
         return text
-    year, month, day = found["y"], named[0] if named else int(found["m"]), int(found["d"])
+    year = found["y"]
+    month = named[0] if named else int(found["m"])
+    day = int(found["d"])
     if found.groupdict().get("either") and day != month and day <= 12:
         if month <= 12:
             raise ValueError(

@@ -151,7 +151,8 @@ def _event_of(view: _Json) -> WebhookEvent:
     if transfer := view.get("transfer"):
         event["transfer"] = _transfer_of(transfer)
     if whole := view.get("transaction"):
-        timestamp, legs = _nanoseconds(whole["time"]), [*map(_transfer_of, whole["legs"])]
+        timestamp = _nanoseconds(whole["time"])
+        legs = [*map(_transfer_of, whole["legs"])]
         event["transaction"] = _with_balances(whole, timestamp) | {
             "legs": legs,
             "conditions": [],

@@ -59,7 +59,8 @@ def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor:
 
 
 def _plain(text: str, currency: str) -> str:
-    found, places = notation.split_amount(text), decimals(currency)
+    found = notation.split_amount(text)
+    places = decimals(currency)
     # Do not normalize these two forms, so that the parser refuses them. ".50" is what a shell makes of $1.50, and "12
     # 345" may have been meant as two arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):

@@ -40,7 +40,8 @@ def check_repeats(context: click.Context, words: list[str]) -> None:
     for option in options:
         if option.is_flag or option.name not in given:
             continue
-        flag, values = option.opts[0], given[option.name]
+        flag = option.opts[0]
+        values = given[option.name]
         used = values if option.multiple else values[-1:]
         if any(value not in used for value in (*earlier.get(flag, ()), *values)):
             _report_repeat(context, option)
@@ -60,7 +61,8 @@ def _all_values(context: click.Context, options: list[click.Option], words: list
 
 
 def _report_repeat(context: click.Context, option: click.Option) -> None:
-    flag, command = option.opts[0], context.command_path.partition(" ")[2]
+    flag = option.opts[0]
+    command = context.command_path.partition(" ")[2]
     if flag in SUBJECT_OPTIONS.get(command, ()):
         raise click.UsageError(
             f"{flag} was given more than once with different values, but takes one. Nothing was done: give it once",

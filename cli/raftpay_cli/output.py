@@ -185,7 +185,8 @@ def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), t
         show_edge=False,
         padding=(0, 1, 0, 0),
     )
-    numbers, on_one_line = set(right), {*right, *whole}
+    numbers = set(right)
+    on_one_line = {*right, *whole}
     for column in columns:
         justify: JustifyMethod = "right" if column in numbers else "left"
         header = _safe(Text(column))

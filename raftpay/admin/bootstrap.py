@@ -44,7 +44,8 @@ def bootstrap_cluster(
     created just now. Raises Rejected if the cluster must not be bootstrapped, and NotCommitted or OutcomeUnknown at the
     deadline. A node that answers at an address in `through` is reached there, and `certificate` replaces the file's.
     """
-    deadline, may_be_ours = time.monotonic() + deadline_s, False
+    deadline = time.monotonic() + deadline_s
+    may_be_ours = False
     while True:
         answer = try_bootstrap(config, settled_s=settled_s, through=through, certificate=certificate)
         if isinstance(answer, Founded):

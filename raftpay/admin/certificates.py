@@ -134,7 +134,8 @@ def make_client_certificate(
     `role` is a role name or ALL_ROLES. If it is empty, a known client keeps its previous role, and a new client gets
     every permission.
     """
-    role, record = role or last_role(folder, client) or ALL_ROLES, _role_file(folder, client)
+    role = role or last_role(folder, client) or ALL_ROLES
+    record = _role_file(folder, client)
     name = client_name(cluster_id, client, "" if role == ALL_ROLES else role)
     written = _issue(folder, f"client-{client}", CLIENTS_CA, [name], days)
     if role != ALL_ROLES or record.exists():
@@ -144,7 +145,8 @@ def make_client_certificate(
 
 def last_role(folder: Path, client: str) -> str | None:
     """Return the role of the last certificate issued to this client from this folder, or None. Raises ConfigError."""
-    certificate, record = folder / f"client-{client}.crt", _role_file(folder, client)
+    certificate = folder / f"client-{client}.crt"
+    record = _role_file(folder, client)
     if certificate.exists():
         known = client_of(_names(_load(certificate)[0]))
         role = "" if known is None else known[1] or ALL_ROLES
@@ -199,7 +201,8 @@ def _refresh(folder: Path, host: Path, names: Mapping[str, str]) -> bool:
         return False
     has_changed = False
     for name, copy_name in names.items():
-        source, copy = folder / name, host / copy_name
+        source = folder / name
+        copy = host / copy_name
         try:
             if source.exists() and (not copy.exists() or copy.read_bytes() != source.read_bytes()):
                 _replace(copy, source.read_bytes(), mode=0o600 if name.endswith(".key") else 0o644)
@@ -330,7 +333,8 @@ def _common_name(name: x509.Name) -> str:
 
 
 def _write(folder: Path, stem: str, key: ec.EllipticCurvePrivateKey, certificates: bytes) -> list[Path]:
-    certificate_path, key_path = folder / f"{stem}.crt", folder / f"{stem}.key"
+    certificate_path = folder / f"{stem}.crt"
+    key_path = folder / f"{stem}.key"
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

@@ -76,7 +76,8 @@ def read_primary_settings(first: ClusterConfig, identity: Path | None) -> Primar
     document = tomllib.loads(first.path.read_text(encoding="utf-8-sig"))
     document["standby"] = {"source": first.backup.target}
     if keys:
-        document["backup"]["key"], document["standby"]["key"] = KEY_NAME, IDENTITY_NAME
+        document["backup"]["key"] = KEY_NAME
+        document["standby"]["key"] = IDENTITY_NAME
     sections = "".join(section(*item) for item in document.items() if item[0] not in ("cluster", "nodes", "tls"))
     tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
     head = tls if first.step_aside else ["step_aside = false", *tls]
@@ -112,7 +113,8 @@ def _certificates(first: ClusterConfig) -> dict[str, Path]:
     """
     if first.tls is None:
         return {}
-    folder, stems = first.tls.folder, (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
+    folder = first.tls.folder
+    stems = (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
     paths = [folder / f"{stem}.{kind}" for stem in stems for kind in ("crt", "key")]
     if missing := [path.name for path in paths if not path.exists()]:
         raise ConfigError(
@@ -215,7 +217,8 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
         authorities = [config.tls.folder / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA)]
         _copy({path.name: path for path in (*own, *authorities)}, host / "tls")
         # The systemd unit lets a node write only to listed folders, so it must list the backup's folder.
-        usual, folder = "ReadWritePaths=-/mnt/backup", backup_folder(config)
+        usual = "ReadWritePaths=-/mnt/backup"
+        folder = backup_folder(config)
         listed = json.dumps(f"-{folder}".replace("%", "%%"), ensure_ascii=False)
         add_unit(host, "raftpay@.service", {usual: f"{usual} {listed}"} if folder else {})
         if folder:
@@ -315,7 +318,8 @@ def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
 
     `ports` holds the peer, client and metrics ports. A metrics port of 0 disables metrics.
     """
-    host, (peer, client, metrics) = bare_host(name, host), ports
+    host = bare_host(name, host)
+    (peer, client, metrics) = ports
     shown = f"[{host}]" if _is_ipv6(host) else host
     table: dict[str, object] = {"peer": f"{shown}:{peer}", "client": f"{shown}:{client}"}
     # Nodes listen on all interfaces, because a host may resolve its own name to a loopback address.
@@ -381,7 +385,8 @@ class NewHost:
         places = {member.name: member.replaces for member in members if member.replaces}
         if new is not None:
             before = self._document["nodes"].get(new.name) if new.name in places else None
-            tables[new.name], places[new.name] = _successor_table(new, before or tables[old]), old
+            tables[new.name] = _successor_table(new, before or tables[old])
+            places[new.name] = old
             _check_name(new.name, tables[new.name], by_name.get(new.name), old)
         elif old in places.values():
             raise ConfigError(f"{old} is being replaced already: see `raftpay member list`")
@@ -396,7 +401,8 @@ class NewHost:
             self._keys = {**self._keys, BACKUP_ENV_NAME: variables}
         self.node: NodeConfig = self._config.node(name)
         # `is_member` is true if the cluster already knows the node. `folder` is what to copy to the new host.
-        self.is_member, self.folder = name in by_name, config.path.parent / name
+        self.is_member = name in by_name
+        self.folder = config.path.parent / name
         _check_folder(self.folder, config, is_repeated=new is not None and self.is_member)
 
     def write_folder(self) -> None:

@@ -45,7 +45,8 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
             f"--compose: found the hosts {', '.join(hosts.values())}, expected a different host name for each node, as "
             "in --node n1=n1, or 127.0.0.1 for all"
         )
-    image, addresses = f"raftpay:{raftpay.__version__}", [f"--address={one}" for one in config.client_addresses]
+    image = f"raftpay:{raftpay.__version__}"
+    addresses = [f"--address={one}" for one in config.client_addresses]
     # The containers run as the current user, because nobody else can read the key files.
     common: Service = {"image": image, "pull_policy": "never", "user": f"{os.getuid()}:{os.getgid()}"}
     common |= {"network_mode": "host"} if is_local else {}

@@ -155,7 +155,8 @@ def _opened(node: str, path: Path) -> ArchiveCheck:
 
 
 def _check_sealed(archive: ArchiveCheck, store: TableStore, told: Callable[[str], None]) -> None:
-    disk, made = RealDisk(archive.path), archive.replay
+    disk = RealDisk(archive.path)
+    made = archive.replay
     told(f"{archive.node}: reading sealed history")
     witness, unsealed = (no_cross_check, no_rows) if made is None else (made.beside, made.unsealed)
     try:

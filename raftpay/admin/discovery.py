@@ -221,7 +221,8 @@ def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> 
 
 def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
     """Group the addresses by cluster, with the primary first and then its standbys. Raises ConfigError."""
-    known, nodes = KnownClusters(), {address: greeting_of(status) for address, status in statuses.items()}
+    known = KnownClusters()
+    nodes = {address: greeting_of(status) for address, status in statuses.items()}
     for address, node in nodes.items():
         known.meet(address, node)
     clusters: dict[int, list[str]] = {}

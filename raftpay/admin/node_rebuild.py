@@ -77,7 +77,8 @@ def _try_rename(path: Path, stamp: str) -> Path | None:
 
     The new directory gets the old one's owner and mode. It is created here because the node may lack the permission.
     """
-    aside, before = _unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}")), path.stat()
+    aside = _unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}"))
+    before = path.stat()
     try:
         path.rename(aside)
     except OSError as error:
@@ -98,7 +99,8 @@ def _try_rename(path: Path, stamp: str) -> Path | None:
 
 def _move_contents(path: Path, stamp: str) -> Path:
     """Move a data directory's contents into a subfolder. If the move is interrupted, a second call completes it."""
-    aside, disk = _unused(path / f"{ASIDE_PREFIX}{stamp}"), RealDisk(path)
+    aside = _unused(path / f"{ASIDE_PREFIX}{stamp}")
+    disk = RealDisk(path)
     disk.make_folder(_MOVING)
     # The identity file is moved first, so that a node cannot start with only half of its files.
     for name in sorted(contents(path), key=lambda name: name != IDENTITY_NAME):

@@ -36,7 +36,9 @@ class SiteRejoin:
     """
 
     def __init__(self, config: ClusterConfig, certificate: Path | None, deadline_s: float) -> None:
-        self._config, self._certificate, self._deadline_s = config, certificate, deadline_s
+        self._config = config
+        self._certificate = certificate
+        self._deadline_s = deadline_s
 
     def look(self, say: Callable[[str], None] = lambda _: None) -> States:
         """Ask every node for its rejoin state, without changing anything.
@@ -88,7 +90,8 @@ class SiteRejoin:
 
     def _ask(self, name: str, asked: Rejoin) -> RejoinState:
         """Repeat a request to a node until that step is done. "commit" is done once the node runs as a standby."""
-        address, heard_s = self._config.node(name).client, time.monotonic()
+        address = self._config.node(name).client
+        heard_s = time.monotonic()
         while True:
             answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)
             why = _SILENT

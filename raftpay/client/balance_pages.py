@@ -79,7 +79,9 @@ class BalancePages:
             yield [self._ready.popleft()]
 
     def _store_run(self) -> None:
-        keys, size, run = sorted(self._unsorted), self._sizes.block_lines, list[_Block]()
+        keys = sorted(self._unsorted)
+        size = self._sizes.block_lines
+        run = list[_Block]()
         for first in range(0, len(keys), size):
             lines = [(*key, *self._unsorted[key]) for key in keys[first : first + size]]
             run.append(_Block(keys[first][0], zlib.compress(msgspec.json.encode(lines), 1)))
@@ -88,7 +90,10 @@ class BalancePages:
 
     def _end_pass(self, request: BalancesRequest) -> Iterator[list[GroupTotals]]:
         self._store_run()
-        until, size, runs, self._runs = request.until, self._sizes.page_lines, self._runs, []
+        until = request.until
+        size = self._sizes.page_lines
+        runs = self._runs
+        self._runs = []
         lines = merge(*(chain.from_iterable(_decode(zlib.decompress(block.data)) for block in run) for run in runs))
         # A group can be in several runs, because a node sends its corrections and back-dated transfers separately.
         totals = (_total_of(list(same)) for _, same in groupby(lines, _key_of))

@@ -109,7 +109,8 @@ class SharedRequest(Struct, eq=False):
             self.event_count = 1
             self.retry_state.ends_s = call.ends_s
             return _ARRAY_OF_ONE + call.batch.body
-        event_count, bodies = 0, []
+        event_count = 0
+        bodies = []
         for call in self.calls:
             if not call.done.done():
                 event_count += call.batch.count
@@ -176,7 +177,8 @@ class Batcher(ABC, Generic[ResultsT]):
         router: Router,
         in_doubt: InDoubtIds,
     ) -> None:
-        self._operation, self._method = operation, operation.name
+        self._operation = operation
+        self._method = operation.name
         self._connections = connections
         self._router = router
         self._in_doubt = in_doubt
@@ -257,9 +259,11 @@ class Batcher(ABC, Generic[ResultsT]):
         last = before.shared
         if last is None or last.sent is None or last.task is not None or self._queue or list(self._in_flight) != [last]:
             return None
-        (connection, number), call = last.sent, self._new_call(batch, deadline_s)
+        (connection, number) = last.sent
+        call = self._new_call(batch, deadline_s)
         shared = self._share([call])
-        shared.retry_state.address, shared.turn = connection.address, self._loop.create_future()
+        shared.retry_state.address = connection.address
+        shared.turn = self._loop.create_future()
         self._attempt(shared, connection, (*self._params(shared.joined()), number))
         return call
 
@@ -453,7 +457,8 @@ class Batcher(ABC, Generic[ResultsT]):
     def _settle(self, shared: SharedRequest, response: RpcResponse) -> None:
         """Distribute the results to the calls, in the order in which their events were sent."""
         try:
-            count, calls = shared.event_count, shared.calls
+            count = shared.event_count
+            calls = shared.calls
             spans = ((0, count),) if len(calls) == 1 else pairwise(accumulate(map(_count_of, calls), initial=0))
             shares = self._results(response, count, spans)
         except ProtocolError as error:

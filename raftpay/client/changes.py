@@ -81,7 +81,9 @@ class ChangeStreamReader:
     """Fetches pages of the change stream for one client, on one event loop."""
 
     def __init__(self, connections: ConnectionPool, router: Router, discovery: NodeDiscovery) -> None:
-        self._connections, self._router, self._discovery = connections, router, discovery
+        self._connections = connections
+        self._router = router
+        self._discovery = discovery
         self._loop = asyncio.get_running_loop()
         # The address of the node that answered last. The reader keeps asking it, because other nodes may be behind it.
         self._source = ""

@@ -215,7 +215,8 @@ class Connection(asyncio.Protocol):
         return len(self._coalesced)
 
     def _write_coalesced(self) -> None:
-        coalesced, self._coalesced = self._coalesced, []
+        coalesced = self._coalesced
+        self._coalesced = []
         if not self._transport.is_closing():
             self._transport.write(b"".join(coalesced))
 
@@ -316,7 +317,8 @@ class Connection(asyncio.Protocol):
         while self._held:
             self._held.popitem()[1].cancel()
         why = self._close_reason or (str(error) if error else "the node closed the connection")
-        unanswered, self._unanswered = self._unanswered, {}
+        unanswered = self._unanswered
+        self._unanswered = {}
         for on_reply in unanswered.values():
             on_reply(ConnectionError(why))
         if not self.closed.done():
@@ -374,7 +376,9 @@ class ConnectionPool:
         rng: random.Random,
     ) -> None:
         """`secure`, if set, returns a new connection's TLS settings. `given` has the user's node addresses."""
-        self._timeouts, self._secure, self._given = timeouts, secure, given
+        self._timeouts = timeouts
+        self._secure = secure
+        self._given = given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
         # The addresses that were too slow or full to connect and have not connected since, each with its last error.
@@ -430,7 +434,8 @@ class ConnectionPool:
 
     def _patience_s(self, address: str, *, is_leader: bool) -> float | None:
         """Return how long a request that has a choice waits for this address, or None to wait for the dial's end."""
-        connection, error = self._open.get(address), self._overdue.get(address)
+        connection = self._open.get(address)
+        error = self._overdue.get(address)
         # These two nodes are not silent. The reply to this dial must reach the request, however long it takes.
         if (connection is not None and connection.is_open) or isinstance(error, TokenRefusedError):
             return None
@@ -444,7 +449,8 @@ class ConnectionPool:
         Pass `any_would_answer` for a request that a standby or a closed cluster would answer rather than refuse. The
         node is then checked even if it does not seem stale.
         """
-        clusters, node = self.known.clusters, connection.epoch
+        clusters = self.known.clusters
+        node = connection.epoch
         if clusters.is_replaced(node) or not (self._is_suspect(node) or (any_would_answer and self._has_others(node))):
             return clusters.skip_reason(node)
         await asyncio.wait([self._greet_again(connection.address)])
@@ -481,7 +487,8 @@ class ConnectionPool:
             self._search = [asked[one] for one in asked if not isinstance(self._overdue.get(one), _DialTimeoutError)]
             self._search_end_s = self._loop.time() + SEARCH_S
         while not any(map(self.known.clusters.is_live, self._greetings())):
-            awaited, left_s = [one for one in self._search if not one.done()], self._search_end_s - self._loop.time()
+            awaited = [one for one in self._search if not one.done()]
+            left_s = self._search_end_s - self._loop.time()
             if not awaited or left_s <= 0:
                 return
             await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)

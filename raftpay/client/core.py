@@ -137,7 +137,8 @@ class ClientSession:
         """Send one unbatched request with retries, first to a follower if `is_spread`. Raises TimeoutError."""
         # The usual query gets a slot at once and is answered by a follower. It needs no `asyncio.timeout`, whose timer
         # would take a fifth of the client's time for it.
-        ends_s, slots = self.loop.time() + deadline_s, self.query_slots
+        ends_s = self.loop.time() + deadline_s
+        slots = self.query_slots
         if slots.locked():
             async with asyncio.timeout_at(ends_s):
                 await slots.acquire()
@@ -310,7 +311,8 @@ class ClientCore:
 
     async def _disconnect(self) -> None:
         """Close the connections. Unless the client is closed, its next call opens new ones."""
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is None:
             return
         if session.process == os.getpid() and session.loop is asyncio.get_running_loop():

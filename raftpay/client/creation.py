@@ -55,7 +55,9 @@ class EventCreation(Generic[Event, ResultKind]):
         self.in_doubt: Final = InDoubtIds()
         # The attempts that blocking callers are making in their own threads. In a forked child they stay for ever.
         self.direct_attempts: Final[set[DirectAttempt]] = set()
-        self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
+        self._open_session = open_session
+        self._deadline_s = deadline_s
+        self._explain = explain
         self._batcher: EventBatcher | None = None
         self._spends_ids = True
         self._encode: Callable[[EventKind[Event, ResultKind], Sequence[Event]], list[EventBatch]] = encode_events
@@ -65,7 +67,8 @@ class EventCreation(Generic[Event, ResultKind]):
         """Mark all requests as resent after a data loss, so a refusal leaves the id usable. Call before any request."""
         operation = copy(self.kind.operation)
         operation.name += REPEAT_SUFFIX
-        self.kind, self._spends_ids = replace(self.kind, operation=operation), False
+        self.kind = replace(self.kind, operation=operation)
+        self._spends_ids = False
 
     def encode(self, events: Sequence[Event]) -> list[EventBatch]:
         return self._encode(self.kind, events)
@@ -108,7 +111,8 @@ class EventCreation(Generic[Event, ResultKind]):
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
             call = batcher.send(self.encode([event])[0], self._deadline_s)
-            ends_s, results = call.ends_s, await batcher.finish(call)
+            ends_s = call.ends_s
+            results = await batcher.finish(call)
         except (NotCommitted, Rejected) as error:
             self.check_not_in_doubt(error, [event], sent_before=False)
             raise

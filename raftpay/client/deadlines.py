@@ -16,7 +16,8 @@ class DeadlineTimer:
     """
 
     def __init__(self, expire: Callable[[float], float]) -> None:
-        self._expire, self._loop = expire, asyncio.get_running_loop()
+        self._expire = expire
+        self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._due_s = inf
 
@@ -24,15 +25,18 @@ class DeadlineTimer:
         """Make sure that the timer fires at the loop time `ends_s`, or earlier."""
         if ends_s < self._due_s:
             self.cancel()
-            self._timer, self._due_s = self._loop.call_at(ends_s, self._fire), ends_s
+            self._timer = self._loop.call_at(ends_s, self._fire)
+            self._due_s = ends_s
 
     def cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._due_s = None, inf
+        self._timer = None
+        self._due_s = inf
 
     def _fire(self) -> None:
         # A timer may fire slightly early, so treat its due time as reached.
         now_s = max(self._loop.time(), self._due_s)
-        self._timer, self._due_s = None, inf
+        self._timer = None
+        self._due_s = inf
         self.add(max(self._expire(now_s), self._loop.time() + EXPIRE_EVERY_S))

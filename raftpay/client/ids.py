@@ -28,16 +28,19 @@ class IdSource:
         if self._process != os.getpid():
             # A forked child needs a new lock, as the old one may be held, and a counter that differs from its parent's.
             # Overflowing the counter makes the code below choose a random one.
-            self._lock, self._tail = threading.RLock(), 1 << _TAIL_BITS
+            self._lock = threading.RLock()
+            self._tail = 1 << _TAIL_BITS
             self._process = os.getpid()
         with self._lock:
             now = time.time_ns() // 1_000_000
-            milliseconds, tail = self._milliseconds, self._tail + 1 + int.from_bytes(os.urandom(4), "big")
+            milliseconds = self._milliseconds
+            tail = self._tail + 1 + int.from_bytes(os.urandom(4), "big")
             if now > milliseconds or tail >> _TAIL_BITS:
                 # Never go back in time, so that ids keep increasing even if the clock is set back.
                 milliseconds = max(now, milliseconds + 1)
                 tail = int.from_bytes(os.urandom(10), "big") >> (80 - _TAIL_BITS + 1)
-            self._milliseconds, self._tail = milliseconds, tail
+            self._milliseconds = milliseconds
+            self._tail = tail
             return _text(milliseconds, tail)
 
 

@@ -30,7 +30,8 @@ NO_LINEAGE: Final = 2**63 - 1
 
 def greeting_of(status: NodeStatus) -> Welcome:
     """Build the handshake reply that a node with this status would send, without the member list."""
-    state, epoch = state_of(status), status.epoch
+    state = state_of(status)
+    epoch = status.epoch
     return Welcome(
         **asdict(epoch) | {"is_open": epoch.is_open and state is not LedgerState.LEADERLESS},
         standing=state.value,

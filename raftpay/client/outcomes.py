@@ -107,13 +107,15 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
         """`parts` has a pair for each request: the timestamp of its first event, and its result numbers."""
-        self._table, self._parts = table, parts
+        self._table = table
+        self._parts = parts
         self._are_repeats = False
         # The flags of refused repeats, by position.
         self._flags: dict[int, int] = {}
         self._reasons: dict[int, ResultKind | None] = {}
         if len(parts) == 1:
-            self.numbers, self._starts = parts[0][1], [0]
+            self.numbers = parts[0][1]
+            self._starts = [0]
         else:
             self.numbers = b"".join(numbers for _, numbers in parts)
             self._starts = [0, *accumulate(len(numbers) for _, numbers in parts)]
@@ -137,7 +139,8 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
 
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
         """Yield the position and the Outcome of each refused event."""
-        members, find = self._table.members, self._table.refusal.finditer
+        members = self._table.members
+        find = self._table.refusal.finditer
         for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
             for found in find(numbers):
                 offset = found.start()

@@ -42,7 +42,8 @@ class FollowerReads:
     """Sends queries to the least busy follower, and stops using followers that fail or lag."""
 
     def __init__(self, connections: ConnectionPool, rng: random.Random) -> None:
-        self._connections, self._rng = connections, rng
+        self._connections = connections
+        self._rng = rng
         self._loop = asyncio.get_running_loop()
         # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
@@ -177,7 +178,9 @@ class NodeDiscovery:
     """
 
     def __init__(self, zone: str, connections: ConnectionPool, router: Router) -> None:
-        self._zone, self._connections, self._router = zone, connections, router
+        self._zone = zone
+        self._connections = connections
+        self._router = router
         self._loop = asyncio.get_running_loop()
         self._next_s = float("-inf")
         self._asking: asyncio.Task[None] | None = None

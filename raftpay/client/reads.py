@@ -181,10 +181,8 @@ class ReadMethods(ClientCore):
         # By default a long poll accepts data that is one second old, because it waits for newer events anyway.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
-        request, address = (
-            rows.PackedChangesRequest(after, limit, rewinds=rewinds, read=read),
-            check_address(how.get("address")),
-        )
+        request = rows.PackedChangesRequest(after, limit, rewinds=rewinds, read=read)
+        address = check_address(how.get("address"))
         tail = self._open_session().tail
         return await tail.page(request, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
 

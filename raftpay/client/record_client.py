@@ -146,7 +146,9 @@ class RecordClient(AsyncClient):
 
     def __init__(self, addresses: Sequence[str], **options: Any) -> None:
         super().__init__(addresses, **options)
-        accounts, transfers, transactions = self.account_creation, self.transfer_creation, self.transaction_creation
+        accounts = self.account_creation
+        transfers = self.transfer_creation
+        transactions = self.transaction_creation
         accounts.batcher = transfers.batcher = transactions.batcher = _RecordBatcher
         accounts._outcomes = partial(_outcomes_of, accounts.kind.results)
         transfers._outcomes = partial(_outcomes_of, transfers.kind.results)
@@ -205,7 +207,8 @@ class RecordClient(AsyncClient):
             operation, request, variant=(operation.name + RECORDS_SUFFIX, _ACCOUNT_ACTION_DECODER)
         )
         check_known(OPERATOR_RESULTS, bytes([reply.number]))
-        outcome, records = Outcome(OPERATOR_RESULTS.members[reply.number], reply.timestamp), reply.records
+        outcome = Outcome(OPERATOR_RESULTS.members[reply.number], reply.timestamp)
+        records = reply.records
         if records and isinstance(records.items[0], AccountRecord):
             return outcome, (records.items[0], records.units)
         return outcome, None
@@ -233,7 +236,9 @@ def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> Reco
     """
     if not isinstance(outcome, _OutcomeWithRecords) or outcome.records is None:
         return None
-    records, item, time = outcome.records, outcome.item, outcome.timestamp
+    records = outcome.records
+    item = outcome.item
+    time = outcome.timestamp
     if isinstance(item, list):
         legs = [_record_of(leg, item[at], time, records.by, (sent, at)) for at, leg in enumerate(sent.legs)]
         balances = {
@@ -252,10 +257,15 @@ def _record_of(
 
     For a leg of a transaction, `leg_of` is that transaction and the leg's position in it.
     """
-    id_, flags, metadata, transaction_id = sent.id, 0, sent.metadata, ""
+    id_ = sent.id
+    flags = 0
+    metadata = sent.metadata
+    transaction_id = ""
     if leg_of:
         whole, place = leg_of
-        id_, flags, transaction_id = id_ or leg_id(whole.id, place), LINKED * (place < len(whole.legs) - 1), whole.id
+        id_ = id_ or leg_id(whole.id, place)
+        flags = LINKED * (place < len(whole.legs) - 1)
+        transaction_id = whole.id
         metadata = whole.metadata | (metadata or {}) if whole.metadata else metadata
     return TransferRecord(
         id_,

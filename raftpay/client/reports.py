@@ -52,7 +52,8 @@ class BalanceAggregator:
 
     def take(self, part: SumPart) -> BalanceSheet | None:
         """Add one part to the totals. Return the finished balance sheet if it was the last part, or else None."""
-        query, until = replace(self.request.query, position=part.position), self.request.until
+        query = replace(self.request.query, position=part.position)
+        until = self.request.until
         for line in part.lines:
             self._lines[line[:2]] = list(map(add, line[2:], self._lines.get(line[:2], (0,) * 5)))
         if query.limit and len(names := sorted({name for name, _ in self._lines})) > query.limit:
@@ -85,7 +86,8 @@ class ReportMethods(ClientCore):
         A large sum takes several requests, and the deadline applies to each. Raises CursorLost if the ledger has been
         restored since the query's position or cursor was issued.
         """
-        aggregator, sheet = BalanceAggregator(query), None
+        aggregator = BalanceAggregator(query)
+        sheet = None
         while sheet is None:
             sheet = aggregator.take(await self._ask(Operations.balances, aggregator.request, **how))
         return sheet

@@ -309,7 +309,8 @@ class RetryState:
             # and keep retrying only if one of them supports it.
             return self._elsewhere()
         if then is _NextStep.NEVER:
-            text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
+            text = f"{self.method}: {error.code}: {message}"
+            is_restored = error.code == "restored"
             if not is_restored:
                 self._phase = _Phase.REJECTED
             rejection = (
@@ -375,7 +376,8 @@ class RetryState:
         address, words = self._refusal
         if not address or address in self._unreachable:
             return ""
-        gone, known = len(self._unreachable), len(self.router.others(""))
+        gone = len(self._unreachable)
+        known = len(self.router.others(""))
         causes = [f"{gone} of {known} nodes cannot be reached, so a majority may be down"] if 2 * gone > known else []
         if not self._problem.startswith(f"{address}: "):
             causes.append(f"{address} answered {words}")

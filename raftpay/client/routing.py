@@ -54,7 +54,8 @@ class Router:
     def fresh_copy(self) -> "Router":
         """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
         router = Router(self._given, random.Random())
-        router._addresses, router.retries = list(self._addresses), self.retries
+        router._addresses = list(self._addresses)
+        router.retries = self.retries
         return router
 
     def follow(self, clusters: KnownClusters) -> None:
@@ -82,7 +83,8 @@ class Router:
         """Record that the node at this address has just replied as leader, and wake the requests that wait for one."""
         self.leader = address
         if self.on_found:
-            waiting, self.on_found = self.on_found, {}
+            waiting = self.on_found
+            self.on_found = {}
             for resume in waiting:
                 resume()
 

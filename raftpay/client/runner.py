@@ -67,7 +67,8 @@ class ThreadWaiter:
 
 class _GeventWaiter:
     def __init__(self) -> None:
-        self._hub, self._event = sys.modules["gevent"].get_hub(), sys.modules["gevent.event"].Event()
+        self._hub = sys.modules["gevent"].get_hub()
+        self._event = sys.modules["gevent.event"].Event()
 
     def wake(self) -> None:
         self._hub.loop.run_callback_threadsafe(self._event.set)
@@ -204,7 +205,8 @@ class LoopRunner:
 
     def _work(self, join: Join) -> None:
         while self._inbox and self._claim.acquire(blocking=False):
-            self._thread_id, self._join = real_thread_id(), join
+            self._thread_id = real_thread_id()
+            self._join = join
             _running[self] = None
             try:
                 if self._is_closed:
@@ -216,12 +218,14 @@ class LoopRunner:
                 self._refuse_all(f"the client cannot start its event loop: {error}")
             finally:
                 del _running[self]
-                self._thread_id, self._loop = 0, None
+                self._thread_id = 0
+                self._loop = None
                 self._claim.release()
 
     async def _serve(self) -> None:
         loop = asyncio.get_running_loop()
-        self._stopping, self._loop = loop.create_future(), loop
+        self._stopping = loop.create_future()
+        self._loop = loop
         self._take()
         await self._stopping
         await self._client._disconnect()
@@ -284,7 +288,8 @@ class _CrossThreadCall(Generic[T]):
             self._task.add_done_callback(self._end)
 
     def refuse(self, error: BaseException | None) -> None:
-        self._error, self.has_ended = error, True
+        self._error = error
+        self.has_ended = True
         self._waiter.wake()
 
     def cancel(self) -> None:
@@ -318,7 +323,8 @@ class _ForkPause:
     """A job that blocks a client's thread between two callbacks while another thread forks."""
 
     def __init__(self) -> None:
-        self.begun, self.over = ThreadWaiter(), ThreadWaiter()
+        self.begun = ThreadWaiter()
+        self.over = ThreadWaiter()
 
     def start(self) -> None:
         self.begun.wake()

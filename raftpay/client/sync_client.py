@@ -285,7 +285,8 @@ class Client:
 
     def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
         """Return the summed balances of the accounts with a given id prefix, all as of the same instant."""
-        aggregator, sheet = BalanceAggregator(query), None
+        aggregator = BalanceAggregator(query)
+        sheet = None
         while sheet is None:
             part = self._run(
                 lambda one: one._ask(Operations.balances, aggregator.request, **how), how.get("deadline_s")

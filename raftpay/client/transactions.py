@@ -99,7 +99,8 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
     def __getitem__(self, index: int | slice) -> TransactionOutcome | list[Any]:
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
-        result, receipt = TRANSFER_RESULTS.members[self.numbers[index]], self._receipts[index]
+        result = TRANSFER_RESULTS.members[self.numbers[index]]
+        receipt = self._receipts[index]
         is_retry = result is CreateTransferResult.ID_ALREADY_FAILED
         return self._outcome(
             result,
@@ -132,7 +133,8 @@ class TransactionCreation(EventCreation[Transaction, CreateTransferResult]):
 
     def __init__(self, open_session: Callable[[], HasBatchers], deadline_s: float) -> None:
         super().__init__(TRANSACTION_EVENTS, open_session, deadline_s)
-        self._encode, self._outcomes = _encode_transactions, TransactionOutcomes
+        self._encode = _encode_transactions
+        self._outcomes = TransactionOutcomes
 
 
 def _encode_transactions(_kind: object, events: Sequence[Transaction]) -> list[EventBatch]:
@@ -191,7 +193,8 @@ async def end_holds(
     call may have ended fewer holds. The ledger then answers `exists_with_different_legs`, and the call is sent once
     more with exactly the original legs.
     """
-    clock, (leg,) = asyncio.get_running_loop().time, request.legs
+    clock = asyncio.get_running_loop().time
+    (leg,) = request.legs
     ends_s = clock() + check_deadline(deadline_s)
 
     async def attempt(*, is_taken: bool) -> TransactionOutcome:
@@ -220,7 +223,8 @@ def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None =
 
     If there are neither, return other legs of `target`, so that the ledger's refusal explains what is wrong.
     """
-    legs, ended = target.legs if target else [], {leg.hold_id for leg in earlier.legs} if earlier else set()
+    legs = target.legs if target else []
+    ended = {leg.hold_id for leg in earlier.legs} if earlier else set()
     return (
         [leg for leg in legs if leg.pending_status == "pending"]
         or [leg for leg in legs if leg.id in ended]

@@ -164,7 +164,8 @@ class Logins:
     """Validates new tokens with the nodes, and throttles wrong ones. `try_token` raises Rejected for a wrong token."""
 
     def __init__(self, limits: Limits, try_token: Callable[[str], Awaitable[None]]) -> None:
-        self._limits, self._try_token = limits, try_token
+        self._limits = limits
+        self._try_token = try_token
         # The tokens that the nodes have accepted, and have not refused since.
         self.accepted: Final[set[str]] = set()
         # For each address, when its current counting period ends, and how many logins have failed in that period.

@@ -42,7 +42,8 @@ class AdmittedLineage:
     """Tracks the version of the ledger's history (lineage) expected by writes that lack a Raftpay-Lineage header."""
 
     def __init__(self, lineage: int) -> None:
-        self.lineage, self._epoch_number = lineage, 0
+        self.lineage = lineage
+        self._epoch_number = 0
 
     async def look(self, reader: RecordClient) -> int:
         """Check whether `raftpay admit` was run, and return the lineage that writes expect now. Raises ClientError."""
@@ -53,7 +54,8 @@ class AdmittedLineage:
         epoch = status.epoch
         # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
-            self.lineage, self._epoch_number = epoch.lineage, epoch.number
+            self.lineage = epoch.lineage
+            self._epoch_number = epoch.number
         return self.lineage
 
 

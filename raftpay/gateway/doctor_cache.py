@@ -30,7 +30,8 @@ class DoctorCache:
 
     async def examine(self, client: AsyncClient) -> Examination:
         """Return the observed nodes and their diagnosis, reusing a running or very recent check. Raises ClientError."""
-        now, cached = time.monotonic(), self._cached.get(client)
+        now = time.monotonic()
+        cached = self._cached.get(client)
         if cached is None or (cached.task.done() and now - cached.begun_at > _FRESH_S):
             self._cached = {one: last for one, last in self._cached.items() if now - last.begun_at < _KEPT_S}
             doctor = cached.doctor if cached else Doctor(client, timeout_s=_ANSWER_TIMEOUT_S)

@@ -39,7 +39,8 @@ class EncodedPage:
 
 class _Feed:
     def __init__(self, client: AsyncClient, encoder: ChangeEncoder, *, rewinds: bool) -> None:
-        self._client, self._encoder = client, encoder
+        self._client = client
+        self._encoder = encoder
         self._page = partial(client.changes_page, rewinds=rewinds)
         self._loop = asyncio.get_running_loop()
         # For each recent cursor, the cached page that follows it, and the offset of the next event in that page.

@@ -83,31 +83,39 @@ class Gateway:
         self._counts = counts or RequestCounts()
         self.options: Final = options
         self._clients = ClientPool(options.addresses, options.nodes_ca, options.limits)
-        self._feeds, self._doctor_cache = Feeds(), DoctorCache()
+        self._feeds = Feeds()
+        self._doctor_cache = DoctorCache()
         self.has_tokens: Final = options.nodes_ca is not None
         more_paths = [route.path for route in more_routes]
         self._site = StaticSite(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
         self._paths = RouteTable((*ROUTES, *more_routes))
         # These track each token's share of the requests in progress, of request bodies, and of unread replies.
-        self._requests, self._body_bytes, self._unread_bytes = FairShare(), FairShare(), FairShare()
+        self._requests = FairShare()
+        self._body_bytes = FairShare()
+        self._unread_bytes = FairShare()
         # Requests with an unvalidated token are counted by address, against a separate limit. Otherwise four addresses
         # could fill the common limit, and block valid tokens.
         self._unauthenticated = FairShare()
         self._active = ActiveTokens(options.limits.active_tokens_max, options.limits.deadline_s)
         self.connections: Final = ConnectionsByToken()
-        self._admission, self._local_guard = AdmittedLineage(options.lineage), LocalGuard()
+        self._admission = AdmittedLineage(options.lineage)
+        self._local_guard = LocalGuard()
         self._request_log = RequestLog(options.trusted_proxies, logs_all=options.has_access_log)
 
     async def answer(self, request: HttpRequest) -> HttpReply | None:
         """Return the reply to a request, or None if it was streamed."""
-        began_s, path = time.monotonic(), path_of(request.raw_path, self.options.prefix)
-        request_id, status, refusal = self._request_log.id_of(request), 0, None
+        began_s = time.monotonic()
+        path = path_of(request.raw_path, self.options.prefix)
+        request_id = self._request_log.id_of(request)
+        status = 0
+        refusal = None
         try:
             reply = await self._answer(request, path, request_id)
             status = reply.status
         except Exception as error:  # noqa: BLE001 - the end of this request
             found = error if isinstance(error, ProblemError) else _fault(request)
-            refusal, status = found.problem, found.problem.status
+            refusal = found.problem
+            status = found.problem.status
             reply = try_outage_event(request, path, found.problem) or reply_of(found)
             del found  # Otherwise the error's traceback would keep the request body in memory.
         finally:
@@ -157,7 +165,8 @@ class Gateway:
         return Capacity()
 
     async def _answer(self, request: HttpRequest, path: str, request_id: str) -> HttpReply | ReplyStream:
-        method, has_tokens = request.method, self.has_tokens
+        method = request.method
+        has_tokens = self.has_tokens
         if not has_tokens:
             self._local_guard.check(request)
         if not path.startswith("/v1/"):
@@ -246,7 +255,8 @@ class Gateway:
         # The caller may have gone while its request waited. One who has only ended its side is the first to be refused.
         if connection.has_ended and (connection.transport.is_closing() or self.capacity.is_saturated):
             raise _busy()
-        clients, limits = self._clients, self.options.limits
+        clients = self._clients
+        limits = self.options.limits
         writer = None if lineage is None else clients.try_writer(token, lineage)
         client = writer or clients.reader(token)
         id_ = id_ and request_parser.check_path_id(id_, route.method)
@@ -373,7 +383,8 @@ class Gateway:
 
     def _reserve(self, call: ApiCall, route: Route) -> int:
         """Reserve memory for the request body against the token's share, and return the number of bytes reserved."""
-        limits, request = call.limits, call.request
+        limits = call.limits
+        request = call.request
         length = request_parser.length_of(
             request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max
         )

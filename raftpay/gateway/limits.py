@@ -158,7 +158,8 @@ class TokenScheduler:
     @types.coroutine
     def run(self, token: str, work: Coroutine[Any, None, Reply]) -> Generator[Any, None, Reply]:
         """Await the coroutine `work`, and delay its next slice whenever its token has used up its share of CPU time."""
-        turns, clock = self._turns, self._loop.time
+        turns = self._turns
+        clock = self._loop.time
         awaited: tuple[object, ...] = ()
         while True:
             interruption: BaseException | None = None

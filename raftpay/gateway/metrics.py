@@ -30,7 +30,8 @@ _BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")
 _ROW: Final = {name: at for at, name in enumerate((*_BUCKETS, "sum", *_CODES))}
 _CELLS: Final = {key: at for at, key in enumerate(product(_GROUPS, _ROW))}
 _READ, _WRITE, _CHANGES = (_CELLS[group, _BUCKETS[0]] for group in _GROUPS)
-_SUM, _DECLINED = _ROW["sum"], _ROW["declined"]
+_SUM = _ROW["sum"]
+_DECLINED = _ROW["declined"]
 
 
 class RequestCounts:
@@ -46,7 +47,8 @@ class RequestCounts:
         if not path.startswith("/v1/"):
             return
         row = _WRITE if method not in ("GET", "HEAD") else _CHANGES if path.startswith("/v1/changes") else _READ
-        cells, row = self._cells, row + self.worker * len(_CELLS)
+        cells = self._cells
+        row = row + self.worker * len(_CELLS)
         cells[row + _ROW.get(code, _DECLINED)] += 1
         cells[row + bisect_left(_EDGES_S, seconds)] += 1
         cells[row + _SUM] += seconds

@@ -84,7 +84,8 @@ class ProblemError(RaftpayError):
 
     def __init__(self, problem: Problem, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(problem.detail)
-        self.problem, self.headers = problem, headers or {}
+        self.problem = problem
+        self.headers = headers or {}
 
 
 def problem(code: str, detail: str, *, field: str = "", headers: Mapping[str, str] | None = None) -> ProblemError:
@@ -143,7 +144,8 @@ def problem_of(error: ClientError) -> ProblemError:
         return problem("unavailable", f"{error.args[0]}. Send the same request again")
     if isinstance(error, CursorLost) and error.rewind_to:
         lost = problem(error.code, str(error), field=error.field)
-        lost.problem.rewind_to, lost.problem.sequence = error.rewind_to, error.sequence
+        lost.problem.rewind_to = error.rewind_to
+        lost.problem.sequence = error.sequence
         return lost
     assert isinstance(error, Rejected)
     return problem(error.code if error.code in KINDS else "field", str(error), field=error.field)

@@ -31,8 +31,10 @@ _PATH_LENGTH_MAX: Final = 300
 
 class RequestLog:
     def __init__(self, trusted_proxies: Sequence[Network], *, logs_all: bool) -> None:
-        self._trusted_proxies, self._logs_all = trusted_proxies, logs_all
-        logins, calls = ThrottledLog(_log, "login refused"), ThrottledLog(_log, "call refused")
+        self._trusted_proxies = trusted_proxies
+        self._logs_all = logs_all
+        logins = ThrottledLog(_log, "login refused")
+        calls = ThrottledLog(_log, "call refused")
         outages = ThrottledLog(_log, "call failed")
         self._by_code = {
             "token": logins,

@@ -246,12 +246,14 @@ def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
 def _malformed(error: msgspec.ValidationError) -> ProblemError:
     found = _PLACE.fullmatch(str(error))
     assert found is not None
-    what, place = found["what"], found["place"] or ""
+    what = found["what"]
+    place = found["place"] or ""
     if named := _NAMED.search(what):
         place = f"{place}.{named[1]}".lstrip(".")
     elif place.endswith(_AMOUNTS):
         what = 'expected a string of minor units, such as "1234" for 12.34 EUR'
     elif "!-~" in what:
         what = f"expected 1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
-    place, what = place[:_SHOWN_LENGTH_MAX], what[:_SHOWN_LENGTH_MAX].replace("\\Z", "$")
+    place = place[:_SHOWN_LENGTH_MAX]
+    what = what[:_SHOWN_LENGTH_MAX].replace("\\Z", "$")
     return problem("malformed", f"{place}: {what}" if place else what, field=place)

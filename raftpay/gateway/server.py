@@ -133,7 +133,8 @@ def serve(
     Every process reloads the certificate when its files change, and on SIGHUP. This one does too, because replacement
     workers are forked from it.
     """
-    counts, limits = RequestCounts(workers), options.limits
+    counts = RequestCounts(workers)
+    limits = options.limits
     # Each worker throttles failed logins on its own. Lengthen the pause, so that their total rate stays the same.
     options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
@@ -198,7 +199,8 @@ def _reload(certificate: HttpsCertificate | None) -> None:
 
 def _work(gateway: Gateway, listener: socket.socket, lifeline: int | None, *, logs_json: bool) -> None:
     async def work() -> None:
-        loop, stop = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        stop = asyncio.Event()
         for number in _STOPS:
             loop.add_signal_handler(number, stop.set)
         loop.add_signal_handler(signal.SIGHUP, _reload, gateway.certificate)

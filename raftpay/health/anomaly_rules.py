@@ -103,7 +103,8 @@ def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: Dec
 
 
 def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Finding]) -> Iterator[Finding]:
-    window, leader = SignalWindow(moment), moment.leader
+    window = SignalWindow(moment)
+    leader = moment.leader
     for verdict, (signals, peer) in _verdicts(moment, window, model).items():
         since_s = next((one.since_s for one in lasting if (one.node, one.cause) == verdict), None)
         if since_s is None and not _is_confirmed(moment, verdict, peer, model):
@@ -137,9 +138,11 @@ def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> floa
 
     The tree's inputs are medians over WINDOW_S seconds, which react half a window late. The result corrects for that.
     """
-    held_s, step_s = CONFIRM_S, 2.0
+    held_s = CONFIRM_S
+    step_s = 2.0
     while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
-        held_s, step_s = held_s + step_s, min(2 * step_s, 64.0)
+        held_s = held_s + step_s
+        step_s = min(2 * step_s, 64.0)
     while (step_s := step_s / 2) >= 1:
         held_s += step_s * (verdict in _verdicts_before(moment, held_s + step_s, model))
     return moment.time_s - held_s - WINDOW_S / 2
@@ -147,7 +150,8 @@ def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> floa
 
 def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect, since_s: float) -> str:
     node = next(node for node in moment.nodes if node.name == verdict.node)
-    own, others = window.own[node.name], window.others_of(node.name)
+    own = window.own[node.name]
+    others = window.others_of(node.name)
     past = measure_node(before) if len(before := moment.past(node, since_s - 1)) > 3 else None
     if verdict.cause is Cause.STARVED_CPU:
         was = "" if past is None else f", and it was {past.stalled:.0%} before"
@@ -210,11 +214,14 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     slower = _try_slower(moment)
     where = "the machine" if _share_machine(moment.nodes) else "every node"
     if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
-        cause, evidence = Cause.STARVED_CPU, f"Each node is kept from running at least {stalled:.0%} of the time."
+        cause = Cause.STARVED_CPU
+        evidence = f"Each node is kept from running at least {stalled:.0%} of the time."
     elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower[0] / 4):
-        cause, evidence = Cause.SLOW_DISK, f"On each node an fsync takes at least {span(fsync_s)}."
+        cause = Cause.SLOW_DISK
+        evidence = f"On each node an fsync takes at least {span(fsync_s)}."
     elif slower is not None:
-        cause, evidence = Cause.UNKNOWN, "The load has not grown, and no node's disk, processor or links stand out."
+        cause = Cause.UNKNOWN
+        evidence = "The load has not grown, and no node's disk, processor or links stand out."
     else:
         return
     explanation = ["the model finds no node worse than the others"]
@@ -228,19 +235,22 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
         )
     since_s = min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
     name = "slow_payments" if cause is Cause.UNKNOWN else cause.value
-    title, effect = CONDITIONS[name].title.format(node=where), _effect(moment, Suspect(None, cause), since_s)
+    title = CONDITIONS[name].title.format(node=where)
+    effect = _effect(moment, Suspect(None, cause), since_s)
     yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=explanation)
 
 
 def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
     """Return the commit times (now, before) if commits are much slower than before under a similar load, else None."""
     border_s = moment.time_s - _SLOW_FOR_S
-    now, before = _paying(moment, border_s, moment.time_s), _paying(moment, 0, border_s)
+    now = _paying(moment, border_s, moment.time_s)
+    before = _paying(moment, 0, border_s)
     if min(len(now), len(before)) < _SLOW_FOR_S / 2:
         return None
     # Use the lower quartile, so that commits count as slow only if three quarters of the recent seconds were slow.
     now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
-    events, cpu = typical(sample.events for sample in now) or 0, typical(sample.cpu for sample in now) or 0
+    events = typical(sample.events for sample in now) or 0
+    cpu = typical(sample.cpu for sample in now) or 0
     alike = [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
     if len(alike) < _SLOW_FOR_S / 2:
         return None

@@ -91,7 +91,8 @@ def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
     Recent replies alone are not enough, because a node that has just died replied a second ago.
     """
     for other in moment.others(node):
-        status, sample = moment.status(other), moment.latest(other)
+        status = moment.status(other)
+        sample = moment.latest(other)
         if status is None or not any(peer.name == node.name and peer.connected for peer in status.peers):
             continue
         # The peer is connected. Also require recent replies, unless the peer has no measurements or follows this node.
@@ -108,7 +109,8 @@ def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
 
 def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]:
     """Return two times: the last sign of life from the node, and the start of its peers' records. 0 means unknown."""
-    heard, listening = [], []
+    heard = []
+    listening = []
     for other in moment.others(node):
         past = [sample for sample in moment.past(other) if node.name in sample.peers]
         # Older releases take no samples and reply only to a leader, so for them an open connection is the sign of life.
@@ -174,7 +176,8 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
     if (leader := moment.leader) is None:
         return
     for node in moment.others(leader):
-        status, ahead = moment.status(node), moment.status(leader)
+        status = moment.status(node)
+        ahead = moment.status(leader)
         behind = _try_behind(moment, leader, node)
         if status is not None and ahead is not None and status.uptime_s > 2 * GRACE_S and behind is None:
             behind_s = (ahead.ledger_time - status.ledger_time) / 1e9
@@ -194,12 +197,14 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
 
 def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> tuple[int, float] | None:
     """If the node lags and is not catching up, return (missing log entries, seconds of lag). Otherwise return None."""
-    own, ahead = moment.recent(node, GRACE_S), moment.recent(leader, GRACE_S)
+    own = moment.recent(node, GRACE_S)
+    ahead = moment.recent(leader, GRACE_S)
     if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * GRACE_S:
         return None
     applied = own[-1].applied_index
     since_s = moment.since(leader, lambda sample: sample.commit_index > applied)
-    lacks, lacked = ahead[-1].commit_index - applied, ahead[0].commit_index - own[0].applied_index
+    lacks = ahead[-1].commit_index - applied
+    lacked = ahead[0].commit_index - own[0].applied_index
     written = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in ahead)
     if since_s is None or lacks < lacked or written > _FETCHING_BYTES_S * GRACE_S:
         return None
@@ -247,7 +252,8 @@ def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
             if evidence:
                 yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")
         if leader is not None and status.waits_for and status.uptime_s > 2 * GRACE_S and not status.members_index:
-            title, evidence = f"{node.name} does not take part", f"It says: {status.waits_for}."
+            title = f"{node.name} does not take part"
+            evidence = f"It says: {status.waits_for}."
             yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)
         if status.founding_id:
             ledgers.setdefault(status.founding_id, []).append(node.name)

@@ -97,7 +97,8 @@ def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
     lasting: dict[tuple[str | None, str], Finding] = {}
     times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
     for time_s in [*_without_gaps(nodes, times), now_s]:
-        is_now, known = time_s == now_s, list(lasting.values())
+        is_now = time_s == now_s
+        known = list(lasting.values())
         grace_s = 0 if is_now else availability_rules.GRACE_S
         diagnosis = diagnose_cluster(nodes, time_s, is_present=is_now, grace_s=grace_s, lasting=known)
         found = {(one.node, one.condition): one for one in diagnosis.findings}

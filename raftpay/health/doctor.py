@@ -24,7 +24,8 @@ class Doctor:
     """
 
     def __init__(self, client: AsyncClient, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        self._client, self._timeout_s = client, timeout_s
+        self._client = client
+        self._timeout_s = timeout_s
         self.nodes: list[ObservedNode] = []
         self._findings: list[Finding] = []
         self._members_index = 0
@@ -35,7 +36,8 @@ class Doctor:
             self._follow(await self._client.members(deadline_s=self._timeout_s))
         moved, seen = await asyncio.gather(self._try_successor(), asyncio.gather(*map(self._observe, self.nodes)))
         if moved is not None:
-            self.nodes, self._findings = [], []
+            self.nodes = []
+            self._findings = []
             self._follow(moved)
             seen = await asyncio.gather(*map(self._observe, self.nodes))
         self.nodes = list(seen)

@@ -112,7 +112,8 @@ class SignalWindow:
         """
         if not (known := [own.fsync_high_s for own in self.others_of(name) if own.fsync_high_s is not None]):
             return None
-        fast_s, slow_s = median_low(known), median_high(known)
+        fast_s = median_low(known)
+        slow_s = median_high(known)
         if slow_s < 2 * fast_s:
             return slow_s
         node = next(node for node in self._moment.nodes if node.name == name)
@@ -197,9 +198,12 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
     connected = [one for one in recent[near.name] if (peer := one.peers.get(far.name)) and peer.is_connected]
     if not _is_covered(connected):
         return None
-    trips, usual, lossy = [], [], 0
+    trips = []
+    usual = []
+    lossy = 0
     for sample in connected:
-        peer, at_s = sample.peers[far.name], near.time_of(sample)
+        peer = sample.peers[far.name]
+        at_s = near.time_of(sample)
         if peer.round_trip_min_s is None or peer.round_trip_max_s is None:
             continue
         first_s = at_s - sample.span_s - peer.round_trip_max_s
@@ -249,7 +253,8 @@ class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
         ]
 
     def _path(self, signals: Signals) -> list["DecisionTree"]:
-        path, step = [self], self
+        path = [self]
+        step = self
         while step.above is not None and step.below is not None:
             step = step.above if signals[step.signal] > step.limit else step.below
             path.append(step)

@@ -16,7 +16,8 @@ from raftpay.wire.tls import EXPIRY_WARNING_S as EXPIRY_WARNING_S
 _FULL_DISKS: Final = re.compile("the disks? of .+? (is|are) full")
 _DISK_FREE_BYTES_MIN: Final = 32e6
 # A volume counts as nearly full when its free space is below both this share and this number of bytes.
-_DISK_LOW_SHARE, _DISK_LOW_BYTES = 0.05, 5e9
+_DISK_LOW_SHARE = 0.05
+_DISK_LOW_BYTES = 5e9
 # Each tuple is (observed seconds, horizon in seconds, free share). A warning is given if free space has shrunk for the
 # observed time, will run out within the horizon, and is at most that share of the volume.
 _DISK_TRENDS: Final = ((30.0, 600.0, 1.0), (600.0, 86_400.0, 0.2))
@@ -45,11 +46,14 @@ def _steady_rise(
 
 def find_disk_problems(moment: ClusterMoment) -> Iterator[Finding]:
     for node in moment.nodes:
-        sample, status = moment.latest(node), moment.status(node)
+        sample = moment.latest(node)
+        status = moment.status(node)
         refusal = status.refusal if status is not None and node is moment.leader else ""
         said = _FULL_DISKS.match(refusal.replace("its disk", f"the disk of {node.name}"))
         free, total = (None, None) if sample is None else (sample.disk_free_bytes, sample.disk_bytes)
-        evidence, why, since_s = "", "", None
+        evidence = ""
+        why = ""
+        since_s = None
         if free is not None and total:
             evidence = f"{size(free)} of {size(total)} are free."
             low = max(min(_DISK_FREE_BYTES_MIN, total / 4), min(total * _DISK_LOW_SHARE, _DISK_LOW_BYTES))
@@ -90,7 +94,8 @@ def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
         sample = moment.latest(node)
         if sample is None or sample.memory_bytes is None or (free := sample.memory_free_bytes) is None:
             continue
-        evidence, why = f"It uses {size(sample.memory_bytes)}, and {size(free)} are left.", ""
+        evidence = f"It uses {size(sample.memory_bytes)}, and {size(free)} are left."
+        why = ""
         low = max(_MEMORY_FREE_BYTES_MIN, (sample.memory_bytes + free) * _MEMORY_LOW_SHARE)
         since_s = _low_since(moment, node, "memory_free_bytes", low)
         if free < low:
@@ -133,9 +138,11 @@ def _growth(moment: ClusterMoment, node: ObservedNode, seconds: float) -> float 
 
 def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
     """Report clocks that differ from the median clock. The leader's is not the reference, as it too can be wrong."""
-    offsets, doubts = {}, {}
+    offsets = {}
+    doubts = {}
     for node in moment.nodes:
-        recent, status = moment.recent(node, 5), moment.status(node)
+        recent = moment.recent(node, 5)
+        status = moment.status(node)
         offset_s = typical(sample.clock_offset_s for sample in recent)
         if offset_s is None and status is not None and not node.samples:
             offset_s = status.clock_offset_s
@@ -181,14 +188,18 @@ def find_backup_problems(moment: ClusterMoment) -> Iterator[Finding]:
 def find_damage(moment: ClusterMoment) -> Iterator[Finding]:
     """Report damaged files, including those repaired in the last 15 minutes, because their disk may be failing."""
     for node in moment.nodes:
-        status, sample = moment.status(node), moment.latest(node)
+        status = moment.status(node)
+        sample = moment.latest(node)
         found = [one for one in moment.past(node) if one.damage_found and node.time_of(one) > moment.time_s - 900]
         if status is not None and status.scrub.damaged:
-            evidence, is_repaired = f"Not repaired yet: {'; '.join(status.scrub.damaged)}.", False
+            evidence = f"Not repaired yet: {'; '.join(status.scrub.damaged)}."
+            is_repaired = False
         elif status is None and sample is not None and sample.damaged:
-            evidence, is_repaired = f"Damaged files not repaired yet: {sample.damaged}.", False
+            evidence = f"Damaged files not repaired yet: {sample.damaged}."
+            is_repaired = False
         elif found:
-            evidence, is_repaired = f"Damaged files found and repaired: {sum(one.damage_found for one in found)}.", True
+            evidence = f"Damaged files found and repaired: {sum(one.damage_found for one in found)}."
+            is_repaired = True
         else:
             continue
         yield finding(
@@ -205,7 +216,8 @@ def find_damage(moment: ClusterMoment) -> Iterator[Finding]:
 
 def find_expiring_certificates(moment: ClusterMoment) -> Iterator[Finding]:
     for node in moment.nodes:
-        status, sample = moment.status(node), moment.latest(node)
+        status = moment.status(node)
+        sample = moment.latest(node)
         left_s = None if sample is None else sample.certificate_left_s
         if status is not None and status.certificate_expires_s is not None:
             left_s = status.certificate_expires_s - moment.time_s

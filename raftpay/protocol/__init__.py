@@ -123,7 +123,10 @@ class Operation(Generic[RequestType, Reply]):
 
     # `reply` may be a union such as `X | None`. The type checker cannot infer `Reply` then, so annotate the operation.
     def __init__(self, request: type[RequestType], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
-        self.request, self.reply, self.role, self.sentence = request, reply, role, sentence
+        self.request = request
+        self.reply = reply
+        self.role = role
+        self.sentence = sentence
 
     def __set_name__(self, table: type, name: str) -> None:
         self.name = name
@@ -168,7 +171,8 @@ class Write(Operation[RequestType, Reply]):
         look_at: str | None,
     ) -> None:
         super().__init__(request, reply, role, sentence)
-        self.kind, self.look_at = RetryKind.NOT_IDEMPOTENT if look_at else RetryKind.IDEMPOTENT, look_at or ""
+        self.kind = RetryKind.NOT_IDEMPOTENT if look_at else RetryKind.IDEMPOTENT
+        self.look_at = look_at or ""
 
 
 class Operations:

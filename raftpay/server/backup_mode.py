@@ -15,8 +15,11 @@ class BackupMode:
     """Tells the rest of the server about the synchronous backup. `config` is None without a [backup] section."""
 
     def __init__(self, config: BackupConfig | None, replica: ReplicatedLedger, protection: Protection) -> None:
-        self._raft, self._machine, self._ledger = replica.raft, replica.machine, replica.ledger
-        self._fence, self._tail = protection.fence, protection.tail
+        self._raft = replica.raft
+        self._machine = replica.machine
+        self._ledger = replica.ledger
+        self._fence = protection.fence
+        self._tail = protection.tail
         self._has_lease = config is not None and config.lease_s is not None
         self._is_in_file = config is not None and config.synchronous
         # Why the last attempt to make the backup synchronous failed, or "".

@@ -112,9 +112,12 @@ class Lifecycle:
     """Tells whether a running node may take writes and answer reads, based on the state of its ledger."""
 
     def __init__(self, replica: ReplicatedLedger, protection: Protection, mode: BackupMode, host: HostPort) -> None:
-        self._raft, self._machine = replica.raft, replica.machine
-        self._fence, self._standby_follower = protection.fence, protection.standby_follower
-        self.mode, self._host = mode, host
+        self._raft = replica.raft
+        self._machine = replica.machine
+        self._fence = protection.fence
+        self._standby_follower = protection.standby_follower
+        self.mode = mode
+        self._host = host
 
     @property
     def state(self) -> LedgerState:
@@ -207,7 +210,9 @@ class Lifecycle:
         return follower is not None and (is_empty or not self._machine.epoch.is_open) and follower.info is not None
 
     def _collect_facts(self, *, is_empty: bool) -> LedgerFacts:
-        raft, fence, epoch = self._raft, self._fence, self._machine.epoch
+        raft = self._raft
+        fence = self._fence
+        epoch = self._machine.epoch
         is_leader = raft.role == "leader"
         if fence is None or epoch.is_copy:
             is_confirmed = True

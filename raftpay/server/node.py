@@ -97,10 +97,13 @@ class Node:
         `opened` holds the resources that `close` must release. The node owns
         them once this constructor has succeeded.
         """
-        self.config, self.name = config, name
+        self.config = config
+        self.name = name
         self.node_config = config.node(name)
-        self.replica, self.raft, self.tls = replica, replica.raft, replica.raft.options.tls
-        self.data_watch, self.rejoining = parts.data_watch, parts.rejoining
+        self.replica = replica
+        self.raft, self.tls = replica.raft, replica.raft.options.tls
+        self.data_watch = parts.data_watch
+        self.rejoining = parts.rejoining
         self._memory_free_bytes = parts.memory_free_bytes
         self.shipping: LogShipper | None = None
         self.tail: TailShipper | None = None
@@ -118,7 +121,8 @@ class Node:
             from raftpay.failover import fence, takeover, target_probe  # noqa: PLC0415 - slow to load
 
             place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
-            self.shipping, self.takeover = log_shipper.LogShipper(place, name), takeover.Takeover(place)
+            self.shipping = log_shipper.LogShipper(place, name)
+            self.takeover = takeover.Takeover(place)
             self.tail = tail_shipper.TailShipper(place, self.shipping)
             self.fence = fence.fence_for(place, self.shipping, self.tail)
             self.probe = target_probe.TargetProbe(place, self.shipping, self.tail, self.fence)
@@ -173,7 +177,8 @@ class Node:
         Raises ConfigError (a port is taken) and StorageError (the data directory belongs to another node, is in use or
         is corrupt), after closing everything that was opened.
         """
-        node_config, options = config.node(name), _raft_options(config, name)
+        node_config = config.node(name)
+        options = _raft_options(config, name)
         with ExitStack() as opened:
             directory = DataDirectory.open(node_config.data, cluster_id=config.cluster_id, node_name=name)
             opened.callback(directory.close)
@@ -355,7 +360,8 @@ def _make_rejoin(replica: Replica, config: ClusterConfig, name: str) -> "NodeRej
 
 
 def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOptions:
-    journal, snapshot = config.journal, config.snapshot
+    journal = config.journal
+    snapshot = config.snapshot
     return ReplicaOptions(
         journal=JournalOptions(
             segment_bytes=journal.segment_bytes,

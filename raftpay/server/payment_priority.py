@@ -46,11 +46,13 @@ class PaymentPriority:
     """
 
     def __init__(self, last_index: Callable[[], int]) -> None:
-        self._last_index, self._loop = last_index, asyncio.get_running_loop()
+        self._last_index = last_index
+        self._loop = asyncio.get_running_loop()
         # Slices are timed with this clock, because that of uvloop counts whole milliseconds.
         self.now_s = time.monotonic if type(self._loop).__module__.startswith("uvloop") else self._loop.time
         # The newest index that was seen, and when it was first seen.
-        self._index, self._grown_s = last_index(), float("-inf")
+        self._index = last_index()
+        self._grown_s = float("-inf")
         # The time at which each resting connection may go on, and the latest such time for each caller.
         self._connections: dict[CallerConnection, float] = {}
         self._callers: dict[str, float] = {}
@@ -68,7 +70,8 @@ class PaymentPriority:
     def _has_grown_within(self, seconds: float) -> bool:
         now_s = self._loop.time()
         if (index := self._last_index()) != self._index:
-            self._index, self._grown_s = index, now_s
+            self._index = index
+            self._grown_s = now_s
         return now_s - self._grown_s < seconds
 
     @property
@@ -83,12 +86,15 @@ class PaymentPriority:
     def note_write(self, call: Call, *, is_small: bool) -> None:
         """Record that a write has been decoded and checked."""
         if call.size_bytes > HUGE_BYTES:
-            self._awaited, self._payment, self._takes_payment = call if self.has_payers else None, None, True
+            self._awaited = call if self.has_payers else None
+            self._payment = None
+            self._takes_payment = True
         elif is_small:
             self._paid_s = self._loop.time()
             self._look_at_awaited(self._paid_s)
             if self._takes_payment and self._paid_s < self._huge_from_s:
-                self._payment, self._takes_payment = call, self._awaited is not None
+                self._payment = call
+                self._takes_payment = self._awaited is not None
 
     def _look_at_awaited(self, now_s: float) -> None:
         if self._awaited is not None:
@@ -101,7 +107,8 @@ class PaymentPriority:
             return self.rest_s(connection)
         if self._awaited is None and self._payment is not None:
             self._awaited = self._payment if self._payment.is_open else None
-            self._payment, self._takes_payment = None, False
+            self._payment = None
+            self._takes_payment = False
         self._look_at_awaited(now_s := self._loop.time())
         return max(self.rest_s(connection), self._huge_from_s - now_s)
 

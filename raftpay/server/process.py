@@ -238,7 +238,8 @@ async def _serve(
     """
     assert node.data_watch is not None
     notify_systemd_started(asyncio.get_running_loop())
-    failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
+    failure = node.raft.failure
+    failed = asyncio.create_task(node.wait_failed(), name="wait for a failure")
     ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # The type is Any because the results differ.
     await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
     failed.cancel()

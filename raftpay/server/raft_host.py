@@ -21,8 +21,12 @@ class ServerRaftHost:
         lifecycle: Lifecycle,
         group_commit: GroupCommit,
     ) -> None:
-        self._replica, self._fence, self._lifecycle, self._group_commit = replica, fence, lifecycle, group_commit
-        self._machine, self._tail = replica.machine, tail
+        self._replica = replica
+        self._fence = fence
+        self._lifecycle = lifecycle
+        self._group_commit = group_commit
+        self._machine = replica.machine
+        self._tail = tail
         self._probe = probe
 
     def is_fenced(self) -> bool:

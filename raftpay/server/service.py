@@ -107,9 +107,13 @@ class Service:
     def __init__(
         self, config: ClusterConfig, name: str, replica: Replica, protection: Protection, host: HostPort
     ) -> None:
-        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
-        raft, self._machine = replica.raft, replica.machine
-        self._host, self._fetcher = host, replica.fetcher
+        self._config = config
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        raft = replica.raft
+        self._machine = replica.machine
+        self._host = host
+        self._fetcher = replica.fetcher
         self._traffic = raft.health.clients
         mode = BackupMode(config.backup, replica, protection)
         self._quick = CompiledReplies(replica.ledger, replica.archive) if replica.archive.is_compiled else None
@@ -125,7 +129,8 @@ class Service:
         )
         # One check of the ledger's state serves all queries that arrive in an iteration of the event loop, and one
         # serves all that run in a slice of time. These say whether the first has passed, and when the second did.
-        self._are_reads_admitted, self._checked_slice = False, -1
+        self._are_reads_admitted = False
+        self._checked_slice = -1
         self._cursor_epoch = CursorEpoch(replica).current
         answer_changes = partial(self._submit_query, changes_page)
         self.change_waiters = ChangeWaiters(replica, config.limits, self._cursor_epoch, answer_changes)
@@ -147,7 +152,8 @@ class Service:
         `read` decodes the request and may raise ProtocolError. It is called as late as possible, so that a follower
         does not decode a batch that it cannot accept.
         """
-        access, entry = self._ledger.access, HANDLERS[operation]
+        access = self._ledger.access
+        entry = HANDLERS[operation]
         caller = self.tokens.current(call.caller) if access else call.caller
         if operation not in caller.operations:
             role = f"may not call {operation.name}: that requires the role {operation.role.value}"
@@ -281,7 +287,8 @@ class Service:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
         epoch = self._cursor_epoch()
-        lineage, size_bytes = epoch.lineage, self._config.limits.message_bytes_max
+        lineage = epoch.lineage
+        size_bytes = self._config.limits.message_bytes_max
         context = QueryContext(
             self._raft.applied_index,
             epoch,

@@ -42,9 +42,14 @@ class SynchronousBackupOperations:
         *,
         protection: Protection,
     ) -> None:
-        self._config, self._raft, self._machine = config, replica.raft, replica.machine
-        self._mode, self._group_commit, self._reads = mode, group_commit, reads
-        self._fence, self._tail = protection.fence, protection.tail
+        self._config = config
+        self._raft = replica.raft
+        self._machine = replica.machine
+        self._mode = mode
+        self._group_commit = group_commit
+        self._reads = reads
+        self._fence = protection.fence
+        self._tail = protection.tail
         self._beginning: asyncio.Task[None] | None = None
         # The `wait_for_backup` calls that `_answer_waiting` will handle next, and the task that runs it.
         self._waiting: list[Call] = []
@@ -113,7 +118,9 @@ class SynchronousBackupOperations:
         while self._waiting:
             # The upload and the checks that follow it take as many requests as two synchronous payments.
             timeout_s = self._config.limits.request_timeout_s + (2 * self._tail.usual_wait_s if self._tail else 0.0)
-            calls, self._waiting, index, problem = self._waiting, [], self._raft.applied_index, ""
+            calls = self._waiting
+            self._waiting, index = [], self._raft.applied_index
+            problem = ""
             try:
                 async with asyncio.timeout(timeout_s):
                     await fence.wait_until_backed_up(index)

@@ -27,15 +27,21 @@ _POLL_S: Final = 0.01
 class _Transport(asyncio.Transport):
     """Carries a client's requests to the in-memory ledger, which in turn sees this object as an RpcConnection."""
 
-    caller, in_flight, sent_several, is_full = LOCAL, 0, False, False
+    caller = LOCAL
+    in_flight = 0
+    sent_several = False
+    is_full = False
     is_lost = False
 
     def __init__(self, ledger: InMemoryLedger, connection: Connection) -> None:
         super().__init__()
         self.lineage: int | None = None
         self.last_write: Call | None = None
-        self._ledger, self._connection = ledger, connection
-        self._loop, self._decoder, self._is_closing = asyncio.get_running_loop(), RpcDecoder(), False
+        self._ledger = ledger
+        self._connection = connection
+        self._loop = asyncio.get_running_loop()
+        self._decoder = RpcDecoder()
+        self._is_closing = False
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         for request in self._decoder.feed(bytes(data)):

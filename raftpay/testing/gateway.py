@@ -47,7 +47,8 @@ class GatewayServer:
             opened.callback(self._loop.call_soon_threadsafe, self._loop.stop)
             self._run(self._start())
             opened.callback(lambda: self._run(self._stop()))
-            self.url, self.addresses = self._cluster.gateway_url, self._cluster.addresses
+            self.url = self._cluster.gateway_url
+            self.addresses = self._cluster.addresses
             self.webhook_secret = webhook_secret(self._cluster.directory)
             self._opened = opened.pop_all()
         return self

@@ -50,7 +50,8 @@ class InMemoryLedger:
     """
 
     def __init__(self, *, now: datetime | None = None) -> None:
-        self._ledger, self._lock = Ledger(), real_lock()
+        self._ledger = Ledger()
+        self._lock = real_lock()
         # The ledger's clock is `_clock_ns() + _offset_ns`.
         self._clock_ns: Callable[[], int] = time.time_ns if now is None else lambda: 0
         self._offset_ns = 0 if now is None else to_nanoseconds(now)
@@ -120,7 +121,8 @@ class InMemoryLedger:
 
     def _write(self, call: Call, request: CheckedRequest, *, is_single: bool) -> None:
         # A part of a long list must not take effect after the part before it has failed.
-        earlier, call.connection.last_write = call.connection.last_write, call
+        earlier = call.connection.last_write
+        call.connection.last_write = call
         if request.after is not None and (earlier is None or earlier.message_id != request.after or earlier.is_refused):
             call.refuse(UNAVAILABLE, "the request that this one is to follow has failed")
             return

@@ -45,7 +45,8 @@ def encode_frame(payload: bytes | memoryview, flags: int = 0) -> bytes:
 def encode_frames(payload: bytes, priority: FramePriority) -> list[bytes]:
     if len(payload) <= PIECE_BYTES:
         return [encode_frame(payload, priority)]
-    view, starts = memoryview(payload), range(0, len(payload), PIECE_BYTES)
+    view = memoryview(payload)
+    starts = range(0, len(payload), PIECE_BYTES)
     return [
         encode_frame(view[start : start + PIECE_BYTES], priority | (_MORE if start < starts[-1] else 0))
         for start in starts
@@ -111,10 +112,12 @@ class FrameDecoder:
             self._buffer += data
             received = self._buffer
         payloads: list[bytes] = []
-        position, size = 0, len(received)
+        position = 0
+        size = len(received)
         while (start := position + HEADER_BYTES) <= size:
             word, crc = _HEADER.unpack_from(received, position)
-            flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
+            flags = word >> _FLAGS_SHIFT
+            length = word & _LENGTH
             begun = self._continued(flags, length)
             if start + length > size:
                 break

@@ -101,7 +101,8 @@ class LogThrottle:
         """Return and reset the count of unlogged events, or return 0 if no summary is due yet. Call this regularly."""
         if now_s < self._next_s:
             return 0
-        suppressed, self._suppressed = self._suppressed, 0
+        suppressed = self._suppressed
+        self._suppressed = 0
         self._next_s = now_s + LOG_EVERY_S if suppressed else self._next_s
         return suppressed
 
@@ -117,7 +118,8 @@ class ThrottledLog:
     """
 
     def __init__(self, logger: logging.Logger, message: str) -> None:
-        self._logger, self._message = logger, message
+        self._logger = logger
+        self._message = message
         self._sources: set[Hashable] = set()
         self._suppressed = 0
 
@@ -135,4 +137,5 @@ class ThrottledLog:
     def _end_period(self) -> None:
         if self._suppressed:
             log_line(self._logger, logging.WARNING, f"{self._message} again", count=self._suppressed)
-        self._sources, self._suppressed = set(), 0
+        self._sources = set()
+        self._suppressed = 0

@@ -52,7 +52,8 @@ class PartialBatch:
 
     def __init__(self, data: bytes, length: int) -> None:
         self._parts = [data]
-        self.received, self._length = len(data), length
+        self.received = len(data)
+        self._length = length
 
     def feed(self, data: bytes) -> tuple[bytes, bytes] | None:
         """Add received bytes. Return (the request, any bytes after it) once the request is complete, or else None."""
@@ -209,11 +210,13 @@ class RpcDecoder:
         try:
             self._borders.skip()
         except msgpack.OutOfData:
-            end, is_whole = len(self._buffer), False
+            end = len(self._buffer)
+            is_whole = False
         except (msgpack.UnpackException, ValueError, RecursionError) as error:
             raise ProtocolError(f"invalid msgpack: {type(error).__name__} {error}".rstrip()) from error
         else:
-            end, is_whole = self._borders.tell() - self._buffer_start, True
+            end = self._borders.tell() - self._buffer_start
+            is_whole = True
         if end - start > self.message_bytes_max:
             raise ProtocolError(
                 f"a message is longer than {self.message_bytes_max} bytes: send fewer events or ids in one request"

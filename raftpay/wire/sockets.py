@@ -89,7 +89,8 @@ class Listener:
     """A listening socket, and the TLS handshakes that are in progress on it."""
 
     def __init__(self, server: asyncio.AbstractServer, handshakes: Handshakes | None) -> None:
-        self._server, self._handshakes = server, handshakes
+        self._server = server
+        self._handshakes = handshakes
 
     def close(self) -> None:
         """Stop accepting connections. Established connections stay open."""

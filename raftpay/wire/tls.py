@@ -148,7 +148,9 @@ class NodeTls:
     """
 
     def __init__(self, cluster_id: str, node: str, certificate: Path) -> None:
-        self._cluster_id, self._node, self._certificate = cluster_id, node, certificate
+        self._cluster_id = cluster_id
+        self._node = node
+        self._certificate = certificate
         # All contexts that connections may still use, including those from before a reload.
         self._contexts: WeakSet[TlsContext] = WeakSet()
         # The expiry time of each client's latest certificate. Only CA-signed names get in, so the size is bounded.
@@ -172,8 +174,10 @@ class NodeTls:
         # Use the latest expiry among the trusted CAs. There are two of them while a CA is being replaced.
         authorities = max(ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in dialling.get_ca_certs())
         self.expires_s = min(ssl.cert_time_to_seconds(own["notAfter"]), authorities)
-        self._dialling, self.accepting_peers = dialling, peers
-        self.accepting_clients, self.accepting_tokens = clients, tokens
+        self._dialling = dialling
+        self.accepting_peers = peers
+        self.accepting_clients = clients
+        self.accepting_tokens = tokens
         self._contexts.update((dialling, peers, clients, tokens))
         trusted = set(clients.get_ca_certs(binary_form=True))
         self.cas_fingerprint = hashlib.sha256(b"".join(sorted(trusted))).hexdigest()
@@ -206,7 +210,8 @@ class NodeTls:
 
     def name_mismatch(self, certificate: dict[str, Any] | None, node: str) -> str:
         """Return why this certificate does not belong to the named node, or "" if it does."""
-        expected, names = node_name(self._cluster_id, node), names_in(certificate)
+        expected = node_name(self._cluster_id, node)
+        names = names_in(certificate)
         return "" if expected in names else f"the caller claims to be {node}, its certificate is for {names}"
 
     def _test_handshake(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:

@@ -76,15 +76,19 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         server_name: str | None = None,
     ) -> None:
         super().__init__()
-        self._make_protocol, self._on_handshake_done, self._on_step = make_protocol, on_handshake_done, on_step
-        self._context, self._server_name = context, server_name
+        self._make_protocol = make_protocol
+        self._on_handshake_done = on_handshake_done
+        self._on_step = on_step
+        self._context = context
+        self._server_name = server_name
         context.connections.add(self)
         self._is_dialled = server_name is not None
         # False until `continue_handshake` is first called. Until then the connection costs little memory and no CPU.
         self.has_begun = False
         # The first bytes from the client, which are collected until they form a whole TLS record.
         self._first = b""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls: ssl.SSLObject
         # The other side's certificate. It is saved because `getpeercert` can fail later, during a TLS key update.
         self._certificate: dict[str, Any] | None = None
@@ -146,7 +150,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         # Drop the reference to the protocol. The cycle would keep this connection in memory until a garbage collection.
-        protocol, self._protocol = self._protocol, None
+        protocol = self._protocol
+        self._protocol = None
         if protocol is not None:
             protocol.connection_lost(self._error or exc)
         else:
@@ -167,7 +172,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         also waits for the server's next record, which is a session ticket on success and an alert on refusal.
         """
         if not self.has_begun:
-            self.has_begun, self._first = True, b""
+            self.has_begun = True
+            self._first = b""
             self._tls = self._context.wrap_bio(
                 self._incoming, self._outgoing, server_side=not self._is_dialled, server_hostname=self._server_name
             )
@@ -337,7 +343,9 @@ class Handshakes:
     def __init__(
         self, make_protocol: MakeProtocol, context: Callable[[], TlsContext], is_expected: IsExpected = lambda _: False
     ) -> None:
-        self._make_protocol, self._context, self._is_expected = make_protocol, context, is_expected
+        self._make_protocol = make_protocol
+        self._context = context
+        self._is_expected = is_expected
         self._loop = asyncio.get_running_loop()
         # The handshakes in progress, oldest first, each with its timeout timer.
         self._under_way: dict[TlsTransport, asyncio.TimerHandle] = {}

@@ -67,7 +67,8 @@ def ca(settings: CliSettings, replace: bool, drop_old: bool) -> int:
 @pass_settings
 def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
     """Create a certificate for each node NAME of the cluster.toml. It is tied to the node's name, not its address."""
-    config, folder = settings.cluster(), _tls(settings).folder
+    config = settings.cluster()
+    folder = _tls(settings).folder
     for name in names:
         config.node(name)
     written = [
@@ -185,7 +186,8 @@ def _days_left(one: CertificateFile) -> int:
 
 def _refresh_hosts(settings: CliSettings) -> None:
     """Update the certificates in the host folders that `raftpay init` made, so that none has outdated CAs."""
-    config, folder = settings.cluster(), _tls(settings).folder
+    config = settings.cluster()
+    folder = _tls(settings).folder
     hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
     changed = [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]
     # Find the gateway and relay folders that `raftpay init` made. Each has a file named `options`.

@@ -145,7 +145,8 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     """
     if data and not deep:
         raise click.UsageError("--data goes with --deep: it names the directories to read")
-    outcome, directories = None, {str(path): path for path in data}
+    outcome = None
+    directories = {str(path): path for path in data}
     if not data:
         view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
         outcome = check_ledgers(

@@ -91,7 +91,9 @@ def _advised(settings: CliSettings, diagnosis: Diagnosis) -> Diagnosis:
 
 def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], Diagnosis]]:
     """Yield the observed nodes and their diagnosis, at once and then every second."""
-    addresses, cluster_id, certificate = settings.named_addresses(), settings.cluster_id(), settings.certificate()
+    addresses = settings.named_addresses()
+    cluster_id = settings.cluster_id()
+    certificate = settings.certificate()
     timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
     nodes: list[ObservedNode] = []
     findings: list[Finding] = []
@@ -99,17 +101,16 @@ def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], D
     while True:
         if given and (live := live_addresses(given, certificate=certificate)):
             if all(node.address not in live for node in nodes):
-                nodes, findings = [], []
+                nodes = []
+                findings = []
             addresses = {address: address for address in live}
         view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
         nodes = observe(view, certificate, nodes)
         diagnosis = diagnose_cluster(nodes, time.time(), lasting=findings)
         yield nodes, diagnosis
         # Remember the addresses of all members, because the node that listed them may go down.
-        addresses, findings = (
-            addresses | {node.name: node.address for node in nodes if node.address},
-            diagnosis.findings,
-        )
+        addresses = addresses | {node.name: node.address for node in nodes if node.address}
+        findings = diagnosis.findings
         time.sleep(INTERVAL_S)
 
 

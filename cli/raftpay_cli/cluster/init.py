@@ -259,7 +259,9 @@ def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterCon
         raise click.UsageError("--relay and --webhook go together: give both")
     if given.allow_http and not given.webhook:
         raise click.UsageError("--allow-http is for a webhook: add --relay and --webhook")
-    known, roles, tokens = dict(nodes), {role.value: role for role in Role}, {}
+    known = dict(nodes)
+    roles = {role.value: role for role in Role}
+    tokens = {}
 
     def hosts_of(option: str, values: tuple[str, ...]) -> dict[str, str]:
         hosts = {}

@@ -142,7 +142,8 @@ def finish(settings: CliSettings, yes: bool) -> int:
             if not yes and not is_confirmed("Finish the upgrade?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
-            before, version = version, client.finish_upgrade()
+            before = version
+            version = client.finish_upgrade()
             # A leader on an older release reports success without changing the version, so compare the versions.
             if version == before:
                 raise Rejected(

@@ -99,13 +99,15 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
     from raftpay_cli.cluster.init import named_hosts  # noqa: PLC0415
 
     pods = try_load_site(settings.config_path().parent)
-    ports, successor = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics")), None
+    ports = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics"))
+    successor = None
     if new is not None:
         successor = ReplacementNode(*named_hosts({"--with": (new,)}, pods).popitem(), zone, ports)
     elif any(value is not None for value in (zone, *ports)):
         raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
     host = _make_host(settings, old, successor)
-    name, folder = host.node.name, os.path.relpath(host.folder)
+    name = host.node.name
+    folder = os.path.relpath(host.folder)
     message = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
     before = None if successor is None else host.update_own_file()
     if pods is not None:
@@ -140,7 +142,8 @@ def _update_manifests(settings: CliSettings, pods: "KubernetesSite", name: str) 
 def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | None") -> "NewHost":
     from raftpay.admin.cluster_files import NewHost  # noqa: PLC0415
 
-    config, view = settings.cluster(), settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    config = settings.cluster()
+    view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     deadline_s = time.monotonic() + settings.deadline_s
     while view.leader is None or view.members is None:
         if time.monotonic() > deadline_s:
@@ -150,7 +153,8 @@ def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | No
     if view.leader.shipping is not None and config.backup is None:
         raise ConfigError(f"{config.path} lacks the section [backup] that {view.leader.name} has: add it there first")
     host = NewHost(config, view.members.members, old, successor)
-    node, is_new = host.node, not host.folder.exists()
+    node = host.node
+    is_new = not host.folder.exists()
     host.write_folder()
     if not host.is_member:
         try:

@@ -84,7 +84,8 @@ def live(settings: CliSettings, name: str) -> int:
     except ConfigError:
         if not settings.given_addresses:
             raise
-        address, certificate = next(iter(settings.named_addresses())), settings.given_certificate
+        address = next(iter(settings.named_addresses()))
+        certificate = settings.given_certificate
     return _wait(settings, name, liveness_problem, address, certificate)
 
 

@@ -95,7 +95,8 @@ def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool
         async with _client(settings) as client:
             running = Relay(client, configured, file.parent, allows_copy=allow_copy)
             async with serving_metrics(metrics, running.followers) if metrics else contextlib.nullcontext():
-                task, loop = asyncio.create_task(running.run()), asyncio.get_running_loop()
+                task = asyncio.create_task(running.run())
+                loop = asyncio.get_running_loop()
                 loop.add_signal_handler(signal.SIGHUP, running.reload)
                 for number in (signal.SIGINT, signal.SIGTERM):
                     loop.add_signal_handler(number, task.cancel)

@@ -75,7 +75,8 @@ def serve(
     once the requests in progress are answered. It reloads --tls-cert and --tls-key when they change, and on SIGHUP.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    prefix, proxies = check_prefix(path_prefix), [*map(check_network, trusted_proxy)]
+    prefix = check_prefix(path_prefix)
+    proxies = [*map(check_network, trusted_proxy)]
     try:
         host, port = split_address(listen)
     except ValueError as error:

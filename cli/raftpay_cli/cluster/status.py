@@ -81,7 +81,9 @@ def _watch(settings: CliSettings) -> None:
 
 
 def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:
-    nodes, offsets, last = [], _clock_offsets(view), None
+    nodes = []
+    offsets = _clock_offsets(view)
+    last = None
     for node in view.nodes:
         place = {"address": node.address, "is_member": node.is_member}
         if node.status is None:
@@ -183,7 +185,8 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
         yield Text(f"Zones: {placed}", style="dim")
     if view.members is None or settings.given_addresses:
         return
-    in_file, members = set(settings.named_addresses()), set(view.member_addresses)
+    in_file = set(settings.named_addresses())
+    members = set(view.member_addresses)
     if missing := members - in_file:
         yield Text(
             f"Not in {settings.config_path()}: {', '.join(sorted(missing))}. Its address is in the log", style="dim"

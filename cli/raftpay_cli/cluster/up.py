@@ -112,7 +112,8 @@ def up(
     from raftpay.local.relay import LocalRelay  # noqa: PLC0415
     from raftpay_lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
 
-    gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), DashboardTester(cluster)
+    gateway = LocalGateway(cluster, port=http_port, lineage=lineage)
+    tester = DashboardTester(cluster)
     relay = LocalRelay(cluster, webhook, say=say)
 
     def on_ready(leader: str) -> None:

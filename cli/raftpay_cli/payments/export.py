@@ -80,7 +80,8 @@ def export(
     if url is None and (identity is not None or founding is not None):
         raise click.UsageError("--identity and --founding are for a backup: add --from")
     until_ns = TIME_MAX + 1 if until is None else parse_period_end(until, "'--until'")
-    warnings, is_current = list[str](), False
+    warnings = list[str]()
+    is_current = False
     if url is not None:
         opening = _backup(settings, url, identity, founding)
     elif data is not None:
@@ -99,7 +100,8 @@ def export(
             say("This is a test copy: payments that were made in it are not real.")
         done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
         warnings.append(source.doubt)
-    is_short, notes = done.until_ns < until_ns, list[str]()
+    is_short = done.until_ns < until_ns
+    notes = list[str]()
     if done.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
     if until is not None and is_short:
@@ -123,7 +125,8 @@ def _backup(
     settings: CliSettings, url: str, identity: Path | None, founding: str | None
 ) -> AbstractContextManager[ExportSource]:
     """Open the backup at `url` for export. If several clusters back up there, --config or --founding must pick one."""
-    backups, bootstrap_id = open_backups(url, identity), None if founding is None else parse_bootstrap_id(founding)
+    backups = open_backups(url, identity)
+    bootstrap_id = None if founding is None else parse_bootstrap_id(founding)
     histories = backups.histories(is_whole=False)
     ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})
     if not ids:

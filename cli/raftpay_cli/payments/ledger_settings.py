@@ -103,7 +103,8 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
     Needs the role controller.
     """
     with as_usage_errors(day="DAY"):
-        through, again = day_of(day, "day"), None if confirm is None else day_of(confirm, "confirm")
+        through = day_of(day, "day")
+        again = None if confirm is None else day_of(confirm, "confirm")
     with open_client(settings, follows_switch=True) as client:
         lock = client.period()
         if (closed := lock.closed_through) and through <= closed:

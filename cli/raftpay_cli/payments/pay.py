@@ -231,7 +231,8 @@ def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, A
         )
         return ExitCode.REFUSED if summary.rejected else ExitCode.OK
     run = asyncio.run(_run(options))
-    options, summary = run.options, run.summary
+    options = run.options
+    summary = run.summary
     in_ledger = summary.created + summary.exists
     message = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
     if summary.ending == "done_before":

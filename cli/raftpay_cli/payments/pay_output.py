@@ -44,7 +44,8 @@ class ProgressDisplay:
     """Shows the progress and notices of `raftpay pay` on stderr: in `bar`, or as plain lines if `bar` is None."""
 
     def __init__(self, name: str, bar: Progress | None) -> None:
-        self._name, self._bar = name, bar
+        self._name = name
+        self._bar = bar
         self._task = None if bar is None else bar.add_task(name, total=None, summary="")
         self._lines = self._rejected = 0
         self._printed_at = time.monotonic()

@@ -134,7 +134,11 @@ def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> I
 
 # The column widths of a text statement. A longer value pushes the following columns to the right.
 _NUMBER: Final = 15
-_TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
+_TIME = 19
+_ID = 36
+_ACCOUNT = 20
+_KIND = 8
+_CODE = 5
 
 
 @click.command(cls=CliCommand)
@@ -170,7 +174,8 @@ def statement(
         account = client.lookup_accounts([account_id])[0]
         if account is None:
             return report_not_found("account", account_id, settings)
-        lock, now_ns = client.period(), 0
+        lock = client.period()
+        now_ns = 0
         if by == "value":
             with as_usage_errors():
                 time_range = Period.by_value(begin, end, lock.offset_minutes)
@@ -179,7 +184,8 @@ def statement(
         if form == "camt.053":
             # Read the statement's timestamp before its balances, so that they include everything up to that time.
             now_ns = client.clock().time
-        found, finality = Statement(client, account, time_range), statement_finality(lock, time_range)
+        found = Statement(client, account, time_range)
+        finality = statement_finality(lock, time_range)
         if settings.is_json:
             _write_json(found, time_range, finality)
         elif form == "text":
@@ -269,7 +275,8 @@ def _balances(record: BalanceRecord) -> dict[str, Any]:
 
 
 def _write_text(found: Statement, time_range: Period) -> None:
-    account, currency = found.account, found.account.currency
+    account = found.account
+    currency = found.account.currency
     begin = format_time_s(time_range.first) if time_range.first else "its opening"
     if _end(time_range):
         end = f"before {format_time_s(time_range.last + 1)}"
@@ -277,7 +284,8 @@ def _write_text(found: Statement, time_range: Period) -> None:
         end = f"now, last changed {format_time_s(found.closing.timestamp)}"
     else:
         end = f"its last change, {format_time_s(found.closing.timestamp)}"
-    span, when = f"from {begin} to {end}, UTC", "time (UTC)"
+    span = f"from {begin} to {end}, UTC"
+    when = "time (UTC)"
     if time_range.days:
         span = f"by value date, from {time_range.days[0] or 'the first'} through {time_range.days[1] or 'today'}"
         when = "value date"
@@ -292,11 +300,14 @@ def _write_text(found: Statement, time_range: Period) -> None:
 
 
 def _line_text(line: StatementLine, time_range: Period) -> str:
-    transfer, currency = line.transfer, line.transfer.currency
+    transfer = line.transfer
+    currency = line.transfer.currency
     amount = format_amount(transfer.amount, currency)
     numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, format_amount(line.balance, currency))
-    kind, code = line.kind, str(transfer.code)
-    when, other = format_time_s(transfer.timestamp), f"(value date {transfer.value_date})"
+    kind = line.kind
+    code = str(transfer.code)
+    when = format_time_s(transfer.timestamp)
+    other = f"(value date {transfer.value_date})"
     if time_range.days:
         when, other = str(time_range.value_date(transfer)), f"(booked {when} UTC)"
     text = "  ".join(

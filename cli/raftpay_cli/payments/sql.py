@@ -95,10 +95,12 @@ def sql(
     """
     if is_csv and settings.is_json:
         raise click.UsageError("--json and --format csv cannot be combined")
-    leader, is_offline = None, sealed or data is not None
+    leader = None
+    is_offline = sealed or data is not None
     if data is None:
         view = settings.view(timeout_s=TIMEOUT_S)
-        data, leader = data_directory(view, settings.data_directories(), node), view.leader
+        data = data_directory(view, settings.data_directories(), node)
+        leader = view.leader
     committed, released = (None, 0) if leader is None else (leader.commit_index, leader.applied_index)
     history = sealed_history(data) if sealed else known_history(data, committed, released_index=released)
     answer = run_sql(data.resolve(), history.manifests, query, history.recent, memory_bytes=memory_bytes)
@@ -160,7 +162,8 @@ def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:
 
 def _coverage(data: Path, history: KnownHistory) -> str:
     """Return a sentence that says which data the query has read, and up to what time."""
-    cuts, newer = history.manifests, history.recent_rows
+    cuts = history.manifests
+    newer = history.recent_rows
     if not cuts and not newer:
         return f"There are no transfers in {data} yet: the answer is for an empty history."
     sealed = f"{len(cuts)} segments, the first {cuts[-1].rows.last if cuts else 0:,} rows, and {newer:,} newer ones"

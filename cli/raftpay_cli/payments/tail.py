@@ -121,7 +121,8 @@ def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
     A loss counts even if `cursor` is older than the lost events, because an earlier run may have printed some of them.
     """
     numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
-    first, last = numbers.get(lineage_of(cursor), 0), numbers.get(lineage_of(page.cursor), 0)
+    first = numbers.get(lineage_of(cursor), 0)
+    last = numbers.get(lineage_of(page.cursor), 0)
     return page.losses[first:last] if try_position(cursor) else []
 
 
@@ -136,7 +137,8 @@ def _rewound(loss: Loss, *, is_json: bool) -> str:
 
 def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
     # The first request is not retried, so that a wrong address gives an error instead of an endless wait.
-    page, is_unreachable = read(after), False
+    page = read(after)
+    is_unreachable = False
     yield page
     while follow or not page.is_end:
         try:

@@ -216,7 +216,9 @@ def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty
     """
     if (file is None) == (line is None):
         raise click.UsageError("expected FILE or --line")
-    events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()
+    events = _events(file, line)
+    counts = Counter[str]()
+    refused = list[dict[str, Any]]()
     if not events and not allow_empty:
         raise ConfigError(
             f"{file or '--line'} is empty: expected a line of JSON for each transaction, transfer or account. Check "

@@ -138,7 +138,8 @@ def verify(settings: CliSettings, url: str, identity: Path | None, is_all: bool)
     Needs room for the ledger in the temporary folder ($TMPDIR). Exits with 1 if a cluster could not be restored, or a
     record in the backup is damaged.
     """
-    backups, verdicts = open_backups(url, identity), []
+    backups = open_backups(url, identity)
+    verdicts = []
     for history in _histories(backups, url, has_all_states=is_all):
         say(f"Rebuilding the ledger of {history.cluster_id} up to entry {history.end:,}")
         verdicts.append((history, _problem(backups, history, is_all=is_all)))
@@ -157,7 +158,8 @@ def status(settings: CliSettings, url: str, identity: Path | None) -> int:
 
     Exits with 1 if there is no backup, or if a part of the log is missing.
     """
-    backups, behind_s = open_backups(url, identity), _behind_s(settings)
+    backups = open_backups(url, identity)
+    behind_s = _behind_s(settings)
     found = [
         BackupHealth(
             cluster_id=history.cluster_id,
@@ -191,7 +193,8 @@ def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
         raise click.BadParameter(f"found {keep!r}, expected {DAYS_FORM}", param_hint="'--keep'")
     config = settings.cluster()
     backups = open_backups(url, None if config.backup is None else config.backup.key)
-    days, now_ns = int(keep[:-1]), time.time_ns()
+    days = int(keep[:-1])
+    now_ns = time.time_ns()
     count, size_bytes = expire_backups(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
     if not dry_run:
         settings.mark_done(f"{count:,} objects are removed.")

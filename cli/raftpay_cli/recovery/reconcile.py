@@ -165,7 +165,8 @@ def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
         undo = partial(
             _mistake_filter, now, args.mistakes, args.unaffected, is_suspect=bool(suspicion) and not args.no_mistake
         )
-        mistake_filter, now_ns = undo(), _present_ns(now.ledger)
+        mistake_filter = undo()
+        now_ns = _present_ns(now.ledger)
         is_unnamed = mistake_filter is not None and not mistake_filter.is_named
         if args.apply and is_unnamed:
             raise ConfigError(f"nothing was changed. {' '.join(_name_the_mistakes(suspicion, None))}")
@@ -299,8 +300,10 @@ def _stopped(path: Path, opened: ExitStack, identity: Path | None, backup_urls: 
     found = opened.enter_context(
         surviving_ledger(survey_disks([path]), _SIZES, identity=identity, backup_urls=backup_urls)
     )
-    replica, epoch = found.replica, found.replica.machine.epoch
-    ancestors, losses = [one.origin_id for one in epoch.line[1:]], losses_of(epoch, replica.ledger.settings)
+    replica = found.replica
+    epoch = found.replica.machine.epoch
+    ancestors = [one.origin_id for one in epoch.line[1:]]
+    losses = losses_of(epoch, replica.ledger.settings)
     ancestry = Ancestry(found.cluster_id, found.bootstrap_id, ancestors, epoch, losses)
     return _Recovered(replica.ledger, ancestry, read_restore_point(replica.disk))
 
@@ -354,7 +357,8 @@ def _name_the_mistakes(suspicion: str, files: ReportFiles | None) -> Iterator[st
 @contextmanager
 def _open_old_ledger(args: _ReconcileArgs, now: Ancestry, backup_urls: list[str]) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger from before the recovery, from the data directories or the backup that --old names."""
-    olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
+    olds = args.olds
+    bootstrap_id = now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
     if not any("://" in old for old in olds):
         with old_ledger_in(
             [Path(old) for old in olds],

@@ -66,7 +66,8 @@ def apply(
     scope: Scope,
     kept: IO[bytes],
 ) -> int:
-    status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
+    status = client.status()
+    make = partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
     end = client.changes_page("end").cursor if status.epoch.is_open else ""
     plan = rest = summarize_plan(_counted("Planned", spool_plan(kept, make())), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
@@ -197,7 +198,8 @@ def _listed(title: str, items: Sequence[PlanItem]) -> Iterator[Table | str]:
 def _describe(item: PlanItem) -> str:
     if not item.records:
         return item.what or "a new account"
-    first, more = item.records[0], f", and {len(item.records) - 1:,} more" if item.records[1:] else ""
+    first = item.records[0]
+    more = f", and {len(item.records) - 1:,} more" if item.records[1:] else ""
     return f"{format_money(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
 
 

@@ -141,7 +141,8 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     while any node of the old cluster answers, if the old disks have changed since the plan was made, or if the backup
     may have payments that the disks lack.
     """
-    planned, config = read_plan(file), settings.cluster()
+    planned = read_plan(file)
+    config = settings.cluster()
     if settings.given_addresses:
         check_none_runs(settings.named_addresses())
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
@@ -155,7 +156,8 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     for check in obstacles(checks):
         if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
-    found, override = planned.found, "" if ignore_backup else "--ignore-backup"
+    found = planned.found
+    override = "" if ignore_backup else "--ignore-backup"
     for check in checks:
         # Ignore a target that cannot be opened. Without --ignore-backup, the check above has refused it already.
         with suppress(ConfigError):

@@ -147,7 +147,8 @@ def restore(settings: CliSettings, /, **options: Any) -> int:  # The type is Any
     raftpay restore --from file:///mnt/backup/raftpay --to-time 2026-01-31T12:00:00Z
     """
     args = _RestoreArgs(**options)
-    backups, into = open_backups(args.url, args.identity), args.into
+    backups = open_backups(args.url, args.identity)
+    into = args.into
     text = "" if into is None else _local_file(settings, backups, into)
     config = settings.cluster() if into is None else parse(text, into.absolute() / CONFIG_NAME)
     host = None
@@ -213,7 +214,8 @@ def _rebuilding(
 ) -> AbstractContextManager[RebuiltLedger]:
     """Return a context that yields the ledger at the point that the options name."""
     node = next(iter(config.nodes.values())) if host is None else host.node
-    scratch, ticket = None if args.dry_run else scratch_folder(node.data), args.ticket
+    scratch = None if args.dry_run else scratch_folder(node.data)
+    ticket = args.ticket
     lazy = LazyRestore(args.url, say) if args.is_lazy else None
     if ticket is not None:
         index = ticket.index

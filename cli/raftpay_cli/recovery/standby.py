@@ -60,7 +60,8 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
     site = SiteRejoin(settings.cluster(), settings.certificate(), max(settings.deadline_s, _REJOIN_DEADLINE_S_MIN))
     states = site.look(say)
     if has_rejoined(states):
-        code, message = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
+        code = ExitCode.DONE_BEFORE
+        message = "This is the standby of the live ledger already; nothing was changed."
     else:
         states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say, is_lazy=is_lazy)
         code = settings.mark_done("This cluster is the standby of the live ledger.")

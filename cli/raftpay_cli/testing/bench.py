@@ -232,8 +232,10 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
     A difference counts as noise if the variation within the two runs explains it. A machine's speed also varies between
     runs. So before you believe a small difference, run the first benchmark twice and compare those two results.
     """
-    old, new = read_result(before), read_result(after)
-    found, others = list(differences(old, new)), list(other_settings(old, new))
+    old = read_result(before)
+    new = read_result(after)
+    found = list(differences(old, new))
+    others = list(other_settings(old, new))
     value = {
         "differences": [{**msgspec.to_builtins(one), "is_real": one.is_real} for one in found],
         "other_settings": others,
@@ -244,7 +246,8 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
 
 def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
     """Return a list with the HTTP variant of the load, or an empty list if no usable gateway is known."""
-    url, certificate = given or "", settings.certificate()
+    url = given or ""
+    certificate = settings.certificate()
     if given is None and settings.cluster_id() is not None:
         with suppress(OSError):
             url = settings.config_path().with_name("gateway.url").read_text().strip()

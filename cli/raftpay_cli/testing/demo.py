@@ -182,9 +182,11 @@ def _time_line(result: DemoResult) -> Table:
 
 
 def _figures(result: DemoResult) -> Table:
-    rates, latency = result.payments_per_s, result.batch_latency
+    rates = result.payments_per_s
+    latency = result.batch_latency
     made = table("figure", "value", right=["value"], title="Figures, as the payer saw them")
-    gap, silence = result.longest_gap, result.failover.silence
+    gap = result.longest_gap
+    silence = result.failover.silence
     where = "" if gap is None else f", at {gap.start_s:.2f} s"
     made.add_row(f"longest gap between acknowledgements{where}", Text(_ms(result.longest_gap_ms), style="bold"))
     made.add_row("gap around the kill", _ms(None if silence is None else silence.length_s * 1000))

@@ -237,9 +237,11 @@ def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> 
     if not live:
         drill_log.step = payments
         return _run(settings, drill_log, out, lambda folder: drill_new_node(folder, drill_log, say))
-    config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
+    config = settings.cluster()
+    view = settings.view(timeout_s=TIMEOUT_S)
     machines = live_machines(config, view, settings.certificate(), say)
-    drill_log.cluster_id, drill_log.nodes = config.cluster_id, len(machines.addresses)
+    drill_log.cluster_id = config.cluster_id
+    drill_log.nodes = len(machines.addresses)
     return _run(settings, drill_log, out, lambda _folder: drill_live_node(machines, drill_log, say))
 
 
@@ -377,11 +379,13 @@ def restore(
         scope = "All disks of a cluster are lost at once, and its ledger is restored from the backup"
         drill_log = DrillLog("restore", scope, step=payments)
         return _run(settings, drill_log, out, lambda folder: drill_restore(folder, drill_log, say))
-    config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
+    config = settings.cluster()
+    view = settings.view(timeout_s=TIMEOUT_S)
     if url is None and config.backup is None:
         raise ConfigError(f"{config.path} has no section [backup]: name the backup target with --from")
     source = url or (config.backup.target if config.backup else "")
-    backups, live_node = open_backups(source, identity), choose_live_node(view, settings.certificate())
+    backups = open_backups(source, identity)
+    live_node = choose_live_node(view, settings.certificate())
     scope = f"The backup is restored{' lazily' * lazy} beside the running cluster, as if that had been lost"
     drill_log = DrillLog("restore", scope, cluster_id=config.cluster_id, is_live=True, target=source)
     return _run(settings, drill_log, out, lambda at: drill_restore_live(live_node, backups, at, drill_log, lazy))
@@ -432,14 +436,19 @@ def switch(settings: CliSettings, payments: int, live: bool, first: Path | None,
         return _run(settings, drill_log, out, lambda folder: drill_new_switch(folder, drill_log, say))
     if first is None:
         raise click.UsageError("name both clusters: the standby with --config, the other with --first")
-    config, primary, view = settings.cluster(), load(first), settings.view(timeout_s=TIMEOUT_S)
-    certificate, standby = settings.certificate(), view.member_addresses
+    config = settings.cluster()
+    primary = load(first)
+    view = settings.view(timeout_s=TIMEOUT_S)
+    certificate = settings.certificate()
+    standby = view.member_addresses
     if config.standby is None:
         raise ConfigError(f"{config.path} has no section [standby]: name the standby with --config")
     bootstrap_id = check_follows(view, primary, certificate)
     where = ", ".join(primary.client_addresses)
     say(f"This ends cluster {primary.cluster_id} ({bootstrap_id:x}) at {where} permanently.")
-    drill_log.cluster_id, drill_log.nodes, drill_log.target = config.cluster_id, len(standby), config.standby.source
+    drill_log.cluster_id = config.cluster_id
+    drill_log.nodes = len(standby)
+    drill_log.target = config.standby.source
     addresses = [*primary.client_addresses, *standby.values()]
 
     def body(_folder: Path) -> None:
@@ -550,7 +559,8 @@ def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Pa
     The system of `drill system` gets a spare and an armed standby. It goes through rolling restarts, bulk payments,
     short partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
     """
-    number, times = random.randrange(10**6) if seed is None else seed, _times(given)
+    number = random.randrange(10**6) if seed is None else seed
+    times = _times(given)
     drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
     return _run(
         settings, drill_log, out, partial(drill_harmless, times, number, drill_log=drill_log, say=say, minutes=minutes)
@@ -576,7 +586,8 @@ def _past_drills_table(drills: Mapping[Path, PastDrill]) -> Table:
     shown = table("began (UTC)", "drill", "cluster", "", *numbers, "report", right=numbers, whole=["began (UTC)"])
     for path, one in drills.items():
         verdict = styled_word("ok") if one.is_good else Text("FAILED", style="bold red")
-        began, cluster = one.began_at[:19].replace("T", " "), one.cluster_id if one.is_live else "made for it"
+        began = one.began_at[:19].replace("T", " ")
+        cluster = one.cluster_id if one.is_live else "made for it"
         shown.add_row(began, one.drill, cluster, verdict, outage(one), lost_count(one), str(path.parent))
     return shown
 
@@ -596,7 +607,8 @@ def _run(settings: CliSettings, drill_log: DrillLog, out: Path | None, body: Cal
         if drill_log.is_live
         else "makes its own clusters and touches no other"
     )
-    drill_log.operator, drill_log.host = click.get_current_context().meta[_OPERATOR], socket.gethostname()
+    drill_log.operator = click.get_current_context().meta[_OPERATOR]
+    drill_log.host = socket.gethostname()
     say(f"{drill_log.scope}. This drill {where}.")
     with interrupted_by_signals():
         report, folder = run_drill(drill_log, _folder(settings, out), body)

@@ -58,7 +58,8 @@ def _send_order(settings: CliSettings, data: Path | None, order: ControlRequest)
 
 def _severity_option(flag: str, field: str, help_line: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
     """Return an option for the severity of a slowdown. If it is given without a value, a typical severity is used."""
-    usual, unit = getattr(USUAL, field), field.rpartition("_")[2].upper()
+    usual = getattr(USUAL, field)
+    unit = field.rpartition("_")[2].upper()
     help_line += f"  [without {unit}: {usual}]"
     return click.option(flag, field, type=float, is_flag=False, flag_value=usual, metavar=f"[{unit}]", help=help_line)
 

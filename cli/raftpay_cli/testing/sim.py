@@ -226,7 +226,8 @@ def _counted(counts: RunCounts) -> list[tuple[str, str]]:
 
 
 def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | Text | str]:
-    answered, least = tally.counts.answered, tally.answered_min
+    answered = tally.counts.answered
+    least = tally.answered_min
     yield key_value_table(
         [
             ("seeds", f"{tally.seeds:,}, {tally.seeds_per_minute:.0f} per minute and core"),
@@ -247,7 +248,8 @@ def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | 
         hits = [tally.faults.get(f"{kind} {role}", 0) for role in ROLES]
         shown.add_row(kind, *(f"{count:,}" for count in (*hits, sum(hits))))
     yield shown
-    unmet, count = _missed_pairs(tally, kinds), len(_pairs(kinds))
+    unmet = _missed_pairs(tally, kinds)
+    count = len(_pairs(kinds))
     named = f"; not {', '.join(unmet)}" if 0 < len(unmet) <= UNMET_NAMED_MAX else ""
     yield f"{count - len(unmet)} of {count} pairs of a fault and a role occurred{named}"
     for failure in tally.failures:

@@ -135,7 +135,8 @@ def _problem_frame(found: Problem) -> bytes:
 
 
 async def _frames(call: ApiCall, events: EncodedPage, *, internal: bool) -> bytes:
-    changes, bodies = events.changes, events.bodies
+    changes = events.changes
+    bodies = events.bodies
     if not internal and len(changes := without_internal(changes)) < len(bodies):
         bodies = await call.feeds.encoder.encode(call.client, changes)
     pairs = zip(changes, bodies, strict=True)

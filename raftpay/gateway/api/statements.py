@@ -77,14 +77,20 @@ async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
     """
     if query.by == "value" and query.newest_first:
         raise problem("field", "newest_first: a statement by value date begins with the oldest", field="newest_first")
-    (period, finality), position = await _period(call, query), ""
+    (period, finality) = await _period(call, query)
+    position = ""
     account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     if not query.cursor:
         whole = await statement.AsyncStatement.open(call.client, account, period)
-        end, opening, closing = whole.closing.timestamp, whole.opening.balance, whole.closing.balance
-        balance, cursor, position = closing if query.newest_first else opening, "", whole.position
+        end = whole.closing.timestamp
+        opening = whole.opening.balance
+        closing = whole.closing.balance
+        balance = closing if query.newest_first else opening
+        cursor = ""
+        position = whole.position
     elif parts := _CURSOR.fullmatch(query.cursor):
-        (end, opening, closing, balance), cursor = map(int, parts.groups()[:4]), parts[5]
+        (end, opening, closing, balance) = map(int, parts.groups()[:4])
+        cursor = parts[5]
     else:
         raise problem("field", "cursor: expected the `next` of the previous page", field="cursor")
     if period.days:
@@ -93,10 +99,12 @@ async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
         page = await call.client.account_transfers(
             AccountQuery(call.id, period.first, end, limit=query.limit, newest_first=query.newest_first, cursor=cursor)
         )
-    lines, units = [], await units_for(call.client, [account.currency])
+    lines = []
+    units = await units_for(call.client, [account.currency])
     for line in statement.lines_of(call.id, page, balance, newest_first=query.newest_first):
         balance += -line.change if query.newest_first else line.change
-        view, day = TransferView.of(line.transfer, units), period.value_date(line.transfer)
+        view = TransferView.of(line.transfer, units)
+        day = period.value_date(line.transfer)
         lines.append(
             StatementLine("debit" if line.is_debit else "credit", line.counterparty, str(line.balance), view, day)
         )

@@ -38,7 +38,8 @@ async def get_story(call: ApiCall) -> Story:
     except Rejected as error:
         if error.code != "unsupported":
             raise
-        records, is_complete = [one for one in await call.client.lookup_transfers([call.id]) if one], False
+        records = [one for one in await call.client.lookup_transfers([call.id]) if one]
+        is_complete = False
     if records:
         return Story(await views_of(call.client, TransferView.of, records), is_complete, None)
     (number,) = await call.client.lookup_refusals([call.id])

@@ -113,7 +113,8 @@ async def post_transaction(call: ApiCall, key: str, body: Capture) -> Transactio
 
     A token that is limited to some accounts captures only the legs that it can see.
     """
-    day, forced = body.value_date or None, "forced" in body.flags
+    day = body.value_date or None
+    forced = "forced" in body.flags
     outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
     return await _reply(call, Transaction(key), outcome)
 

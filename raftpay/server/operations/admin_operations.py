@@ -68,9 +68,13 @@ class AdminOperations:
         epoch_changer: EpochChanger,
         refusals: RefusalSender,
     ) -> None:
-        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
+        self._config = config
+        self._raft = replica.raft
+        self._ledger = replica.ledger
         self._machine = replica.machine
-        self._group_commit, self._epoch_changer, self._refusals = group_commit, epoch_changer, refusals
+        self._group_commit = group_commit
+        self._epoch_changer = epoch_changer
+        self._refusals = refusals
         # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
         self._changes: set[asyncio.Task[None]] = set()
         self._raft.lead_requests.hand_over = self._hand_over_for
@@ -114,7 +118,8 @@ class AdminOperations:
     # ---- access -----------------------------------------------------------------------------------------------------
 
     def add_access(self, call: Call, request: ExpiringAccess) -> None:
-        role, accounts = request.role.value, request.accounts
+        role = request.role.value
+        accounts = request.accounts
         if request.name == call.caller.name:
             # Refuse a token named like its granter, as its role would also restrict the granter's certificate.
             call.refuse(
@@ -343,7 +348,8 @@ class AutomationOperations:
     """Implements maintenance pauses, and writes the audit events for automatic replacements of voters."""
 
     def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
-        self._replica, self._group_commit = replica, group_commit
+        self._replica = replica
+        self._group_commit = group_commit
         replica.raft.health.on_second.append(self._log_next)
 
     def pause(self, call: Call, request: Pause) -> None:

@@ -20,8 +20,11 @@ from raftpay.server.writes.write_queue import QueuedWrite
 
 class EpochChanger:
     def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
-        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
-        self._group_commit, self._proposer = group_commit, group_commit.proposer
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        self._machine = replica.machine
+        self._group_commit = group_commit
+        self._proposer = group_commit.proposer
         # The Raft term in which this node has proposed the closing entry of a synchronous ledger, or 0.
         self._closing_term = 0
 

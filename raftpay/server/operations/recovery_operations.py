@@ -79,7 +79,9 @@ class LossOperations:
     """Implements the operations that an operator calls after a recovery that may have lost payments."""
 
     def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
-        self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
+        self._ledger = replica.ledger
+        self._machine = replica.machine
+        self._group_commit = group_commit
 
     def admit_writes(self, call: Call, _: Request) -> None:
         act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
@@ -166,12 +168,19 @@ class EpochOperations:
         *,
         protection: Protection,
     ) -> None:
-        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
-        self._replica, self._machine = replica, replica.machine
-        self._epoch_changer, self._reads, self._refusals = epoch_changer, reads, refusals
-        self._takeover, self._standby_follower = protection.takeover, protection.standby_follower
+        self._config = config
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        self._replica = replica
+        self._machine = replica.machine
+        self._epoch_changer = epoch_changer
+        self._reads = reads
+        self._refusals = refusals
+        self._takeover = protection.takeover
+        self._standby_follower = protection.standby_follower
         self._promoter = protection.promoter
-        self._rejoining, self._was_standby = protection.rejoining, protection.was_standby
+        self._rejoining = protection.rejoining
+        self._was_standby = protection.was_standby
         # This keeps running tasks alive: asyncio holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -186,7 +195,8 @@ class EpochOperations:
         epoch = self._machine.epoch
         try:
             self._check_may_open()
-            count, due = 0, list[str]()
+            count = 0
+            due = list[str]()
             if not epoch.is_open:
                 count, due = self._ledger.first_due(self._raft.time_ns(), _DUE_MAX)
         except (ClockError, NotLeaderError, ProtocolError) as error:
@@ -262,7 +272,8 @@ class EpochOperations:
 
     def open_automatically(self, evidence: str, admits: bool, is_complete: bool) -> None:
         """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason."""
-        epoch, after = self._machine.epoch, self._opened_epoch(is_complete=is_complete)
+        epoch = self._machine.epoch
+        after = self._opened_epoch(is_complete=is_complete)
         if epoch.is_open or epoch.successor:
             return
         acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
@@ -278,7 +289,8 @@ class EpochOperations:
         That is so if the old cluster's last entry names this successor, or if `is_complete`: its backup was synchronous
         in this very target, and a standby (`take_over`) or restore (`claim_ledger`) read all of it after its claim.
         """
-        epoch, own = self._machine.epoch, self._raft.bootstrap_id
+        epoch = self._machine.epoch
+        own = self._raft.bootstrap_id
         lineage = (
             epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
         )

@@ -57,7 +57,8 @@ class RelayTable:
     """Reads the stored state of relay endpoints. It works on any node."""
 
     def __init__(self, replica: ReplicatedLedger) -> None:
-        self._raft, self._ledger = replica.raft, replica.ledger
+        self._raft = replica.raft
+        self._ledger = replica.ledger
         self._machine = replica.machine
 
     def now(self) -> int:
@@ -91,7 +92,8 @@ class RelayTable:
 
     def endpoints(self) -> list[EndpointInfo]:
         """Return the state of all endpoints, except a revoked token's endpoint that another token now serves."""
-        records, access = self.records(), self._ledger.access
+        records = self.records()
+        access = self._ledger.access
         revoked = {one.owner for one in records.values() if one.owner in access and not access[one.owner].role}
         served = {(one.name, one.target) for one in records.values() if one.owner not in revoked}
         return [
@@ -101,7 +103,9 @@ class RelayTable:
         ]
 
     def _info(self, key: str, record: RelayRecord) -> EndpointInfo:
-        progress, changes, now = record.progress, self._ledger.changes, self.now()
+        progress = record.progress
+        changes = self._ledger.changes
+        now = self.now()
         lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
         may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
         since = progress.waiting_since or (record.time if lag_events and not may_send else now)
@@ -126,8 +130,11 @@ class RelayOperations:
     """Handles relays' reports and operators' orders by changing the stored endpoint state. It runs on the leader."""
 
     def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit, fence: FencePort | None) -> None:
-        self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
-        self._table, self._fence = RelayTable(replica), fence
+        self._replica = replica
+        self._ledger = replica.ledger
+        self._group_commit = group_commit
+        self._table = RelayTable(replica)
+        self._fence = fence
         # The relay positions that could not be stored in the ledger, by the caller's name and then by setting key.
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
@@ -137,7 +144,8 @@ class RelayOperations:
         arrived_s = time.monotonic()
         owner = call.caller.recorded_name
         key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))
-        found, former = self._table.get(key), self._table.get(former_key)
+        found = self._table.get(key)
+        former = self._table.get(former_key)
 
         def reply(*, is_kept: bool = True) -> RelayReply:
             record = self._table.get(key)
@@ -162,7 +170,8 @@ class RelayOperations:
             call.answer(reply())
         else:
             self._unstored.get(owner, {}).pop(key, None)
-            now, orders = self._table.now(), found.orders if found else RelayOrders()
+            now = self._table.now()
+            orders = found.orders if found else RelayOrders()
             new = RelayRecord(
                 owner,
                 request.name,
@@ -201,16 +210,19 @@ class RelayOperations:
 
     def steer(self, call: Call, request: SteerRelayRequest) -> None:
         key, record = self._find_endpoint(request.endpoint)
-        what, now = f"relay_{request.action} {_id(key)}", self._table.now()
+        what = f"relay_{request.action} {_id(key)}"
+        now = self._table.now()
         orders = replace(record.orders, time=max(now, record.orders.time + 1))
         if request.action == "skip":
-            what, orders = f"{what} {request.event}", replace(orders, skips=self._skips(record, request.event))
+            what = f"{what} {request.event}"
+            orders = replace(orders, skips=self._skips(record, request.event))
         elif request.action == "replay":
             if request.time > now:
                 raise ProtocolError(f"time: found {timestamp_of(request.time)}, expected a time in the past")
             is_due = orders.replay_time > record.progress.replayed
             since = min(request.time, orders.replay_from) if is_due else request.time
-            what, orders = f"{what} {timestamp_of(request.time)}", RelayOrders(orders.time, (), orders.time, since)
+            what = f"{what} {timestamp_of(request.time)}"
+            orders = RelayOrders(orders.time, (), orders.time, since)
         elif request.action == "forget" and record.is_held:
             raise ProtocolError(
                 f"endpoint: a relay serves {record.name}. Remove it from the relay's file, and restart the relay first"
@@ -232,7 +244,8 @@ class RelayOperations:
         return found[0]
 
     def _skips(self, record: RelayRecord, event: str) -> tuple[str, ...]:
-        passed, at = order_of(record.progress.cursor), try_position(event)
+        passed = order_of(record.progress.cursor)
+        at = try_position(event)
         lineages = self._replica.machine.epoch.lineages(self._replica.raft.bootstrap_id)
         is_ahead = at and self._ledger.changes.has(at) and lineages.cursor_at(at) == event and sum(at) > passed
         if not event or not (is_ahead or event == record.progress.event):

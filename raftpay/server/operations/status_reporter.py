@@ -46,10 +46,15 @@ class StatusReporter:
     def __init__(
         self, config: ClusterConfig, name: str, replica: Replica, protection: Protection, lifecycle: Lifecycle
     ) -> None:
-        self._config, self._name = config, name
-        self._raft, self._ledger, self._scrubber = replica.raft, replica.ledger, replica.scrubber
-        self._machine, self._protection = replica.machine, protection
-        self._replica, self._restored_to = replica, read_restore_point(replica.disk)
+        self._config = config
+        self._name = name
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        self._scrubber = replica.scrubber
+        self._machine = replica.machine
+        self._protection = protection
+        self._replica = replica
+        self._restored_to = read_restore_point(replica.disk)
         self._relays = RelayTable(replica)
         self._started = time.monotonic()
         self._lifecycle = lifecycle
@@ -60,7 +65,8 @@ class StatusReporter:
 
     def greet(self, call: Call, request: Greeting) -> None:
         call.connection.lineage = request.lineage
-        epoch, state = self._machine.epoch, self._lifecycle.state
+        epoch = self._machine.epoch
+        state = self._lifecycle.state
         # Report the ledger as open only if that is certain, because a client sticks to the first open ledger it finds.
         is_open = epoch.is_open and state is not LedgerState.LEADERLESS and not self._lifecycle.is_empty
         call.answer(
@@ -89,7 +95,8 @@ class StatusReporter:
 
     def following(self) -> FollowingInfo | None:
         """Return how this standby is following its primary, or None if this cluster is not a standby."""
-        following, promoter = self._protection.standby_follower, self._protection.promoter
+        following = self._protection.standby_follower
+        promoter = self._protection.promoter
         info = None if following is None else following.info
         return info if info is None or promoter is None else replace(info, arming=promoter.info)
 
@@ -104,7 +111,8 @@ class StatusReporter:
         """Return the cluster's members as this node knows them, with each one's replication state and health."""
         peers = {peer.name: peer for peer in self._raft.peers()}
         survey = HealthSurvey(self._raft.health.peers | {self._name: self._raft.health.own}, voters(self._raft.members))
-        found, history = [], self._raft.history
+        found = []
+        history = self._raft.history
         for name, member in sorted(self._raft.members.items()):
             peer = peers.get(name)
             found.append(
@@ -133,7 +141,8 @@ class StatusReporter:
         )
 
     def _expiring_clients(self) -> list[ExpiringClient]:
-        tls, access = self._raft.options.tls, self._ledger.access
+        tls = self._raft.options.tls
+        access = self._ledger.access
         return [
             ExpiringClient(name, left_s)
             for left_s, name in ([] if tls is None else tls.expiring_clients())
@@ -150,7 +159,9 @@ class StatusReporter:
         return replace(self._replica_status(refusal), connections=connections, is_refusing_connections=is_refusing)
 
     def _replica_status(self, refusal: str) -> NodeStatus:
-        raft, ledger, clocks = self._raft, self._ledger, self._raft.clock_offsets_ns()
+        raft = self._raft
+        ledger = self._ledger
+        clocks = self._raft.clock_offsets_ns()
         leader, tls, machine, state = raft.leader, raft.options.tls, self._machine, self._lifecycle.state
         return NodeStatus(
             name=self._name,

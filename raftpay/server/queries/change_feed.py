@@ -77,7 +77,8 @@ def changes_after(
 
     Raises Rejected for a bad cursor, or NotCommitted if another node may be able to answer.
     """
-    after, timed = request.after[:80], _SINCE.search(request.after)
+    after = request.after[:80]
+    timed = _SINCE.search(request.after)
     since = min(int(timed[1]), TIME_MAX) if timed else 0
     lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
     # Do not report the data loss of a restore until an operator opens the ledger, as the restore could be abandoned.
@@ -142,7 +143,8 @@ class ChangeWaiters:
         answer: Callable[[Call, ChangesRequest], None],
     ) -> None:
         self._cursor_epoch = cursor_epoch
-        self._replica, self._answer = replica, answer
+        self._replica = replica
+        self._answer = answer
         self._waiting_max = limits.queue_requests_max
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}

@@ -120,7 +120,10 @@ def _in(*fields: str) -> AccountsUsed:
 
 # Values for `uses`: the accounts that a caller limited to an account prefix must own to send the query. NO_ACCOUNT lets
 # any caller send it, which is right if the answer leaves out other callers' accounts.
-ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
+ALL_ACCOUNTS = None
+NO_ACCOUNT = _in()
+NAMED_ACCOUNT = _in("account_id")
+_QUERIED = _in("query.account_id")
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),

@@ -77,8 +77,11 @@ class LookupReply:
     """
 
     def __init__(self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int) -> None:
-        self._queries, self._ids, self._prefix = ledger.queries, ids, prefix
-        self._size_bytes, self._size_bytes_max = 0, size_bytes_max
+        self._queries = ledger.queries
+        self._ids = ids
+        self._prefix = prefix
+        self._size_bytes = 0
+        self._size_bytes_max = size_bytes_max
 
     def accounts(self) -> Slices[list[AccountRecord | None]]:
         """Read the accounts' details, and then all their balances without yielding, so that those are of one moment."""

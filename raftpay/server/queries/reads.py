@@ -71,8 +71,11 @@ class QueryScheduler:
     """
 
     def __init__(self, name: str, run_job: RunJob, priority: PaymentPriority) -> None:
-        self._name, self._run_job, self._priority = name, run_job, priority
-        self._loop, self._now_s = asyncio.get_running_loop(), priority.now_s
+        self._name = name
+        self._run_job = run_job
+        self._priority = priority
+        self._loop = asyncio.get_running_loop()
+        self._now_s = priority.now_s
         # The queries of each connection, in order of arrival.
         self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
         # For each caller, the connections whose next query can run. Callers and connections take turns in this order.
@@ -82,7 +85,8 @@ class QueryScheduler:
         # For each kind of long work, the queries that have left their connection's queue for it. Only the first runs.
         self._long: defaultdict[LongWork, deque[PendingQuery]] = defaultdict(deque)
         self._is_due = False
-        self.counts, self.sizes = FairShare(), FairShare()
+        self.counts = FairShare()
+        self.sizes = FairShare()
         # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
         self.interruption_count = 0
         self.slice_count = 0
@@ -165,7 +169,8 @@ class QueryScheduler:
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
                 self._make_ready(name, connection)
-            begun_s, now_s = now_s, self._now_s()
+            begun_s = now_s
+            now_s = self._now_s()
             self._priority.charge(connection, now_s - begun_s)
             if now_s >= end:
                 break
@@ -352,7 +357,9 @@ class LinearizableReads:
             self._start_round()
 
     def _try_admit(self, call: Call) -> bool:
-        name, counts, sizes = call.caller.name, self._scheduler.counts, self._scheduler.sizes
+        name = call.caller.name
+        counts = self._scheduler.counts
+        sizes = self._scheduler.sizes
         # Limit the waiting reads. A connection's only request gets twice the limit, so a flood cannot lock it out.
         if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):
             call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
@@ -364,7 +371,10 @@ class LinearizableReads:
         for pending in (self._round, self._timer):
             if pending is not None:
                 pending.cancel()
-        waiting, self._served, self._waiting, self._round = self._served + self._waiting, [], [], None
+        waiting = self._served + self._waiting
+        self._served = []
+        self._waiting = []
+        self._round = None
         for call in self._given_up(waiting):
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._scheduler.close()
@@ -398,7 +408,9 @@ class LinearizableReads:
         error = TimeoutError() if barrier.cancelled() else barrier.exception()
         if barrier is not self._round:
             return  # The node is stopping.
-        served, self._served, self._round = self._served, [], None
+        served = self._served
+        self._served = []
+        self._round = None
         self._is_lone_reader = len(served) == 1 and not self._waiting
         match error:
             case None:

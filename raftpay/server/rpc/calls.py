@@ -125,15 +125,20 @@ class CallProxy:
     def __init__(self, call: Call) -> None:
         self._call = call
         self.gives_up_s = call.gives_up_s
-        self.connection, self.caller, self.size_bytes = call.connection, call.caller, call.size_bytes
-        self.message_id, self.is_open, self.is_refused = call.message_id, True, False
+        self.connection = call.connection
+        self.caller = call.caller
+        self.size_bytes = call.size_bytes
+        self.message_id = call.message_id
+        self.is_open = True
+        self.is_refused = False
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         self.is_open = False
         self._call.answer(reply, size_bytes_max=size_bytes_max)
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        self.is_open, self.is_refused = False, True
+        self.is_open = False
+        self.is_refused = True
         self._call.refuse(code, message, leader=leader)
 
 

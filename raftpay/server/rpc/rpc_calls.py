@@ -60,10 +60,14 @@ class RpcCall:
         refused: Counter[str] | None = None,
         on_forbidden: Callable[[Caller, str], None] | None = None,
     ) -> None:
-        self._refused, self._on_forbidden = refused, on_forbidden
-        self.connection, self.caller = connection, connection.caller
-        self.message_id, self.size_bytes = message_id, size_bytes
-        self.is_open, self.is_refused = True, False
+        self._refused = refused
+        self._on_forbidden = on_forbidden
+        self.connection = connection
+        self.caller = connection.caller
+        self.message_id = message_id
+        self.size_bytes = size_bytes
+        self.is_open = True
+        self.is_refused = False
         self.gives_up_s = inf
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
@@ -103,7 +107,8 @@ def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
             begin_request(partial(_begin_repeat, begin), call, msgspec.structs.replace(request, method=method + rest))
             return
     if operation is None and (method := request.method.removesuffix(RECORDS_SUFFIX)) in RECORD_RETURNING_METHODS:
-        operation, call = OPERATIONS[method], RecordReturningCall(call)
+        operation = OPERATIONS[method]
+        call = RecordReturningCall(call)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
     elif check := BATCH_CHECKS.get(operation):

@@ -155,7 +155,8 @@ class _Connection(asyncio.Protocol):
             )
 
     def identify(self, caller: Caller) -> None:
-        was_unauthenticated, self.caller = self.caller is UNAUTHENTICATED, caller
+        was_unauthenticated = self.caller is UNAUTHENTICATED
+        self.caller = caller
         if was_unauthenticated:
             self._decoder.message_bytes_max = self._server.limits.message_bytes_max
             self._server.forget(self)
@@ -235,7 +236,9 @@ class _Connection(asyncio.Protocol):
 
     def _start_requests(self) -> None:
         """Start as many received requests as the limits allow, then pause or resume reading accordingly."""
-        turns, name, is_new = self._server.turns, self.caller.name, False
+        turns = self._server.turns
+        name = self.caller.name
+        is_new = False
         while not self._is_closing and (self._may_begin() if self._backlog else self._unread):
             if not turns.try_start(name, self._start_requests):
                 break
@@ -261,7 +264,8 @@ class _Connection(asyncio.Protocol):
 
     def _decode(self) -> bool:
         """Decode the received bytes into the backlog, and return whether they completed a message."""
-        data, self._unread = self._unread, b""
+        data = self._unread
+        self._unread = b""
         try:
             self._backlog += self._decoder.feed(data)
         except ProtocolError as error:
@@ -276,7 +280,8 @@ class _Connection(asyncio.Protocol):
         if message.method != _GREET:
             self._server.note_request(self)
         self.in_flight += 1
-        self._is_beginning, self._rests_until_s = True, None
+        self._is_beginning = True
+        self._rests_until_s = None
         call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
         method, _, left_ms = message.method.partition(TIME_LEFT)
         if left_ms.isdecimal():
@@ -324,7 +329,9 @@ class _Connection(asyncio.Protocol):
 
     def _take_piece(self) -> bytes | memoryview:
         """Remove and return up to _PIECE_BYTES of responses. The rest is written in the next loop iteration."""
-        taken, self._responses, size_bytes = self._responses, [], 0
+        taken = self._responses
+        self._responses = []
+        size_bytes = 0
         for place, response in enumerate(taken if self._responses_bytes > _PIECE_BYTES else ()):
             if len(response) > (room := _PIECE_BYTES - size_bytes):
                 whole = memoryview(response)
@@ -384,7 +391,8 @@ class RpcServer:
         lost_access: Callable[[Caller], str],
         priority: PaymentPriority,
     ) -> None:
-        self.limits, self.priority = limits, priority
+        self.limits = limits
+        self.priority = priority
         self.begin = begin
         self.refused: Counter[str] = Counter()
         self.loop = asyncio.get_running_loop()
@@ -395,8 +403,10 @@ class RpcServer:
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
         self.tls: NodeTls | None = None
-        self._access, self._lost_access = access, lost_access
-        self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
+        self._access = access
+        self._lost_access = lost_access
+        self.slow_clients = SlowClientGuard(limits)
+        self.turns = LoopTimeBudget(self.loop)
         # These clients were paused for sending a lot of data, and resume in this order.
         self._throttled: deque[_Connection] = deque()
         self._hang_ups = LogThrottle()

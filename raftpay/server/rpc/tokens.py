@@ -41,7 +41,9 @@ class TokenTracker:
     """
 
     def __init__(self, replica: Replica, now_ns: Callable[[], int]) -> None:
-        self._ledger, self._disk, self._background = replica.ledger, replica.disk, replica.background
+        self._ledger = replica.ledger
+        self._disk = replica.disk
+        self._background = replica.background
         self._now_ns = now_ns
         # For each name in the access list, the ledger time at which this node last accepted a call from it.
         self._used = _read_uses(replica.disk)
@@ -75,7 +77,9 @@ class TokenTracker:
 
     def _save_if_due(self) -> None:
         if self._is_save_due and not self._is_saving:
-            self._is_saving, self._is_save_due, self._saved = True, False, dict(self._used)
+            self._is_saving = True
+            self._is_save_due = False
+            self._saved = dict(self._used)
             self._background.run(write_file(self._disk, USES_NAME, [msgspec.json.encode(self._saved)]), self._on_saved)
 
     def _on_saved(self, error: StorageError | None) -> None:
@@ -116,7 +120,8 @@ def expiring_tokens(ledger: Ledger, now_ns: int) -> list[ExpiringClient]:
         if expires_at := entry.expires_at:
             # A short-lived token is reported only in the last quarter of its life, not from the day it is granted.
             life_s = (expires_at - (granted_at(ledger.settings, entry.name) or 0)) / 1e9
-            warning_s, left_s = min(TOKEN_WARNING_S, life_s / 4), (expires_at - now_ns) / 1e9
+            warning_s = min(TOKEN_WARNING_S, life_s / 4)
+            left_s = (expires_at - now_ns) / 1e9
             if -min(warning_s, _EXPIRED_S_MAX) < left_s < warning_s:
                 found.append(ExpiringClient(entry.name, left_s))
     return sorted(found, key=lambda token: token.left_s)

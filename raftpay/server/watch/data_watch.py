@@ -41,7 +41,9 @@ class DataWatch:
     def __init__(self, replica: Replica) -> None:
         """Note which files the node has open. Raises StorageError if the files cannot be examined."""
         assert isinstance(replica.disk, RealDisk)
-        self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
+        self._path = replica.disk.root
+        self._path_of = replica.disk.path_of
+        self._replica = replica
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None

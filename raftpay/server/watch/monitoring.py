@@ -75,7 +75,8 @@ class Metrics(Collector):
         self._totals: Counter[Series] = Counter(dict.fromkeys(_EXPECTED, 0))
         self._buckets: defaultdict[Series, Counter[float]] = defaultdict(Counter)
         self._sums_s: defaultdict[Series, float] = defaultdict(float)
-        self._led_term, self._leader_changes = 0, 0
+        self._led_term = 0
+        self._leader_changes = 0
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -215,7 +216,8 @@ class HealthPort:
 
     def __init__(self, node: Node, address: str) -> None:
         assert node.sampler is not None
-        self._node, self._loop = node, asyncio.get_running_loop()
+        self._node = node
+        self._loop = asyncio.get_running_loop()
         self._metrics = Metrics(
             {"cluster_id": node.config.cluster_id, "name": node.name, "version": raftpay.__version__}
         )
@@ -236,7 +238,8 @@ class HealthPort:
 
     def _refresh(self) -> None:
         self._timer = self._loop.call_later(REFRESH_INTERVAL_S, self._refresh)
-        raft, service = self._node.raft, self._node.service
+        raft = self._node.raft
+        service = self._node.service
         status = service.reporter.status(service.group_commit.refusal)
         leader = raft.health.peers.get(raft.leader or "")
         # Under load a follower is always slightly behind, so compare with the commit index of a second ago.
@@ -308,7 +311,8 @@ class _Server(socketserver.ThreadingTCPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     timeout = CONNECTION_TIMEOUT_S
-    server_version, sys_version = "raftpay", ""
+    server_version = "raftpay"
+    sys_version = ""
 
     def do_GET(self) -> None:
         status, body = cast(_Server, self.server).answer(self.path.partition("?")[0])

@@ -119,7 +119,10 @@ class Sampler:
     """
 
     def __init__(self, folder: Path, raft: RaftNode, service: Service, refused: Counter[str]) -> None:
-        self._folder, self._raft, self._service, self._refused = folder, raft, service, refused
+        self._folder = folder
+        self._raft = raft
+        self._service = service
+        self._refused = refused
         self._loop = asyncio.get_running_loop()
         self.on_sample: list[Callable[[Sample], None]] = []
         self._machine = host_stats.machine_id()
@@ -173,11 +176,16 @@ class Sampler:
         )
 
     def _take(self, status: NodeStatus) -> Sample:
-        old, new = self._totals, self._read_totals(status)
-        span_s, health = new.steady_s - old.steady_s, self._raft.health
-        fsyncs, commits, delays = health.fsyncs.last, health.commits.last, health.loop_delays.last
+        old = self._totals
+        new = self._read_totals(status)
+        span_s = new.steady_s - old.steady_s
+        health = self._raft.health
+        fsyncs = health.fsyncs.last
+        commits = health.commits.last
+        delays = health.loop_delays.last
         unfinished_s = max(self._raft.syncing_s, new.steady_s - (self._probing_s or new.steady_s))
-        shipping, expires_s = status.shipping, status.certificate_expires_s
+        shipping = status.shipping
+        expires_s = status.certificate_expires_s
         declined = self._service.group_commit.proposer.declined
         sample = Sample(
             time_s=self._epoch_s + new.steady_s,
@@ -220,9 +228,11 @@ class Sampler:
         return sample
 
     def _take_peers(self, status: NodeStatus, old: _Totals, new: _Totals) -> dict[str, PeerSample]:
-        peers, health = {}, self._raft.health
+        peers = {}
+        health = self._raft.health
         for peer in status.peers:
-            trips, link = health.round_trips[peer.name].last, health.own.links.get(peer.name)
+            trips = health.round_trips[peer.name].last
+            link = health.own.links.get(peer.name)
             peers[peer.name] = PeerSample(
                 is_connected=peer.connected,
                 replies=len(trips),
@@ -264,7 +274,8 @@ class Sampler:
 def _with_rising_times(found: Sequence[Sample], now_s: float) -> deque[Sample]:
     """Return the samples from before this start. If the clock was set back, move their times back to keep the order."""
     samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
-    later_s, shift_s = now_s, 0.0
+    later_s = now_s
+    shift_s = 0.0
     for sample in reversed(found):
         if sample.time_s + shift_s >= later_s:
             shift_s = later_s - sample.time_s - 1

@@ -98,7 +98,9 @@ class Admission:
                 write.call.refuse(UNAVAILABLE, message)
 
     def _wait(self, write: QueuedWrite, stages: Sequence[Stage]) -> None:
-        call, limits, scheduler = write.call, self._limits, self._scheduler
+        call = write.call
+        limits = self._limits
+        scheduler = self._scheduler
         has_place = scheduler.counts.has_room(call.caller.name, 1, limits.queue_requests_max)
         if not (has_place and scheduler.sizes.has_room(call.caller.name, call.size_bytes, limits.queue_bytes_max)):
             call.refuse(OVERLOADED, "too many writes wait for old transfers to be read; try again later")

@@ -24,15 +24,19 @@ class CommandTime:
     """
 
     def __init__(self, ledger: Ledger, cluster_ns: Callable[[], int], steady_s: Callable[[], float]) -> None:
-        self._ledger, self._cluster_ns, self._steady_s = ledger, cluster_ns, steady_s
+        self._ledger = ledger
+        self._cluster_ns = cluster_ns
+        self._steady_s = steady_s
         # The latest timestamp handed out or seen in the ledger, and the monotonic time at which it was recorded here.
-        self._last, self._last_s = 0, steady_s()
+        self._last = 0
+        self._last_s = steady_s()
 
     def now(self) -> int:
         """Return the timestamp that a command would get now. Raises ClockError."""
         if self._ledger.time > self._last:
             # Continue from the ledger's later timestamp, which another leader has handed out.
-            self._last, self._last_s = self._ledger.time, self._steady_s()
+            self._last = self._ledger.time
+            self._last_s = self._steady_s()
         passed_ns = int((self._steady_s() - self._last_s) * _PACE * 1e9)
         return max(self._cluster_ns(), self._last + 1 + passed_ns)
 
@@ -59,5 +63,6 @@ class CommandTime:
                 f"the time is {time} ns after 1970, but the ledger's limit is {TIME_MAX} (the year 2262): correct the "
                 "nodes' clocks"
             )
-        self._last, self._last_s = time + max(1, events) - 1, self._steady_s()
+        self._last = time + max(1, events) - 1
+        self._last_s = self._steady_s()
         return time

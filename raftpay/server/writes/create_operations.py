@@ -18,8 +18,11 @@ class CreateOperations:
     """Implements the operations create_accounts, create_transfers and create_transactions."""
 
     def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit, reads: LinearizableReads) -> None:
-        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
-        self._group_commit, self._reads = group_commit, reads
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        self._machine = replica.machine
+        self._group_commit = group_commit
+        self._reads = reads
 
     def create_accounts(self, call: Call, request: CheckedRequest) -> None:
         if not (request.is_dated and self._refuses_dates(call)):

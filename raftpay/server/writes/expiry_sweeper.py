@@ -31,7 +31,9 @@ class ExpirySweeper:
     """Makes an idle leader propose an empty command (a sweep) whenever a hold is due to expire."""
 
     def __init__(self, replica: ReplicatedLedger, proposer: CommandProposer) -> None:
-        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        self._machine = replica.machine
         self._proposer = proposer
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -75,7 +77,8 @@ class ExpirySweeper:
 
     def _set_timer(self, wait_s: float, due_ns: int) -> None:
         self.cancel()
-        self._due_ns, self._timer = due_ns, self._loop.call_later(wait_s, self._on_timer)
+        self._due_ns = due_ns
+        self._timer = self._loop.call_later(wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

@@ -94,7 +94,10 @@ class WriteDeadlines:
         on_checked: Callable[[], None],
     ) -> None:
         self._extra_s = extra_s
-        self._queue, self._proposer, self._timeout_s, self._on_checked = queue, proposer, timeout_s, on_checked
+        self._queue = queue
+        self._proposer = proposer
+        self._timeout_s = timeout_s
+        self._on_checked = on_checked
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -152,8 +155,11 @@ class GroupCommit:
         *,
         priority: PaymentPriority,
     ) -> None:
-        self._events_max, self._limits = config.commit.command_events_max, config.limits
-        self._raft, self._machine, self._lifecycle = replica.raft, replica.machine, lifecycle
+        self._events_max = config.commit.command_events_max
+        self._limits = config.limits
+        self._raft = replica.raft
+        self._machine = replica.machine
+        self._lifecycle = lifecycle
         self._batch_bytes_max = replica.raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
         self._loop = asyncio.get_running_loop()
         self._queue = WriteQueue(
@@ -231,7 +237,8 @@ class GroupCommit:
 
     def _enqueue(self, write: QueuedWrite) -> None:
         assert not self._is_closed, "`close` refuses the writes that have not reached the queue"
-        call, limits = write.call, self._limits
+        call = write.call
+        limits = self._limits
         write.request = with_caller(write.request, call.caller.recorded_name)
         if write.request.size_bytes > self._batch_bytes_max:
             call.refuse(TOO_LARGE, OUTGROWN.format(write.request.size_bytes, self._batch_bytes_max))
@@ -326,7 +333,8 @@ class GroupCommit:
 
     def _try_refuse(self, write: QueuedWrite, version: int, full_disk_reason: str) -> bool:
         """Refuse a write that has left the queue if it must not be logged now. Return whether it was refused."""
-        call, request = write.call, write.request
+        call = write.call
+        request = write.request
         if request.version > version:
             call.refuse(UNSUPPORTED, TOO_EARLY.format(request.feature, request.version, version))
         elif full_disk_reason and not request.is_urgent:

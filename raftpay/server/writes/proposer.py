@@ -58,8 +58,12 @@ class CommandProposer:
         on_finished: Callable[[list[QueuedWrite], bool], None],
     ) -> None:
         self._in_flight_max = config.commit.commands_in_flight_max
-        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
-        self._lifecycle, self._refusals, self._on_finished = lifecycle, refusals, on_finished
+        self._raft = replica.raft
+        self._ledger = replica.ledger
+        self._machine = replica.machine
+        self._lifecycle = lifecycle
+        self._refusals = refusals
+        self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
         self.time = CommandTime(self._ledger, self._raft.time_ns, self._loop.time)
         # The requests of each command in flight, by a running number. A command that only expires holds has none.
@@ -127,7 +131,8 @@ class CommandProposer:
             is_still = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
             time = self.time.take(sum(map(_event_count_of, batch)), is_still=is_still)
             command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
-            self._proposed_count, self.last_proposed_s = self._proposed_count + 1, self._loop.time()
+            self._proposed_count = self._proposed_count + 1
+            self.last_proposed_s = self._loop.time()
             self._raft.propose_then(self._entry(command, new_epoch), partial(self._on_result, self._proposed_count))
         except (NotLeaderError, DiskFullError, ClockError) as error:
             self.refuse(batch, error)

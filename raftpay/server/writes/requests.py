@@ -437,7 +437,8 @@ def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> st
     for depth, number in enumerate(_PATH.findall(path)):
         if depth % 2:
             name = kind.__struct_fields__[int(number)]
-            place, kind = f"{place}.{name}", _NESTED.get(name, kind)
+            place = f"{place}.{name}"
+            kind = _NESTED.get(name, kind)
         else:
             place += f"[{number}]"
     return f"{place}: {what}"

@@ -88,7 +88,8 @@ class WriteQueue:
 
     def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
         self._requests_max = requests_max
-        self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
+        self._size_bytes_max = size_bytes_max
+        self.small_events_max = small_events_max
         self._writes: deque[QueuedWrite] = deque()
         self._usage: dict[CallerConnection, _ConnectionUsage] = {}
         # For each caller, how many of its connections have requests in the queue.
@@ -110,14 +111,17 @@ class WriteQueue:
         needed = request.size_bytes + (0 if usage is None else usage.size_bytes)
         if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
             return True
-        counts, sizes, name = FairShare(), FairShare(), call.caller.name
+        counts = FairShare()
+        sizes = FairShare()
+        name = call.caller.name
         for usage in self._usage.values():
             counts.add(usage.name, usage.count)
             sizes.add(usage.name, usage.size_bytes)
         return counts.has_room(name, 1, self._requests_max) and sizes.has_room(name, needed, self._size_bytes_max)
 
     def add(self, write: QueuedWrite) -> None:
-        request, connection = write.request, write.call.connection
+        request = write.request
+        connection = write.call.connection
         assert request.weight > 0, "`event_count` must show whether the queue is empty"
         write.before = connection.last_write
         connection.last_write = write.call
@@ -168,7 +172,8 @@ class WriteQueue:
         batch: list[QueuedWrite] = []
         left: deque[QueuedWrite] = deque()
         for write in sorted(self._writes, key=_turn_of):
-            request, connection = write.request, write.call.connection
+            request = write.request
+            connection = write.call.connection
             fits = request.weight <= events and request.size_bytes <= size_bytes
             # A request goes if it fits, and with `only_small` if it is small too. Otherwise the batch's first request
             # goes even above the event limit; no single request exceeds the byte limit.
@@ -195,7 +200,8 @@ class WriteQueue:
         return taken
 
     def take_all(self) -> list[QueuedWrite]:
-        writes, self._writes = list(self._writes), deque()
+        writes = list(self._writes)
+        self._writes = deque()
         self._usage.clear()
         self._connection_counts.clear()
         self.size_bytes = self.event_count = 0
@@ -206,7 +212,8 @@ class WriteQueue:
         return min((write.deadline for write in self._writes), default=None)
 
     def _release(self, write: QueuedWrite) -> None:
-        connection, request = write.call.connection, write.request
+        connection = write.call.connection
+        request = write.request
         usage = self._usage[connection]
         usage.count -= 1
         usage.size_bytes -= request.size_bytes
@@ -263,16 +270,20 @@ class WriteThrottle:
 
     def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
         """Return the requests that must stay in the queue for now, and later requests of the same connections."""
-        held, is_behind = set[QueuedWrite](), self._is_behind
+        held = set[QueuedWrite]()
+        is_behind = self._is_behind
         if not is_behind and not self._priority.is_anyone_resting:
             return held
         now_s = self._clock()
         writers = self._writers(now_s)
         if now_s >= self._renewal_s:
-            self._spent, self._renewal_s = Counter(), now_s + 1
-        spent, connections = self._spent.copy(), set[CallerConnection]()
+            self._spent = Counter()
+            self._renewal_s = now_s + 1
+        spent = self._spent.copy()
+        connections = set[CallerConnection]()
         for write in writes:
-            name, cost = write.call.caller.name, is_behind * _metadata_bytes_max(write)
+            name = write.call.caller.name
+            cost = is_behind * _metadata_bytes_max(write)
             is_large = write.request.weight > self._small_events_max
             is_resting = is_large and self._priority.is_resting(name) and bool(writers - {name})
             if write.call.connection in connections or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
@@ -297,7 +308,9 @@ class WriteThrottle:
 
         `took_s` is the command's duration without the network delay.
         """
-        now_s, ledger, before = self._clock(), self._ledger, self._stored
+        now_s = self._clock()
+        ledger = self._ledger
+        before = self._stored
         self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
         grown = self._stored - before if before and self._stored else 0
         for write in batch:

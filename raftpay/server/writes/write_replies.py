@@ -60,7 +60,9 @@ class ReceiptCall(CallProxy):
 
     def __init__(self, call: Call, request: CheckedRequest, ledger: Ledger, reads: LinearizableReads) -> None:
         super().__init__(call)
-        self._request, self._ledger, self._reads = request, ledger, reads
+        self._request = request
+        self._ledger = ledger
+        self._reads = reads
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         assert isinstance(reply, tuple)
@@ -141,14 +143,20 @@ class RecordReturningCall(CallProxy):
         reads: LinearizableReads,
     ) -> None:
         """Remember the request, and the `prefix` of the accounts that its caller may see."""
-        self._request, self._prefix, self._ledger, self._reads = request, prefix, ledger, reads
+        self._request = request
+        self._prefix = prefix
+        self._ledger = ledger
+        self._reads = reads
         # Note whether the ledger records callers' names. Read this before the write, as an upgrade could follow it.
         self._is_signed = ledger.version_min >= CALLERS_VERSION
-        self._currencies, self._records_bytes = set[str](), 0
+        self._currencies = set[str]()
+        self._records_bytes = 0
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
-        self.is_open, request, numbers = False, self._request, reply[1]
+        self.is_open = False
+        request = self._request
+        numbers = reply[1]
         if isinstance(request, ClosePeriodRequest):
             self._call.answer((*reply, self._returned_records([period_lock(self._ledger)])))
         elif not isinstance(request, CheckedRequest):
@@ -171,7 +179,8 @@ class RecordReturningCall(CallProxy):
     def _try_currencies(self, event: Transfer | Transaction, number: int) -> list[str] | None:
         if number or not self._is_signed:
             return None
-        found, currency_of = [], self._ledger.queries.currency_of
+        found = []
+        currency_of = self._ledger.queries.currency_of
         for leg in (event,) if isinstance(event, Transfer) else event.legs:
             if leg.flags:
                 return None
@@ -202,7 +211,9 @@ class RecordReturningCall(CallProxy):
     def _completed(
         self, items: list[object], events: Sequence[Transfer | Transaction], numbers: bytes
     ) -> Slices[list[object]]:
-        queries, prefix, found = self._ledger.queries, self._prefix, list[object]()
+        queries = self._ledger.queries
+        prefix = self._prefix
+        found = list[object]()
         # The position of each successful event that still lacks its record. A repeated id gets the record only once.
         places = {events[at].id: at for at, number in enumerate(numbers) if number in _IN_EFFECT and not items[at]}
         spent = []
