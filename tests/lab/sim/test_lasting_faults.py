@@ -138,7 +138,7 @@ def test_two_followers_with_empty_disks_do_not_leave_a_leader_that_commits_alone
 
     wipe_both_followers()
 
-    monkeypatch.setattr(Membership, "needs_learners", False)
+    monkeypatch.setattr(Membership, "needs_learners", property(lambda _: False, lambda *_: None), raising=False)
     with pytest.raises(ViolationError, match="a majority of the members has each commit"):
         wipe_both_followers()
 
