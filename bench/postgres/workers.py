@@ -26,8 +26,9 @@ from raftpay.config import load
 
 WORKERS: Final = 64
 QUANTILES: Final = (0.5, 0.99, 0.999, 1.0)
-# psycopg prepares a statement at its sixth use.
-WARM_UP_CALLS: Final = 10
+# Each kind of request is made this often first. psycopg prepares a statement at its sixth use, a raftpay client finds
+# the leader with its first write, and a forked worker copies the pages that it touches.
+WARM_UP_CALLS: Final = 30
 
 # Makes a request about two different accounts, and returns whether it has succeeded.
 Ask = Callable[[int, int], object]
@@ -85,7 +86,8 @@ def work(connect: Callable[[], dict[str, Ask]], accounts: int, pipe: Connection,
         end.close()
     calls = {name: partial(ask_at_random, ask, accounts) for name, ask in connect().items()}
     for _ in range(WARM_UP_CALLS):
-        calls["balance"]()
+        for call in calls.values():
+            call()
     pipe.send(None)
     with contextlib.suppress(EOFError, BrokenPipeError):
         while True:
