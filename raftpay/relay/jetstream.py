@@ -35,6 +35,7 @@ from raftpay.errors import ConfigError
 from raftpay.log import log_line
 from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Nats
 from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
+from raftpay.wire.names import is_name, resolve_patiently
 
 _log: Final = logging.getLogger("raftpay.relay")
 _DUPLICATE_WINDOW_DEFAULT_S: Final = 3600
@@ -44,6 +45,7 @@ _ASK_AGAIN_S_FIRST: Final = 1.0
 _NO_ANSWER: Final = "NATS has not described the stream; the relay will ask again"
 _CLOSE_S_MAX: Final = 1.0
 _SERVER: Final = re.compile(r"((?:nats|tls)://)(?:(.*)@)?([^@]+)")
+_NAMED_SERVER: Final = re.compile(r"(?P<scheme>\w+://)(?P<host>[\w.-]+)(?P<rest>.*)")
 _CREDENTIALS: Final = re.compile(r"-\s+(eyJ[\w.=-]+)\s+-.*-\s+(SU[A-Z2-7]{56})\s+-", re.DOTALL | re.ASCII)
 Options = dict[str, Any]  # The keyword arguments for connecting a NATS client, which have many types.
 
@@ -82,6 +84,16 @@ def _connect_options(server: str) -> list[Options]:
     keys = ("user", "password") if words[1:] else ("token",)
     logins = dict.fromkeys((tuple(map(unquote, words)), words))
     return [{"servers": found[1] + found[3], **dict(zip(keys, login, strict=False))} for login in logins]
+
+
+async def _with_addresses(way: Options) -> Options:
+    """Replace a server's name with its addresses. The library would give DNS only its two seconds for connecting."""
+    found = _NAMED_SERVER.fullmatch(way["servers"])
+    if found is None or not is_name(found["host"]):
+        return way
+    hosts = [f"[{one}]" if ":" in one else one for one in await resolve_patiently(found["host"])]
+    servers = [found["scheme"] + host + found["rest"] for host in hosts]
+    return way | {"servers": servers, "tls_hostname": found["host"], "dont_randomize": True}
 
 
 class NatsConnection:
@@ -125,7 +137,8 @@ class NatsConnection:
             self.error = ""
             self._checks = {}
             try:
-                await self.client.connect(error_cb=note, closed_cb=closed, **once, **self._ways[-1], **self._options)
+                way = await _with_addresses(self._ways[-1])
+                await self.client.connect(error_cb=note, closed_cb=closed, **once, **way, **self._options)
             except (nats.errors.Error, OSError) as error:
                 self.error = self.error or str(error)
             else:

@@ -5,6 +5,7 @@ import contextlib
 import io
 import math
 import re
+import socket
 import time
 from collections.abc import Sequence
 from email.utils import mktime_tz, parsedate_tz
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 import raftpay
@@ -22,6 +24,7 @@ from raftpay.errors import ConfigError
 from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Webhook
 from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
 from raftpay.webhooks import SECRET_RECIPE, decode_secrets, encode_body, signature_headers
+from raftpay.wire.names import family_of, resolve_patiently
 
 # The default size limit of a batch. It is below 1 MiB, which is the largest request that nginx accepts by default.
 BATCH_BYTES: Final = 1_000_000
@@ -30,6 +33,23 @@ RETRY_AFTER_S_MAX: Final = 86_400.0
 _SMALLER_S: Final = 60.0
 _ENVELOPE_BYTES: Final = 100
 _REPLY_BYTES_MAX: Final = 256 * 1024
+
+
+class _Resolver(AbstractResolver):
+    """Resolves names as all other dials do, so that deliveries go on while DNS is slow or down."""
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        found = []
+        for address in await resolve_patiently(host):
+            own_family = family_of(address)
+            if family in (socket.AF_UNSPEC, own_family):
+                found.append(ResolveResult(hostname=host, host=address, port=port, family=own_family, proto=0, flags=0))
+        return found
+
+    async def close(self) -> None:
+        """Do nothing, because the lookups belong to the whole process."""
 
 
 def _secrets_in(path: Path) -> list[bytes]:
@@ -156,7 +176,7 @@ class WebhookSender:
         """Send one signed POST request, and return the reply's status and its headers Retry-After and Location."""
         body, headers = self._signed(events, bodies)
         self._session = self._session or aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=self.concurrency, ssl=self._tls),
+            connector=aiohttp.TCPConnector(limit=self.concurrency, ssl=self._tls, resolver=_Resolver()),
             timeout=aiohttp.ClientTimeout(ANSWER_S_MAX),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,

@@ -82,7 +82,7 @@ class _NameLookup:
         raise socket.gaierror(f"DNS cannot resolve {self._host}: {self._error}")
 
 
-# The latest lookup of each name. A process dials only the few names of its clusters.
+# The latest lookup of each name. A process dials only the few names of its clusters and endpoints.
 _lookups: Final[dict[str, _NameLookup]] = {}
 
 
@@ -92,6 +92,10 @@ def is_name(host: str) -> bool:
     except ValueError:
         return True
     return False
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 async def resolve(host: str) -> list[str]:
@@ -113,8 +117,15 @@ async def resolve(host: str) -> list[str]:
     return lookup.answer()
 
 
-def resolve_blocking(host: str) -> list[str]:
+async def resolve_patiently(host: str) -> list[str]:
     """Like `resolve`, but wait for a first answer as long as the system's resolver does."""
+    while True:
+        with contextlib.suppress(DnsPendingError):
+            return await resolve(host)
+
+
+def resolve_blocking(host: str) -> list[str]:
+    """Like `resolve_patiently`, without an event loop."""
     ended = real_lock()
     ended.acquire()
     lookup = _begin(host)

@@ -10,6 +10,7 @@ import pytest
 from raftpay import AsyncClient, NotCommitted, Transfer
 from raftpay.wire import names
 from tests.client.peer import answer_with, peers
+from tests.relay.receivers import Brokers, Receiver, event, sender
 
 NAME = "n1.pay.test"
 PAYMENT = Transfer("t", "a", "b", 1)
@@ -106,3 +107,16 @@ def test_a_bad_first_address_does_not_hide_the_others(dns, fault):
 
     with contextlib.ExitStack() as stack:
         asyncio.run(scenario(stack))
+
+
+@pytest.mark.parametrize("kind", ["webhook", "nats"])
+def test_a_relay_delivers_to_the_last_known_address(dns, outside_programs, tmp_path, kind):
+    async def scenario():
+        async with Receiver() if kind == "webhook" else Brokers(tmp_path, 1) as endpoint:
+            table = endpoint.table("allow_http = true" if kind == "webhook" else "").replace("127.0.0.1", NAME)
+            for number, answer in enumerate((["127.0.0.2", "127.0.0.1"], socket.EAI_AGAIN), 1):
+                dns.answer = answer
+                async with sender(tmp_path, table) as to:
+                    assert await to.send([event(number)]) == 1
+
+    asyncio.run(scenario())
