@@ -94,7 +94,8 @@ class FleetRun:
         paying = self._loop.create_task(self._client().create_transfers(batch, deadline_s=60))
         while not paying.done():
             await fleet.offer(capacity / 30, 1)
-        assert self._loop.time() - began_s > 16, "the batch must be slow"
+        took_s = self._loop.time() - began_s
+        assert took_s > 16, "the batch must be slow"
         self._demand(paying.exception() is None, f"a slow batch ended with {paying.exception()!r}")
         self._demand(not any(paying.result().numbers), "a slow batch was logged twice")
 
