@@ -12,7 +12,8 @@ from raftpay.errors import ProtocolError
 from raftpay.wire.frames import FramePriority
 
 # Increment this when a message changes its meaning: peers with another version are refused at the hello. Adding a field
-# with a default at the end needs no new version, because older releases skip it.
+# with a default at the end needs no new version, because older releases skip it. Never remove a field, even the last:
+# the next new one would take its place.
 PROTOCOL_VERSION: Final = 4
 
 
@@ -184,6 +185,8 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
+    # Unused. Releases 0.4.0 and 0.5.0 have this field, so no other can take its place.
+    is_busy: bool = False
     # The leader's log, until the follower's is known to match it.
     outline: LogOutline | None = None
 
