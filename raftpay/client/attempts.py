@@ -71,8 +71,7 @@ def with_time_left(method: str, node: Welcome, left_s: float) -> str:
     return f"{method}{TIME_LEFT}{max(0, ceil(left_s * 1000))}"
 
 
-def _method(connection: Connection, retry_state: RetryState) -> str:
-    method = retry_state.method_for(connection.epoch)
+def _with_deadline(method: str, connection: Connection, retry_state: RetryState) -> str:
     if retry_state.ends_s is None:
         return method
     return with_time_left(method, connection.epoch, retry_state.ends_s - connection.loop_time())
@@ -83,7 +82,8 @@ def try_send(connection: Connection | None, retry_state: RetryState, params: Par
     if connection is None:
         return None
     try:
-        number = connection.request(_method(connection, retry_state), params, on_reply)
+        method = retry_state.method_for(connection.epoch)
+        number = connection.request(_with_deadline(method, connection, retry_state), params, on_reply)
     except ConnectionError:
         return None
     retry_state.sent()
@@ -184,8 +184,10 @@ async def _attempt(
             why = await connections.skip_reason(connection, any_would_answer=retry_state.method in _OF_ANY_CLUSTER)
             if why:
                 return retry_state.skip_node(why)
+        # The parameters may depend on the method that this node knows, and making them updates the deadline.
+        method = retry_state.method_for(connection.epoch)
         params = make_params()
-        sent = connection.ask(_method(connection, retry_state), params, retry_state.wait_s)
+        sent = connection.ask(_with_deadline(method, connection, retry_state), params, retry_state.wait_s)
     except TokenRefusedError as error:
         return retry_state.refused(RpcError("forbidden", str(error), reason="token"))
     except DnsPendingError as error:
