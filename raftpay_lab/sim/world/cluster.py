@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.backup.rebuild import RebuiltLedger
-from raftpay.errors import DiskFullError, MembershipError
+from raftpay.errors import DamagedFileError, DiskFullError, MembershipError
 from raftpay.failover.host_restore import with_one_voter
 from raftpay.failover.restore import fill_disks
 from raftpay.raft.configurations import Member, Members
@@ -191,7 +191,16 @@ class SimCluster:
     def check_ledgers(self, digest: str) -> None:
         """Check that every running member's ledger has this digest, which comes from replaying the committed log."""
         for member in self.present():
-            if member.process is not None and member.process.replica.ledger.state_digest() != digest:
+            if member.process is None:
+                continue
+            try:
+                found = member.process.replica.ledger.state_digest()
+            except DamagedFileError as error:
+                # Without a scrub, this check can be the first to read a file that a fault has damaged.
+                if error.name in member.disk.damaged():
+                    continue
+                raise
+            if found != digest:
                 trace = self.world.invariants.trace
                 raise trace.violated("digests are equal", f"{member.name} has another ledger than the log gives")
 
