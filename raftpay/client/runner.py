@@ -160,7 +160,8 @@ class LoopRunner:
                 # The caller was interrupted, so nobody will read the result.
                 job.is_abandoned = True
                 self._call_soon(job.cancel)
-            if _exiting:
+            # A daemon thread must not do this, because an atexit handler may be making its own call by now.
+            if thread_id in _exiting:
                 self.stop()
                 self.join()
 
