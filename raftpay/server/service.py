@@ -1,4 +1,4 @@
-"""Dispatches each request to its handler, after checking the caller's rights. HANDLERS has a row for each operation.
+"""Dispatches each request to its handler, after checking the caller's rights.
 
 rpc_calls.py delivers the calls. Payments go to group commit, queries to reads.py, and the requests of controllers and
 admins to admin_operations.py.
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from time import gmtime, strftime
 from types import GeneratorType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -42,6 +42,7 @@ from raftpay.protocol import (
 )
 from raftpay.replica.replica import Replica
 from raftpay.server.backup_mode import BackupMode
+from raftpay.server.handlers import HandlerTable
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.operations.admin_operations import AdminOperations, AutomationOperations
 from raftpay.server.operations.epoch_changer import EpochChanger
@@ -53,10 +54,16 @@ from raftpay.server.protection import HostPort, Protection
 from raftpay.server.queries import query_replies
 from raftpay.server.queries.change_feed import ChangeWaiters
 from raftpay.server.queries.cursor_epoch import CursorEpoch
-from raftpay.server.queries.ledger_queries import ALL_ACCOUNTS as _ALL
-from raftpay.server.queries.ledger_queries import NAMED_ACCOUNT as _NAMED
-from raftpay.server.queries.ledger_queries import NO_ACCOUNT as _NONE
-from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
+from raftpay.server.queries.ledger_queries import (
+    ALL_ACCOUNTS,
+    NAMED_ACCOUNT,
+    NO_ACCOUNT,
+    QUERIES,
+    LedgerQuery,
+    QueryContext,
+    QueryFunction,
+    changes_page,
+)
 from raftpay.server.queries.query_replies import strip_lineage, with_lineage
 from raftpay.server.queries.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.rpc.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
@@ -70,10 +77,10 @@ from raftpay.server.rpc.calls import (
     Call,
     RefusalSender,
 )
-from raftpay.server.rpc.tokens import TokenTracker, granted_access
+from raftpay.server.rpc.tokens import TokenTracker
 from raftpay.server.synchronous_backup import SynchronousBackupOperations
-from raftpay.server.writes import account_scope, requests
-from raftpay.server.writes.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
+from raftpay.server.writes import requests
+from raftpay.server.writes.account_scope import filter_own_accounts, scope_refusal, scope_violation
 from raftpay.server.writes.create_operations import CreateOperations
 from raftpay.server.writes.group_commit import GroupCommit
 from raftpay.server.writes.ledger_actions import check_action
@@ -86,19 +93,6 @@ REQUEST_BYTES_MAX: Final = MIB
 _LARGE_BYTES: Final = 64 * KIB
 # An empty lookup asks only whether there is a leader, or whether this node is ready.
 _PROBE: Final = LookupRequest([])
-
-
-class OperationHandler(NamedTuple):
-    handle: Callable[["Service", Call, Any], None]  # The request is Any because its type varies by operation.
-    # Returns the accounts in the request that a caller limited to an account prefix must own.
-    uses: AccountsUsed
-    # Computes the reply, if the operation is a query on the ledger.
-    answer: QueryFunction | None = None
-    # If True, a write needs this node to lead an open ledger, and is refused if a restore has lost data since the
-    # client last saw the ledger. Operations that must work on a closed ledger set this to False.
-    is_guarded: bool = True
-    # True if the request can exceed REQUEST_BYTES_MAX. Batches and lookups are exempt from that limit anyway.
-    is_long: bool = False
 
 
 class Service:
@@ -145,6 +139,58 @@ class Service:
             config, replica, mode, self.group_commit, self.reads, protection=protection
         )
         self.admin = AdminOperations(config, replica, self.group_commit, self.epoch_changer, self._refusals)
+        self.handlers = HandlerTable()
+        self._add_ledger_handlers(self.handlers)
+        self._add_cluster_handlers(self.handlers)
+        self._add_recovery_handlers(self.handlers)
+
+    def _add_ledger_handlers(self, table: HandlerTable) -> None:
+        table.add_batch(Operations.create_accounts, self.writes.create_accounts)
+        table.add_batch(Operations.create_transfers, self.writes.create_transfers)
+        table.add_batch(Operations.create_transactions, self.writes.create_transactions)
+        table.add(Operations.update_account, self._update_account, NAMED_ACCOUNT)
+        table.add(Operations.operate, self.admin.operate, NAMED_ACCOUNT)
+        table.add(Operations.set_unit, self.admin.act, ALL_ACCOUNTS)
+        table.add(Operations.close_period, self.admin.act, ALL_ACCOUNTS)
+        table.add(Operations.set_day_offset, self.admin.act, ALL_ACCOUNTS)
+        for operation, query in QUERIES.items():
+            table.add(operation, partial(self._query, query), query.uses)
+        table.add(Operations.changes, self.change_waiters.submit, NO_ACCOUNT)
+        table.add(Operations.packed_changes, self.change_waiters.submit, NO_ACCOUNT)
+        table.add(Operations.clock, self._clock, NO_ACCOUNT)
+        table.add(Operations.report_relay, self.relays.report, NO_ACCOUNT, is_guarded=False)
+        table.add(Operations.steer_relay, self.relays.steer, ALL_ACCOUNTS)
+
+    def _add_cluster_handlers(self, table: HandlerTable) -> None:
+        table.add(Operations.log_in, self._log_in, NO_ACCOUNT)
+        table.add(Operations.greet, self.reporter.greet, NO_ACCOUNT)
+        table.add(Operations.status, self._status, NO_ACCOUNT)
+        table.add(Operations.indicators, self._indicators, NO_ACCOUNT)
+        table.add(Operations.members, self._members, NO_ACCOUNT)
+        table.add(Operations.state_digest, self._state_digest, NO_ACCOUNT)
+        table.add(Operations.found, self.admin.found, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.add_member, self.admin.add_member, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.remove_member, self.admin.remove_member, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.hand_over, self.admin.hand_over, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.finish_upgrade, self.admin.finish_upgrade, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.pause_automation, self.automation.pause, ALL_ACCOUNTS)
+        table.add(Operations.list_access, self._list_access, ALL_ACCOUNTS)
+        table.add(Operations.add_access, self.admin.add_access, ALL_ACCOUNTS)
+        table.add(Operations.remove_access, self.admin.remove_access, ALL_ACCOUNTS, is_guarded=False)
+
+    def _add_recovery_handlers(self, table: HandlerTable) -> None:
+        table.add(Operations.opening, self.epochs.opening, ALL_ACCOUNTS)
+        table.add(Operations.open_books, self.epochs.open_books, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.take_over, self.epochs.take_over, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.arm_standby, self.epochs.arm_standby, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.rejoin, self.epochs.rejoin, ALL_ACCOUNTS, is_guarded=False)
+        table.add(Operations.replay, self.after_loss.replay, ALL_ACCOUNTS, is_long=True)
+        table.add(Operations.admit_writes, self.after_loss.admit_writes, ALL_ACCOUNTS)
+        table.add(Operations.close_loss, self.after_loss.close_loss, ALL_ACCOUNTS)
+        table.add(Operations.waive_loss, self.after_loss.waive_loss, ALL_ACCOUNTS)
+        table.add(Operations.skip_lost, self.after_loss.skip_lost, ALL_ACCOUNTS)
+        table.add(Operations.end_synchronous_backup, self.synchronous_backup.end, ALL_ACCOUNTS)
+        table.add(Operations.wait_for_backup, self.synchronous_backup.wait_for_backup, NO_ACCOUNT)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         """Start a request. Its call is answered or refused, now or later.
@@ -153,7 +199,7 @@ class Service:
         does not decode a batch that it cannot accept.
         """
         access = self._ledger.access
-        entry = HANDLERS[operation]
+        entry = self.handlers.rows[operation]
         caller = self.tokens.current(call.caller) if access else call.caller
         if operation not in caller.operations:
             role = f"may not call {operation.name}: that requires the role {operation.role.value}"
@@ -169,9 +215,7 @@ class Service:
                 if call.connection.lineage not in (None, self._machine.epoch.lineage):
                     call.refuse(RESTORED, self._loss_message(call.connection.lineage))
                     return
-            if call.size_bytes > REQUEST_BYTES_MAX and not (
-                operation in requests.BATCH_CHECKS or entry.is_long or operation.request is LookupRequest
-            ):
+            if call.size_bytes > REQUEST_BYTES_MAX and not (entry.is_long or operation.request is LookupRequest):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
             request = self._read_large(read) if call.size_bytes > _LARGE_BYTES else read()
             if caller.accounts and isinstance(request, requests.CheckedRequest):
@@ -181,7 +225,7 @@ class Service:
                 return
             if isinstance(call, RecordReturningCall):
                 call.expect(request, caller.accounts, self._ledger, self.reads)
-            entry.handle(self, call, request)
+            entry.handle(call, request)
         except (ProtocolError, NotLeaderError, LedgerClosedError, ClockError) as error:
             if isinstance(error, NotLeaderError) and entry.is_guarded:
                 self._traffic.redirect_count += 1
@@ -215,6 +259,12 @@ class Service:
             status = replace(status, relays=relays, expiring_clients=[], expiring_tokens=[], pause=None, automatic=[])
         call.answer(status)
 
+    def _indicators(self, call: Call, request: protocol.SamplesAfter) -> None:
+        call.answer(self._host.samples(request.after_s))
+
+    def _members(self, call: Call, _: Request) -> None:
+        call.answer(self.reporter.members())
+
     def _log_in(self, call: Call, request: protocol.Token) -> None:
         caller = caller_for_token(request.token, self._ledger.access)
         expiry = "" if caller is None else self.tokens.lost_access(caller)
@@ -236,6 +286,12 @@ class Service:
         self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 
     # ---- queries ----------------------------------------------------------------------------------------------------
+
+    def _query(self, query: LedgerQuery, call: Call, request: Request) -> None:
+        if request != _PROBE:
+            self._traffic.has_served = True
+        is_heavy = query.rows is None or query.rows(request) > LIGHT_ROWS_MAX
+        self._submit_query(query.answer, call, request, is_heavy=is_heavy)
 
     def _submit_query(self, answer: QueryFunction, call: Call, request: Request, *, is_heavy: bool = True) -> None:
         read = request.read if isinstance(request, ReadRequest) else "local"
@@ -353,69 +409,3 @@ def _account_read(request: Request) -> AccountRead | None:
 
 def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:
     return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
-
-
-def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
-    """Return the handler for a query. `rows(request)` gives the most result rows that the query keeps in memory."""
-
-    def handle(service: Service, call: Call, request: Request) -> None:
-        if request != _PROBE:
-            service._traffic.has_served = True
-        service._submit_query(answer, call, request, is_heavy=rows is None or rows(request) > LIGHT_ROWS_MAX)
-
-    return OperationHandler(handle, uses, answer)
-
-
-HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # The types are Any because they vary by operation.
-    Operations.create_accounts: OperationHandler(
-        lambda s, *a: s.writes.create_accounts(*a), account_scope.used_by_accounts
-    ),
-    Operations.create_transfers: OperationHandler(
-        lambda s, *a: s.writes.create_transfers(*a), lambda request: account_scope.used_by_transfers(request.events)
-    ),
-    Operations.create_transactions: OperationHandler(
-        lambda s, *a: s.writes.create_transactions(*a), account_scope.used_by_transactions
-    ),
-    Operations.update_account: OperationHandler(Service._update_account, _NAMED),
-    Operations.operate: OperationHandler(lambda s, *a: s.admin.operate(*a), _NAMED),
-    Operations.set_unit: OperationHandler(lambda s, *a: s.admin.act(*a), _ALL),
-    **{operation: _query(*query) for operation, query in QUERIES.items()},
-    Operations.changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, changes_page),
-    Operations.packed_changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, changes_page),
-    Operations.clock: OperationHandler(Service._clock, _NONE),
-    Operations.close_period: OperationHandler(lambda s, *a: s.admin.act(*a), _ALL),
-    Operations.set_day_offset: OperationHandler(lambda s, *a: s.admin.act(*a), _ALL),
-    Operations.state_digest: OperationHandler(Service._state_digest, _NONE),
-    Operations.status: OperationHandler(Service._status, _NONE),
-    Operations.indicators: OperationHandler(lambda s, call, q: call.answer(s._host.samples(q.after_s)), _NONE),
-    Operations.members: OperationHandler(lambda s, call, _: call.answer(s.reporter.members()), _NONE),
-    Operations.found: OperationHandler(lambda s, *a: s.admin.found(*a), _ALL, is_guarded=False),
-    Operations.opening: OperationHandler(lambda s, *a: s.epochs.opening(*a), _ALL),
-    Operations.open_books: OperationHandler(lambda s, *a: s.epochs.open_books(*a), _ALL, is_guarded=False),
-    Operations.take_over: OperationHandler(lambda s, *a: s.epochs.take_over(*a), _ALL, is_guarded=False),
-    Operations.arm_standby: OperationHandler(lambda s, *a: s.epochs.arm_standby(*a), _ALL, is_guarded=False),
-    Operations.rejoin: OperationHandler(lambda s, *a: s.epochs.rejoin(*a), _ALL, is_guarded=False),
-    Operations.replay: OperationHandler(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
-    Operations.admit_writes: OperationHandler(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
-    Operations.close_loss: OperationHandler(lambda s, *a: s.after_loss.close_loss(*a), _ALL),
-    Operations.waive_loss: OperationHandler(lambda s, *a: s.after_loss.waive_loss(*a), _ALL),
-    Operations.skip_lost: OperationHandler(lambda s, *a: s.after_loss.skip_lost(*a), _ALL),
-    Operations.pause_automation: OperationHandler(lambda s, *a: s.automation.pause(*a), _ALL),
-    Operations.end_synchronous_backup: OperationHandler(lambda s, *a: s.synchronous_backup.end(*a), _ALL),
-    Operations.wait_for_backup: OperationHandler(lambda s, *a: s.synchronous_backup.wait_for_backup(*a), _NONE),
-    Operations.add_member: OperationHandler(lambda s, *a: s.admin.add_member(*a), _ALL, is_guarded=False),
-    Operations.remove_member: OperationHandler(lambda s, *a: s.admin.remove_member(*a), _ALL, is_guarded=False),
-    Operations.hand_over: OperationHandler(lambda s, *a: s.admin.hand_over(*a), _ALL, is_guarded=False),
-    Operations.finish_upgrade: OperationHandler(
-        lambda s, call, _: s.admin.finish_upgrade(call), _ALL, is_guarded=False
-    ),
-    Operations.log_in: OperationHandler(Service._log_in, _NONE),
-    Operations.greet: OperationHandler(lambda s, *a: s.reporter.greet(*a), _NONE),
-    Operations.report_relay: OperationHandler(
-        lambda s, call, q: s.relays.report(call, q.report), _NONE, is_guarded=False
-    ),
-    Operations.steer_relay: OperationHandler(lambda s, *a: s.relays.steer(*a), _ALL),
-    Operations.list_access: OperationHandler(Service._list_access, _ALL, lambda ledger, *_: granted_access(ledger)),
-    Operations.add_access: OperationHandler(lambda s, *a: s.admin.add_access(*a), _ALL),
-    Operations.remove_access: OperationHandler(lambda s, *a: s.admin.remove_access(*a), _ALL, is_guarded=False),
-}

@@ -28,8 +28,7 @@ from raftpay.payments import PayOptions, PayRun
 from raftpay.payments.register import FileRegister, FileRun, register_record
 from raftpay.payments.versions import EarlierPayments
 from raftpay.protocol import Operations
-from raftpay.server.service import HANDLERS
-from raftpay.server.writes.account_scope import scope_violation
+from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_violation
 from raftpay.server.writes.requests import check_create_transfers
 from tests.payments import back_office
 from tests.payments.back_office import DAY_NS, HEADER, Office
@@ -730,7 +729,7 @@ def test_who_is_limited_to_some_accounts_can_take_no_id_that_pay_makes(office: O
     def is_allowed(id_: str) -> bool:
         request = check_create_transfers(msgpack.encode([Transfer(id_, "bob", "ann", 0)]))
         return not scope_violation(
-            Operations.create_transfers, HANDLERS[Operations.create_transfers].uses, request, "bob"
+            Operations.create_transfers, USED_BY_BATCH[Operations.create_transfers], request, "bob"
         )
 
     assert [id_[:4] for id_ in ids if is_allowed(id_)] == ["fund", "w1", "w2"]

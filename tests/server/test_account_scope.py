@@ -5,8 +5,7 @@ from msgspec.msgpack import encode
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
 from raftpay.protocol import Operations
-from raftpay.server.service import HANDLERS
-from raftpay.server.writes.account_scope import scope_violation
+from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_violation
 from raftpay.server.writes.requests import check_create_accounts, check_create_transfers
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
@@ -15,7 +14,7 @@ LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 def complaint_about_opening(*accounts: Account) -> str:
     return scope_violation(
         Operations.create_accounts,
-        HANDLERS[Operations.create_accounts].uses,
+        USED_BY_BATCH[Operations.create_accounts],
         check_create_accounts(encode(accounts)),
         "shop:",
     )
@@ -43,7 +42,7 @@ def test_no_transfer_closes_or_measures_the_account_of_somebody_else() -> None:
         payment = Transfer("t", "shop:till", "bank:loan", 2**62, flags=flags)
         return scope_violation(
             Operations.create_transfers,
-            HANDLERS[Operations.create_transfers].uses,
+            USED_BY_BATCH[Operations.create_transfers],
             check_create_transfers(encode([payment])),
             "shop:",
         )

@@ -31,9 +31,8 @@ from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, RUNS_AC
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.protocol import Operations
-from raftpay.server.service import HANDLERS
 from raftpay.server.writes import account_scope
-from raftpay.server.writes.account_scope import RESERVED_WORDS, scope_violation
+from raftpay.server.writes.account_scope import RESERVED_WORDS, USED_BY_BATCH, scope_violation
 from raftpay.server.writes.requests import BATCH_CHECKS
 from raftpay.server.writes.scope_check import screened, write_violation
 from raftpay.server.writes.write_replies import visible_part
@@ -160,7 +159,7 @@ class World:
             return
         prefix, verdicts = self.ledger.access[name].accounts, []
         for one in (request, after := screened(self.ledger, request, name)):
-            complaint = scope_violation(operation, HANDLERS[operation].uses, one, prefix)
+            complaint = scope_violation(operation, USED_BY_BATCH[operation], one, prefix)
             verdicts.append(complaint or run_slices(write_violation(self.ledger, one, name, prefix)))
         assert verdicts[0] == verdicts[1], (name, events)
         way = "Python" if after.doubtful is None else "partly" if after.doubtful else "compiled"

@@ -38,6 +38,7 @@ from raftpay.protocol import (
     Operations,
     Pause,
     PlacedMember,
+    Request,
     Role,
 )
 from raftpay.protocol.status import AutomaticStep
@@ -282,7 +283,7 @@ class AdminOperations:
                 raise NotLeaderError(None)  # The caller then tries the leader itself, which says what is wrong.
         return await self._raft.hand_over_to(successor)
 
-    def finish_upgrade(self, call: Call) -> None:
+    def finish_upgrade(self, call: Call, _: Request) -> None:
         async def finish() -> int:
             await self._raft.finish_upgrade()
             return self._raft.command_version

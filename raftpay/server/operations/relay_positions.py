@@ -23,7 +23,7 @@ from raftpay.errors import ClockError, ProtocolError
 from raftpay.ledger.change_feed import order_of, try_position
 from raftpay.ledger.results import SettingResult
 from raftpay.ledger.types import SETTINGS_VERSION, AuditEvent, SetSetting
-from raftpay.protocol import SteerRelayRequest
+from raftpay.protocol import RelayRequest, SteerRelayRequest
 from raftpay.protocol.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
 from raftpay.replica.backup_mode import MODE_KEY
 from raftpay.replica.replica import ReplicatedLedger
@@ -138,7 +138,8 @@ class RelayOperations:
         # The relay positions that could not be stored in the ledger, by the caller's name and then by setting key.
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
-    def report(self, call: Call, request: RelayReport) -> None:
+    def report(self, call: Call, params: RelayRequest) -> None:
+        request = params.report
         # Unlike a payment, a report is accepted after a data loss, since the relay must announce the loss to receivers.
         self._group_commit.check_writable()
         arrived_s = time.monotonic()

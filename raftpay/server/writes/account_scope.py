@@ -156,6 +156,14 @@ def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
     return (event.id for event in request.events if event not in _REGISTER)
 
 
+# The types are Any because they vary by operation.
+USED_BY_BATCH: Final[dict[Operation[Any, Any], AccountsUsed]] = {
+    Operations.create_accounts: used_by_accounts,
+    Operations.create_transfers: lambda request: used_by_transfers(request.events),
+    Operations.create_transactions: used_by_transactions,
+}
+
+
 def filter_own_accounts(reply: object, prefix: str) -> object:
     """Drop the ledger's internal accounts from a page of accounts. Their ids can start with the caller's prefix too."""
     if not isinstance(reply, Page):

@@ -35,12 +35,12 @@ from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, Cr
 from raftpay.protocol import Operation, Operations, Read
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import Epoch, advance
-from raftpay.server.queries.ledger_queries import QueryContext
+from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.queries.query_replies import strip_lineage, with_lineage
 from raftpay.server.rpc.calls import UNKNOWN as UNKNOWN_CODE
 from raftpay.server.rpc.calls import Call
 from raftpay.server.rpc.rpc_calls import BeginRequest, RpcCall
-from raftpay.server.service import HANDLERS
+from raftpay.server.rpc.tokens import granted_access
 from raftpay.server.writes.requests import CheckedRequest
 from raftpay.wire.rpc import RpcResponse
 from raftpay_lab.sim.checks.invariants import CommittedEntry
@@ -324,6 +324,13 @@ def record_requests(
 
 
 _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
+# The functions with which a node answers the recorded queries.
+_ANSWERS: Final[dict[Operation[Any, Any], QueryFunction]] = {
+    **{operation: query.answer for operation, query in QUERIES.items()},
+    Operations.changes: changes_page,
+    Operations.packed_changes: changes_page,
+    Operations.list_access: lambda ledger, *_: granted_access(ledger),
+}
 
 
 def _ask_again(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
@@ -332,9 +339,7 @@ def _ask_again(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
     if query.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
         setting = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
-    ask = HANDLERS[query.operation].answer
-    assert ask is not None
-    answer = ask(ledger, setting, strip_lineage(query.request, lineage))
+    answer = _ANSWERS[query.operation](ledger, setting, strip_lineage(query.request, lineage))
     reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
     return _meaning(query, msgspec.msgpack.encode(reply))
 

@@ -1,0 +1,43 @@
+"""The table in which service.py looks up what carries out an operation, and which checks come before it."""
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from raftpay.protocol import Operation, RequestType
+from raftpay.server.rpc.calls import Call
+from raftpay.server.writes.account_scope import USED_BY_BATCH, AccountsUsed
+from raftpay.server.writes.requests import CheckedRequest
+
+
+class OperationHandler(NamedTuple):
+    handle: Callable[[Call, Any], None]  # The request is Any because its type varies by operation.
+    # Returns the accounts in the request that a caller limited to an account prefix must own.
+    uses: AccountsUsed
+    # If True, a write needs this node to lead an open ledger, and is refused if a restore has lost data since the
+    # client last saw the ledger. Operations that must work on a closed ledger set this to False.
+    is_guarded: bool
+    # True if the request can exceed REQUEST_BYTES_MAX. Lookups are exempt from that limit anyway.
+    is_long: bool
+
+
+class HandlerTable:
+    """Its methods let the type checker compare each handler with the request of its operation."""
+
+    def __init__(self) -> None:
+        self.rows: Final[dict[Operation[Any, Any], OperationHandler]] = {}  # The types vary by operation.
+
+    def add(
+        self,
+        operation: Operation[RequestType, Any],
+        handle: Callable[[Call, RequestType], None],
+        uses: AccountsUsed,
+        *,
+        is_guarded: bool = True,
+        is_long: bool = False,
+    ) -> None:
+        assert operation not in USED_BY_BATCH, "a batch is never decoded, so it needs `add_batch`"
+        self.rows[operation] = OperationHandler(handle, uses, is_guarded, is_long)
+
+    def add_batch(self, operation: Operation[Any, Any], handle: Callable[[Call, CheckedRequest], None]) -> None:
+        """Add an operation whose events reach the handler checked, but still encoded."""
+        self.rows[operation] = OperationHandler(handle, USED_BY_BATCH[operation], is_guarded=True, is_long=True)
