@@ -18,7 +18,6 @@ from raftpay.client.datetimes import to_datetime, to_nanoseconds
 from raftpay.errors import NotCommitted, ProtocolError, Rejected, TooLargeError
 from raftpay.ledger import LOCAL_CALLER, TIME_MAX, Ledger, Results
 from raftpay.ledger.command_codec import read_command
-from raftpay.ledger.records import TransactionResults
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operation, Operations, Role, Welcome
 from raftpay.protocol.ledger_state import LedgerState
@@ -26,6 +25,7 @@ from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFu
 from raftpay.server.queries.query_replies import ledger_clock, strip_lineage
 from raftpay.server.rpc.calls import INVALID, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
 from raftpay.server.writes.ledger_actions import ActionRequest, check_action
+from raftpay.server.writes.reply_kinds import AppliedTransactions, TransactionsReply, reply_to
 from raftpay.server.writes.requests import CheckedRequest, build_command, with_caller
 from raftpay.server.writes.write_replies import find_receipts, transaction_ids
 from raftpay.wire.loop_thread import real_lock
@@ -132,16 +132,16 @@ class InMemoryLedger:
                 self._apply([with_caller(request, LOCAL_CALLER)])
             call.refuse(*failure.value)
             return
-        (answer,) = self._apply([with_caller(request, LOCAL_CALLER)])
-        if isinstance(answer, TransactionResults):
+        (applied,) = self._apply([with_caller(request, LOCAL_CALLER)])
+        reply = reply_to(applied, is_single=is_single)
+        if isinstance(reply, AppliedTransactions):
             # The ledger returns no receipt for a transaction that already exists, so look that receipt up.
             receipts = [
                 Raw(receipt) if receipt else run_slices(find_receipts(self._ledger, [id_], ""))[0]
-                for id_, receipt in zip(transaction_ids(request), answer.receipts, strict=True)
+                for id_, receipt in zip(transaction_ids(request), reply.receipts, strict=True)
             ]
-            call.answer((answer.timestamp, bytes(answer.results), receipts))
-        else:
-            call.answer((answer.timestamp, answer.results[0] if is_single else bytes(answer.results)))
+            reply = TransactionsReply(reply.time, reply.results, receipts)
+        call.answer(reply)
 
     def _query(self, call: Call, answer: QueryFunction, request: Any, size_bytes_max: int | None) -> None:
         context = QueryContext(self._command_count, bootstrap_id=self._bootstrap_id)

@@ -26,6 +26,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION, Command, CreateAccounts, CreateTransfers
 from raftpay.protocol import LookupRequest, Operations
 from raftpay.raft.log import REGULAR
+from raftpay.server.writes.reply_kinds import BatchReply
 from raftpay.wire.rpc import encode_response
 from raftpay_lab.drills.callers import BANK, WALLET, PaymentCall, ReadCall, Told, wallet_transfer
 from raftpay_lab.drills.verification import DrillFinding
@@ -124,7 +125,7 @@ def _end_payment(history: RequestHistory, attempt: Attempt, call: PaymentCall) -
     if answer.result is CreateTransferResult.EXISTS:
         # An earlier attempt made the payment, and its answer was lost.
         history.refused(history.attempt(call.id), is_unknown=True)
-    history.answered(attempt, (answer.time, bytes([answer.result])))
+    history.answered(attempt, BatchReply(answer.time, bytes([answer.result])))
 
 
 def _states_of(records: Sequence[TransferRecord]) -> dict[int, tuple[int, float]]:

@@ -5,7 +5,6 @@ from datetime import date
 from typing import Annotated
 
 from msgspec import Meta, Struct
-from msgspec.structs import astuple
 
 from raftpay.app.periods import Finality, sums_as_of, sums_finality
 from raftpay.app.view_cache import units_for
@@ -82,8 +81,17 @@ class DayOffset(ApiInput, frozen=True):
 
 
 def _view(line: GroupTotals, decimals: int) -> GroupView:
-    balance, dp, d, cp, c = map(str, (line.balance, *astuple(line)[-4:]))
-    return GroupView(balance, dp, d, cp, c, line.currency, decimals, line.group, line.accounts)
+    return GroupView(
+        balance=str(line.balance),
+        debits_pending=str(line.debits_pending),
+        debits_posted=str(line.debits_posted),
+        credits_pending=str(line.credits_pending),
+        credits_posted=str(line.credits_posted),
+        currency=line.currency,
+        decimals=decimals,
+        group=line.group,
+        accounts=line.accounts,
+    )
 
 
 @route("GET", "/v1/balances")

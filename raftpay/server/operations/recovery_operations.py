@@ -54,6 +54,7 @@ from raftpay.server.queries.reads import LinearizableReads
 from raftpay.server.rpc.callers import LOCAL, with_current_rights
 from raftpay.server.rpc.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
 from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.reply_kinds import ActionReply
 from raftpay.server.writes.requests import check_rows, check_single_request, heavy_kib
 
 _ADMITTED: Final = "recovery/admitted"
@@ -98,7 +99,7 @@ class LossOperations:
     def _close(self, call: Call, bootstrap_id: int, state: LossState, reason: str) -> None:
         # An admin may have waived the loss and then found an old disk, so "waived" can become "reconciled". Never back.
         if self._loss(bootstrap_id).state in (state, "reconciled"):
-            call.answer((self._ledger.time, 0))
+            call.answer(ActionReply(self._ledger.time))
         else:
             self._submit(call, closing_event(call.caller.recorded_name, bootstrap_id, state, reason))
 
@@ -261,7 +262,7 @@ class EpochOperations:
     def _open(self, call: Call, is_complete: bool) -> None:
         epoch = self._machine.epoch
         if epoch.is_open:
-            call.answer((self._ledger.time, 0))
+            call.answer(ActionReply(self._ledger.time))
             return
         if epoch.successor:
             call.refuse(INVALID, _ENDED)
@@ -305,7 +306,7 @@ class EpochOperations:
         if self._machine.epoch.is_copy:
             call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
         elif self._machine.epoch.is_open:
-            call.answer((self._ledger.time, 0))
+            call.answer(ActionReply(self._ledger.time))
         elif self._was_standby and request.accepts_loss:
             self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
         elif self._standby_follower is None:

@@ -31,6 +31,7 @@ from raftpay.server.protection import FencePort
 from raftpay.server.rpc.callers import may_relay
 from raftpay.server.rpc.calls import UNAVAILABLE, Call, CallProxy
 from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.reply_kinds import ActionReply
 from raftpay.server.writes.requests import check_single_request
 from raftpay.times import timestamp_of
 
@@ -281,9 +282,9 @@ class _SettingCall(CallProxy):
         self._finish = finish
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
-        assert isinstance(reply, tuple)
-        if reply[1] == SettingResult.CONFLICT:
+        assert isinstance(reply, ActionReply)
+        if reply.result == SettingResult.CONFLICT:
             self.refuse(UNAVAILABLE, "another request has just changed this endpoint; try again")
         else:
             self.is_open = False
-            self._finish(reply[1])
+            self._finish(reply.result)

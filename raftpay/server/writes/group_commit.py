@@ -224,9 +224,9 @@ class GroupCommit:
             self._lifecycle.check_writable()
 
     def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False, prefix: str = "") -> None:
-        """Take a validated write. Its call is later refused, or answered with [timestamp, results].
+        """Take a validated write. Its call is later refused, or answered with a BatchReply.
 
-        With `is_single`, which is for an operator's action, the answer is [timestamp, result]. With `prefix`, the write
+        With `is_single`, which is for an operator's action, the answer is an ActionReply. With `prefix`, the write
         is first checked for a caller that is limited to those accounts.
         """
         if self._is_closed:

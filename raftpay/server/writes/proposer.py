@@ -16,7 +16,6 @@ from typing import Final
 from raftpay.config import KIB, MIB, ClusterConfig
 from raftpay.errors import ClockError, DiskFullError, LeadershipLostError, NotLeaderError
 from raftpay.ledger import AuditEvent, CreateTransferResult, Results
-from raftpay.ledger.records import TransactionResults
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
@@ -24,6 +23,7 @@ from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.rpc.calls import CallProxy, RefusalSender
 from raftpay.server.writes.command_time import CommandTime
+from raftpay.server.writes.reply_kinds import reply_to
 from raftpay.server.writes.requests import build_command, check_single_request
 from raftpay.server.writes.write_queue import QueuedWrite
 
@@ -206,10 +206,7 @@ class CommandProposer:
             if write.call.is_open:
                 result: Results = results[place]
                 numbers = result.results
-                if isinstance(result, TransactionResults):
-                    write.call.answer((result.timestamp, bytes(numbers), result.receipts))
-                else:
-                    write.call.answer((result.timestamp, numbers[0] if write.is_single else bytes(numbers)))
+                write.call.answer(reply_to(result, is_single=write.is_single))
                 self.answered_count += len(numbers)
                 if any(numbers) and write.request.is_transfers:
                     self._count_declined(numbers)

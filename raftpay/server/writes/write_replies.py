@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Raw, Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftpay import native
 from raftpay.config import MIB
@@ -41,6 +41,7 @@ from raftpay.server.queries.query_replies import period_lock
 from raftpay.server.queries.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.rpc.calls import UNKNOWN, Call, CallProxy
 from raftpay.server.writes.account_scope import is_visible_to
+from raftpay.server.writes.reply_kinds import ActionReply, AppliedTransactions, BatchReply, TransactionsReply
 from raftpay.server.writes.requests import CheckedRequest
 
 
@@ -65,19 +66,20 @@ class ReceiptCall(CallProxy):
         self._reads = reads
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
-        assert isinstance(reply, tuple)
+        assert isinstance(reply, AppliedTransactions)
         self.is_open = False
-        time, results, receipts = reply
+        receipts = reply.receipts
         prefix = prefix_of(self.caller.name, self._ledger.access)
         if not all(receipts) or (prefix and not native.IS_COMPILED):
             applied = _AppliedCall(self._call)
-            steps = self._complete(applied, (time, results), receipts, prefix)
+            steps = self._complete(applied, reply, prefix)
             self._reads.submit_local(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX)
         else:
             shown = native.applying.visible_receipts(receipts, prefix) if prefix else receipts
-            self._call.answer((time, results, _joined(shown)))
+            self._call.answer(TransactionsReply(reply.time, reply.results, _joined(shown)))
 
-    def _complete(self, call: Call, head: tuple[int, bytes], receipts: Sequence[bytes], prefix: str) -> Slices[None]:
+    def _complete(self, call: Call, applied: AppliedTransactions, prefix: str) -> Slices[None]:
+        receipts = applied.receipts
         ids = transaction_ids(self._request)
         retried = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
         found = dict(zip(retried, (yield from find_receipts(self._ledger, retried, prefix)), strict=True))
@@ -85,7 +87,7 @@ class ReceiptCall(CallProxy):
             visible_part(receipt, prefix) if receipt else _encode(found[id_])
             for id_, receipt in zip(ids, receipts, strict=True)
         ]
-        call.answer((*head, _joined(shown)))
+        call.answer(TransactionsReply(applied.time, applied.results, _joined(shown)))
 
 
 class _AppliedCall(CallProxy):
@@ -153,15 +155,21 @@ class RecordReturningCall(CallProxy):
         self._records_bytes = 0
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
-        assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
         self.is_open = False
         request = self._request
-        numbers = reply[1]
+        if isinstance(request, CheckedRequest):
+            assert isinstance(reply, BatchReply)
+            self._answer_batch(request, reply)
+            return
+        assert isinstance(reply, ActionReply)
         if isinstance(request, ClosePeriodRequest):
-            self._call.answer((*reply, self._returned_records([period_lock(self._ledger)])))
-        elif not isinstance(request, CheckedRequest):
-            self._look_up(reply, self._accounts([request.account_id if OperatorResult(numbers).is_ok else ""]), 1)
-        elif request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
+            self._call.answer(self._with_records(reply, [period_lock(self._ledger)]))
+        else:
+            self._look_up(reply, self._accounts([request.account_id if OperatorResult(reply.result).is_ok else ""]), 1)
+
+    def _answer_batch(self, request: CheckedRequest, reply: BatchReply) -> None:
+        numbers = reply.results
+        if request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
             self._call.answer(reply)
         elif not request.is_transfers:
             opened = zip(_accounts_in(request.encoded)[1], map(CreateAccountResult, numbers), strict=True)
@@ -169,10 +177,10 @@ class RecordReturningCall(CallProxy):
                 reply, self._accounts([one.id if result.is_ok else "" for one, result in opened]), len(numbers)
             )
         else:
-            events = (_transactions_in if len(reply) > 2 else _transfers_in)(request.encoded)[1]
+            events = (_transactions_in if isinstance(reply, TransactionsReply) else _transfers_in)(request.encoded)[1]
             items: list[object] = list(map(self._try_currencies, events, numbers))
             if all(items):
-                self._call.answer((*reply, self._returned_records(items)))
+                self._call.answer(self._with_records(reply, items))
             else:
                 self._look_up(reply, self._completed(items, events, numbers), request.event_count)
 
@@ -188,10 +196,10 @@ class RecordReturningCall(CallProxy):
         self._currencies.update(found)
         return found or None
 
-    def _look_up(self, reply: tuple[object, ...], finding: Slices[list[object]], rows: int) -> None:
+    def _look_up(self, reply: ActionReply | BatchReply, finding: Slices[list[object]], rows: int) -> None:
         def steps() -> Slices[None]:
             try:
-                applied.answer((*reply, self._returned_records((yield from finding))))
+                applied.answer(self._with_records(reply, (yield from finding)))
             except TooLargeError:
                 applied.answer(reply)
 
@@ -240,8 +248,10 @@ class RecordReturningCall(CallProxy):
             self._currencies.add(record.currency)
         return record
 
-    def _returned_records(self, items: list[object]) -> ReturnedRecords[object]:
-        return ReturnedRecords(self.caller.recorded_name, units_in(self._ledger.settings, self._currencies), items)
+    def _with_records(self, reply: ActionReply | BatchReply, items: list[object]) -> tuple[object, ...]:
+        """Return the array to send: the fields of the reply, and then the records."""
+        units = units_in(self._ledger.settings, self._currencies)
+        return *astuple(reply), ReturnedRecords(self.caller.recorded_name, units, items)
 
 
 class _FallbackCall(CallProxy):

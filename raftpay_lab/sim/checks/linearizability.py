@@ -41,6 +41,7 @@ from raftpay.server.rpc.calls import UNKNOWN as UNKNOWN_CODE
 from raftpay.server.rpc.calls import Call
 from raftpay.server.rpc.rpc_calls import BeginRequest, RpcCall
 from raftpay.server.rpc.tokens import granted_access
+from raftpay.server.writes.reply_kinds import BatchReply
 from raftpay.server.writes.requests import CheckedRequest
 from raftpay.wire.rpc import RpcResponse
 from raftpay_lab.sim.checks.invariants import CommittedEntry
@@ -169,10 +170,10 @@ class RequestHistory:
         before = bisect_left(self._floors, (self._trace.now_s() - read * (1 + CLOCK_RATE_ERROR_MAX), 0))
         return self._floors[before - 1][1] if before else 0
 
-    def answered(self, attempt: Attempt, result: object) -> None:
-        """Record a write's answer, and check its order in time. `result` starts with the ledger time and results."""
-        assert isinstance(result, tuple)
-        attempt.time, attempt.results = result[:2]
+    def answered(self, attempt: Attempt, reply: BatchReply) -> None:
+        """Record a write's answer, and check its order in time."""
+        attempt.time = reply.time
+        attempt.results = reply.results
         attempt.answered_s = self._trace.now_s()
         if self._end is not None and attempt.time > self._end:
             raise self._trace.violated(
@@ -261,6 +262,7 @@ class _Write(RpcCall):
         self._history, self._attempt = history, attempt
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        assert isinstance(reply, BatchReply)
         self._history.answered(self._attempt, reply)
         super().answer(reply, size_bytes_max=size_bytes_max)
 

@@ -19,6 +19,7 @@ from raftpay.raft.rules.read_index import PendingReads
 from raftpay.raft.rules.replication import FollowerLog, Replication
 from raftpay.server.queries.reads import LinearizableReads
 from raftpay.server.rpc.calls import Call
+from raftpay.server.writes.reply_kinds import BatchReply
 from raftpay.server.writes.requests import build_command, check_create_accounts
 from raftpay.storage.journal import Journal
 from raftpay.wire.rpc import encode_response
@@ -259,7 +260,7 @@ def asked(told: RequestHistory, read: Read = "linearizable") -> RecordedQuery:
 
 def test_a_history_that_the_log_gives_passes() -> None:
     told = history()
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
     told.seen(asked(told), encode_response(1, [None]), time=10, index=2)
 
     assert told.audit({2: opened(10, "a")}, {}).account_count == 1
@@ -267,7 +268,7 @@ def test_a_history_that_the_log_gives_passes() -> None:
 
 def test_a_query_answered_from_an_old_state_is_found() -> None:
     told = history()
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
 
     with pytest.raises(ViolationError, match="linearizability"):
         told.seen(asked(told), encode_response(1, [None]), time=9, index=1)
@@ -275,7 +276,7 @@ def test_a_query_answered_from_an_old_state_is_found() -> None:
 
 def test_a_query_to_one_node_may_be_answered_from_an_old_state() -> None:
     told = history()
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
 
     told.seen(asked(told, "local"), encode_response(1, [None]), time=0, index=1)
 
@@ -285,7 +286,7 @@ def test_a_query_to_one_node_may_be_answered_from_an_old_state() -> None:
 def test_a_query_answered_from_an_older_state_than_it_allows_is_found() -> None:
     seconds = [0.0]
     told = history(lambda: seconds[0])
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
     seconds[0] = 1.0
 
     told.seen(asked(told, 2.0), encode_response(1, [None]), time=0, index=1)
@@ -295,16 +296,16 @@ def test_a_query_answered_from_an_older_state_than_it_allows_is_found() -> None:
 
 def test_a_write_that_took_effect_before_an_earlier_answer_is_found() -> None:
     told = history()
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
 
     with pytest.raises(ViolationError, match="linearizability"):
-        told.answered(told.attempt("b"), (10, b"\0"))
+        told.answered(told.attempt("b"), BatchReply(10, b"\0"))
 
 
 @pytest.mark.parametrize("read", ["linearizable", "local"])
 def test_an_answer_that_no_ledger_gives_is_found(read: Read) -> None:
     told = history()
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
     told.seen(asked(told, read), encode_response(1, ["a transfer"]), time=10, index=2)
 
     with pytest.raises(ViolationError, match="linearizability"):
@@ -313,7 +314,7 @@ def test_an_answer_that_no_ledger_gives_is_found(read: Read) -> None:
 
 def test_an_answer_that_is_not_in_the_log_is_found() -> None:
     told = history()
-    told.answered(told.attempt("a"), (10, b"\0"))
+    told.answered(told.attempt("a"), BatchReply(10, b"\0"))
 
     with pytest.raises(ViolationError, match="no acknowledged command lost"):
         told.audit({}, {})

@@ -1,0 +1,45 @@
+"""The replies to writes. Each is sent as an array of its fields, and `time` is that of the write's first event.
+
+The in-memory ledger of tests uses this module too, so it must work without the server's libraries.
+"""
+
+from collections.abc import Sequence
+
+from msgspec import Raw, Struct
+
+from raftpay.ledger import Receipt, Results
+from raftpay.ledger.records import TransactionResults
+
+
+class ActionReply(Struct, array_like=True, frozen=True, gc=False):
+    """The reply to a write that is no batch, such as freezing an account."""
+
+    time: int
+    result: int = 0
+
+
+class BatchReply(Struct, array_like=True, frozen=True, gc=False):
+    """The reply to a batch. `results` has one byte for each event."""
+
+    time: int
+    results: bytes
+
+
+class TransactionsReply(BatchReply, array_like=True, frozen=True, gc=False):
+    """The reply to a batch of transactions. `receipts` is an encoded array, or has the items of one."""
+
+    receipts: Raw | Sequence[Raw | Receipt]
+
+
+class AppliedTransactions(BatchReply, array_like=True, frozen=True, gc=False):
+    """What a TransactionsReply is made from. Each receipt is encoded, or is empty if it must be looked up."""
+
+    receipts: list[bytes]
+
+
+def reply_to(applied: Results, *, is_single: bool) -> ActionReply | BatchReply:
+    if is_single:
+        return ActionReply(applied.timestamp, applied.results[0])
+    if isinstance(applied, TransactionResults):
+        return AppliedTransactions(applied.timestamp, bytes(applied.results), applied.receipts)
+    return BatchReply(applied.timestamp, bytes(applied.results))
