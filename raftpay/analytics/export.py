@@ -283,7 +283,7 @@ def export(
     """
     run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal), step_accounts_max)
     step = _newest_step(store)
-    if step is None or run.has_rows_of(step):
+    if step is None or run.try_continue_from(step):
         check_put_new(store)
         for name in abandoned_parts(store, time.time_ns()):
             store.remove(name)
@@ -315,8 +315,8 @@ class _Run:
             self._held = self._source.segment(number)
         return self._held
 
-    def has_rows_of(self, step: ExportStep) -> bool:
-        """Return whether the source has the rows that were exported in `step`. False means that it lags behind.
+    def try_continue_from(self, step: ExportStep) -> bool:
+        """Adopt the layout of `step`, and return whether the source has its rows. False means that it lags behind.
 
         Raises Rejected if those rows came from another ledger, or from a history that has diverged from the source's.
         """
@@ -353,7 +353,7 @@ class _Run:
         if step is None or self._store.put_new(_name(_STEPS, step.number), msgspec.json.encode(step)):
             return step
         step = _read(self._store, _name(_STEPS, step.number))
-        return step if self.has_rows_of(step) else None
+        return step if self.try_continue_from(step) else None
 
     def _next(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
         source = self._source

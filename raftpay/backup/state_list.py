@@ -25,7 +25,7 @@ class StateList:
     def at(self, place: int) -> SavedState | None:
         """Return the state at this place or, if that is damaged, the next older one. Returns None beyond the oldest."""
         for at in count(place):
-            if not self._is_listed(at):
+            if not self._try_list_to(at):
                 return next(iter(self._old[at - len(self._names) :]), None)
             if (name := self._names[at]) not in self._known:
                 self._known[name] = self._read([name])
@@ -60,7 +60,7 @@ class StateList:
 
     def around(self, place: int, distance: int) -> list[SavedState]:
         """Return the readable states up to `distance` places from this one, and all states of format 1."""
-        self._is_listed(place + distance)
+        self._try_list_to(place + distance)
         return [*self._read(self._names[max(0, place - distance) : place + distance + 1]), *self._old]
 
     def oldest(self, count: int) -> list[SavedState]:
@@ -72,13 +72,13 @@ class StateList:
         """Return the readable states of format 2 that describe the ledger after an entry from `first` to `last`."""
         names = []
         for place in count():
-            if not self._is_listed(place) or state_index(self._names[place]) < first:
+            if not self._try_list_to(place) or state_index(self._names[place]) < first:
                 break
             if state_index(self._names[place]) <= last:
                 names.append(self._names[place])
         return self._read(names)
 
-    def _is_listed(self, place: int) -> bool:
+    def _try_list_to(self, place: int) -> bool:
         """List the names up to this place, and return whether there are so many."""
         self._names += islice(self._unlisted, max(0, place + 1 - len(self._names)))
         return place < len(self._names)

@@ -186,7 +186,7 @@ class TailShipper:
             raise _NoSnapshotError
         session.next = end + 1
         session.safe_index = end
-        if end == self._raft.commit_index and await self._may_release(worker, session):
+        if end == self._raft.commit_index and await self._try_confirm_release(worker, session):
             self._release(session)
         await self._ship_waiting(worker, session)
 
@@ -232,7 +232,7 @@ class TailShipper:
             session.next = entries[-1].index + 1
             # Upload even after a takeover: the successor can open sooner once it sees this ledger's closing entry.
             await self._store(worker, entries)
-            if await self._may_release(worker, session):
+            if await self._try_confirm_release(worker, session):
                 session.early[entries[0].index] = entries[-1].index
                 self._release(session)
 
@@ -244,7 +244,7 @@ class TailShipper:
             raise
         self.has_failed_to_store = False
 
-    async def _may_release(self, worker: StoreWorker, session: _Session) -> bool:
+    async def _try_confirm_release(self, worker: StoreWorker, session: _Session) -> bool:
         """Look for a successor, and return whether the entries that were stored before this call may be applied."""
         lease_s = self._target.config.lease_s
         clocks = self._target.clocks

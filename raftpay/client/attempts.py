@@ -132,12 +132,12 @@ async def _pause(retry_state: RetryState, retry: Retry) -> None:
     if not retry.seeks_leader:
         await asyncio.sleep(retry.pause_s)
         return
-    while not await _is_found_within(retry_state.router, retry.pause_s) and retry_state.try_extend_pause():
+    while not await _try_await_leader(retry_state.router, retry.pause_s) and retry_state.try_extend_pause():
         continue
     retry_state.resume()
 
 
-async def _is_found_within(router: Router, seconds: float) -> bool:
+async def _try_await_leader(router: Router, seconds: float) -> bool:
     """Wait up to `seconds` for another request to find the leader, and return whether one did."""
     loop = asyncio.get_running_loop()
     over: asyncio.Future[None] = loop.create_future()

@@ -56,7 +56,7 @@ class FollowerReads:
 
     async def renew(self, addresses: Sequence[str]) -> None:
         """Probe the followers at these addresses, and from now on use those that keep up with the leader."""
-        are_current = await asyncio.gather(*map(self._is_current, addresses))
+        are_current = await asyncio.gather(*map(self._try_probe, addresses))
         self.addresses = [address for address, is_current in zip(addresses, are_current, strict=True) if is_current]
         # Shuffle, so that clients that send one query at a time do not all prefer the same follower.
         self._rng.shuffle(self.addresses)
@@ -145,12 +145,12 @@ class FollowerReads:
         while waiting:
             self._have_answered.discard(address)
             await asyncio.sleep(QUIET_S)
-            if waiting and address not in self._have_answered and not await self._is_current(address):
+            if waiting and address not in self._have_answered and not await self._try_probe(address):
                 for answer in waiting:
                     _settle(answer, None)
         del self._watches[address]
 
-    async def _is_current(self, address: str) -> bool:
+    async def _try_probe(self, address: str) -> bool:
         """Return whether the follower keeps up, by checking that it answers an empty linearizable lookup in time."""
         try:
             connection = await self._connections.connect(address)

@@ -305,7 +305,7 @@ class _PaymentIntake:
             earlier
             and earlier[-1].has_ids
             and difference.has_new_ids
-            and not (difference.is_repeated and await self._register.is_recent(earlier[-1].begun_at))
+            and not (difference.is_repeated and earlier[-1].begun_at > await self._register.fetch_recent_cutoff_ns())
         ):
             # None of the file's ids has been paid, so these are new payments and not a version of the earlier file.
             run = replace(run, base=run.number)

@@ -147,7 +147,7 @@ class LegacyAdoption:
         answer = f"{progress.unsent}-{run.content[:4]}"
         if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(progress):
             return
-        if not progress.has_gap and await self._register.is_recent(progress.paid_at):
+        if not progress.has_gap and progress.paid_at > await self._register.fetch_recent_cutoff_ns():
             return
         more = progress.unsent - len(progress.shown)
         parts = [

@@ -274,10 +274,10 @@ class FileRegister:
         own = [pointer for pointer in pointers if pointer.startswith(f"like:{today}:")]
         return await self._runs_at(pointers, own)
 
-    async def is_recent(self, time_ns: int) -> bool:
-        """Return whether the ledger time `time_ns` lies within the last RECENT_DAYS days."""
+    async def fetch_recent_cutoff_ns(self) -> int:
+        """Return the ledger time RECENT_DAYS days ago. Anything later counts as recent."""
         await self._open_accounts()
-        return self._now_ns - time_ns < RECENT_DAYS * DAY_NS
+        return self._now_ns - RECENT_DAYS * DAY_NS
 
     def is_under_way(self, run: FileRun) -> bool:
         """Return whether somebody may still be working on the run, in which case its payments must not start anew.

@@ -181,11 +181,11 @@ class Handover:
             raise MembershipError(f"{name} is still fetching history: it can lead once `raftpay status` shows it done")
 
     async def to_one_of(
-        self, names: Sequence[str], timeout_s: float, may_go: Callable[[], Awaitable[bool]] | None = None
+        self, names: Sequence[str], timeout_s: float, try_confirm: Callable[[], Awaitable[bool]] | None = None
     ) -> bool:
         """Hand over to the first of `names` that has the whole log. Return whether another node leads now.
 
-        `may_go` is awaited once that node has caught up. If it returns False, the handover is cancelled.
+        `try_confirm` is awaited once that node has caught up. If it returns False, the handover is cancelled.
         """
         engine = self._engine
         term = self._engine.term
@@ -203,7 +203,7 @@ class Handover:
                 # Wait until a successor has caught up. Stop waiting if no majority is connected, since none could win.
                 await self._until(lambda: bool(ready()) or not engine.state.hasQuorum or engine.term != term)
                 successors = ready()[:1] if engine.term == term else []
-                if may_go is not None and not (successors and await may_go()):
+                if try_confirm is not None and not (successors and await try_confirm()):
                     return False
                 for successor in successors:
                     engine.hand_over(successor)
@@ -372,7 +372,7 @@ class Handover:
         """
         may_be_saturated = slow_s > 0 and not is_quiet
 
-        async def may_go() -> bool:
+        async def try_confirm() -> bool:
             if may_be_saturated and await self._quiet_round_trip_s() < slow_s / 2:
                 return False
             logger.warning("this leader steps aside: %s", sickness)
@@ -386,8 +386,8 @@ class Handover:
             self._step_aside_policy.begin_attempt()
             # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
             timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
-            if not await self.to_one_of(successors, timeout_s, may_go) and may_be_saturated:
-                self._step_aside_policy.was_busy(self._now())
+            if not await self.to_one_of(successors, timeout_s, try_confirm) and may_be_saturated:
+                self._step_aside_policy.postpone(self._now())
 
     async def _quiet_round_trip_s(self) -> float:
         """Measure the round trip to a majority once no entries are in flight. Return 0 if leadership was lost."""
@@ -444,10 +444,10 @@ class Handover:
         return [name for name in fit if membership.is_majority({name, *peers[name].links}.intersection(well))]
 
     async def _to_preferred(
-        self, preferred: Sequence[str], may_go: Callable[[], Awaitable[bool]] | None = None
+        self, preferred: Sequence[str], try_confirm: Callable[[], Awaitable[bool]] | None = None
     ) -> None:
         with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
-            is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s, may_go)
+            is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s, try_confirm)
             logger.info("another node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:

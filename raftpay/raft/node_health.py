@@ -370,7 +370,7 @@ class StepAsidePolicy:
         self._latest_aside_s = now_s
         self._has_asked = True
 
-    def was_busy(self, now_s: float) -> None:
+    def postpone(self, now_s: float) -> None:
         """Postpone the next attempt to step aside, because this node's own traffic had made its links look slow."""
         self._postponed_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
 

@@ -166,7 +166,7 @@ class NatsConnection:
                 advice = f"run `nats stream edit {name} --replicas {replicas}`"
                 raise DeliveryError(f"replicas of the stream {name}: found {found}, expected {replicas}; {advice}")
 
-    async def is_own(self, stream: str) -> bool:
+    async def try_confirm_own(self, stream: str) -> bool:
         """Return whether it is known to be safe to send several events to the stream at once. The answer is cached."""
         last = self._checks.get(stream)
         if last is not None and time.monotonic() < last.time + last.valid_s:
@@ -284,7 +284,7 @@ class JetStreamSender:
             (first,) = acks = await self._publish(client, events[:1])
             # Sending the rest together needs the stream's last sequence number. A duplicate's reply has an older one.
             is_new = bool(first.seq) and not first.duplicate
-            is_wide = is_new and self._in_flight > 1 and await self._connection.is_own(first.stream)
+            is_wide = is_new and self._in_flight > 1 and await self._connection.try_confirm_own(first.stream)
             self.events_max = self._in_flight if is_wide else 1
             if is_wide:
                 acks += await self._publish(client, events[1:], first.seq)

@@ -67,16 +67,17 @@ class PaymentPriority:
         self._payment: Call | None = None
         self._takes_payment = False
 
-    def _has_grown_within(self, seconds: float) -> bool:
+    def _measure_quiet_s(self) -> float:
+        """Return how long ago this method last saw that the log had grown."""
         now_s = self._loop.time()
         if (index := self._last_index()) != self._index:
             self._index = index
             self._grown_s = now_s
-        return now_s - self._grown_s < seconds
+        return now_s - self._grown_s
 
     @property
     def slice_s(self) -> float:
-        return SHORT_SLICE_S if self._has_grown_within(_PAYING_S) else SLICE_S
+        return SHORT_SLICE_S if self._measure_quiet_s() < _PAYING_S else SLICE_S
 
     @property
     def has_payers(self) -> bool:
@@ -114,7 +115,7 @@ class PaymentPriority:
 
     def charge(self, connection: CallerConnection, took_s: float) -> None:
         """Record that a step of this connection's work has just ended, and has taken this long."""
-        if took_s <= COSTLY_S or not self._has_grown_within(RECENT_S):
+        if took_s <= COSTLY_S or self._measure_quiet_s() >= RECENT_S:
             return
         now_s = self._loop.time()
         name = connection.caller.name

@@ -104,7 +104,7 @@ def test_a_learner_that_is_far_away_becomes_a_voter(lab: Lab) -> None:
     changes, last_index, now_s = leader.changes, leader.last_index, lab.clock.now_s
 
     leader.replication.followers["n3"].match_index = last_index - 1
-    assert not changes._has_caught_up("n3", last_index, now_s)
+    assert not changes._try_finish_catch_up("n3", last_index, now_s)
 
     leader.replication.followers["n3"].match_index = last_index
-    assert changes._has_caught_up("n3", last_index, now_s + 0.9)
+    assert changes._try_finish_catch_up("n3", last_index, now_s + 0.9)

@@ -135,7 +135,7 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
     taking payments while it cannot reach the backup target, so make sure that it is down. If its backup is synchronous,
     nothing is lost.
     """
-    if not accept_loss and not _is_synchronous(settings):
+    if not accept_loss and not _ask_if_synchronous(settings):
         raise click.UsageError(
             "payments that were not backed up will be missing: see `raftpay standby status`, then add --accept-loss. "
             "If the other cluster runs, use `raftpay standby switch`"
@@ -168,7 +168,7 @@ def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
     cluster needs `lease_s` in its file. Run `raftpay maintenance` before you stop the first cluster. Arming again
     replaces the options.
     """
-    if silence_s < SILENCE_S_MIN and not _is_synchronous(settings):
+    if silence_s < SILENCE_S_MIN and not _ask_if_synchronous(settings):
         raise click.BadParameter(
             f"found {silence_s:g}, expected at least {SILENCE_S_MIN:g}, because the first cluster's backup is not "
             "known to be synchronous",
@@ -184,7 +184,7 @@ def disarm(settings: CliSettings) -> int:
     return _set_arming(settings, None, admits=False)
 
 
-def _is_synchronous(settings: CliSettings) -> bool:
+def _ask_if_synchronous(settings: CliSettings) -> bool:
     """Return whether the primary's backup is synchronous. Wait until the deadline for a new standby to learn that."""
     end_s = time.monotonic() + settings.deadline_s
     try:

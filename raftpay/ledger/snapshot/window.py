@@ -186,7 +186,9 @@ class RowWindow:
         block = self._tables.transfers.open
         if tables.v4_start is not None and not tables.evicts_outcomes:
             self._start_evicting_outcomes()
-        has_many_accounts = version >= ACCOUNT_SEGMENTS_VERSION and self._has_opened_many_accounts()
+        has_many_accounts = (
+            version >= ACCOUNT_SEGMENTS_VERSION and self._measure_opened_entries() >= self.sizes.segment_entries
+        )
         if has_many_accounts or len(block.ids) + len(block.failed) >= self.sizes.block_entries:
             self._close_block(time, ends_segment=has_many_accounts)
         if tables.transfers.dropped_blocks < self.boundaries[0].block:
@@ -195,16 +197,16 @@ class RowWindow:
             tables.transfers.retained.shrink(self._shrunk)
         tables.histories.trim(_TRIMMED_PER_COMMAND + entered * _TRIMMED_PER_ROW)
 
-    def _has_opened_many_accounts(self) -> bool:
-        """Return whether the accounts that were opened since the last boundary fill a segment, or their metadata do."""
+    def _measure_opened_entries(self) -> int:
+        """Weigh the accounts opened since the last boundary: by number if that fills a segment, else by metadata."""
         accounts = self._tables.accounts
         count = len(accounts)
-        if count - self.boundaries[-1].accounts >= self.sizes.segment_entries:
-            return True
+        if (opened := count - self.boundaries[-1].accounts) >= self.sizes.segment_entries:
+            return opened
         if count > self._measured_accounts:
             self._opened_bytes += accounts.details.metadata_bytes(self._measured_accounts, count)
             self._measured_accounts = count
-        return self._opened_bytes // _METADATA_BYTES_PER_ENTRY >= self.sizes.segment_entries
+        return self._opened_bytes // _METADATA_BYTES_PER_ENTRY
 
     def _start_evicting_outcomes(self) -> None:
         tables = self._tables

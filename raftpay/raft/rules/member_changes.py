@@ -201,7 +201,7 @@ class MemberChanges:
     def _has_joined(self, name: str) -> bool:
         """Return whether a connected member may be recorded with its disk. That makes a new node count for the size."""
         is_new = is_joining(self._membership.members[name])
-        return not is_new or self._has_caught_up(name, self._log.journal.last_index, self._now())
+        return not is_new or self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
 
     def _demoted(self, members: Members, name: str) -> Members | None:
         """Return the configuration in which the replaced member `name` no longer votes, or None if that must wait.
@@ -240,7 +240,7 @@ class MemberChanges:
             name in membership.heard
             and not is_too_old
             and not self._would_hide_last_copy(name)
-            and self._has_caught_up(name, self._log.journal.last_index, self._now())
+            and self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
         )
 
     def _would_hide_last_copy(self, name: str) -> bool:
@@ -256,10 +256,10 @@ class MemberChanges:
         )
         return 0 < lacking == len(all_voters) - 1 and not history.has_up_to(name, history.needed_index)
 
-    def _has_caught_up(self, name: str, last_index: int, now_s: float) -> bool:
+    def _try_finish_catch_up(self, name: str, last_index: int, now_s: float) -> bool:
         """Return whether a learner can catch up with the log within an election timeout plus two round trips.
 
-        A slower learner is not promoted, because commits would have to wait for it.
+        A slower learner begins another round. It is not promoted, because commits would have to wait for it.
         """
         timeouts = self._membership.timeouts
         round_ = self._rounds.setdefault(name, CatchUpRound(last_index, now_s))

@@ -200,7 +200,7 @@ class SimFile:
             disk.spend(len(data) * disk.delays.byte_s)
         if offset + len(data) > inode.size:
             disk.check_space(offset + len(data) - inode.size, self.name)
-        if disk.is_misdirected(self.name, data, offset):
+        if disk.try_misdirect(self.name, data, offset):
             inode.size = max(inode.size, offset + len(data))
             inode.miss(data, offset)
         else:
@@ -473,7 +473,7 @@ class SimDisk:
         """
         self._misdirection = None if landing is None else (after, landing, is_wanted)
 
-    def is_misdirected(self, name: str, data: bytes, offset: int) -> bool:
+    def try_misdirect(self, name: str, data: bytes, offset: int) -> bool:
         """Misdirect this write if it is the scheduled one, and return whether that happened."""
         if self._misdirection is None:
             return False

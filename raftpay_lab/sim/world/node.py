@@ -232,7 +232,7 @@ class SimNode:
             raft=WatchedRaft,
             raft_parts=raft_parts,
             steps=lambda _loop: SimSteps(self._host(process)),
-            scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._is_whole),
+            scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._note_whole),
             fetcher=partial(
                 WatchedFetcher,
                 invariants=invariants,
@@ -353,7 +353,7 @@ class SimNode:
         )
         return Node(config, self.name, process.replica, parts, ExitStack())
 
-    def _is_whole(self) -> None:
+    def _note_whole(self) -> None:
         """Mark the disk as undamaged again, because scrubbing has repaired all of its damage."""
         if self.is_damaged:
             self.world.invariants.trace.note("whole again", self.name)
