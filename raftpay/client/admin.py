@@ -9,7 +9,7 @@ from raftpay import protocol as rows
 from raftpay.client.arguments import (
     invalid,
 )
-from raftpay.client.core import Aim, ClientCore, How
+from raftpay.client.core import CallOptions, ClientCore, ReadOptions
 from raftpay.client.creation import check_known
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.outcomes import ACCESS_RESULTS
@@ -35,22 +35,22 @@ from raftpay.protocol import (
 
 
 class AdminMethods(ClientCore):
-    async def state_digest(self, *, index: int | None = None, **aim: Unpack[Aim]) -> StateDigest:
+    async def state_digest(self, *, index: int | None = None, **aim: Unpack[CallOptions]) -> StateDigest:
         """Return a digest of one node's whole state. Nodes that have applied the same log index have equal digests.
 
         index: the lowest log index that the node must have applied.
         """
         return await self._ask(Operations.state_digest, rows.DigestAt(index), **aim)
 
-    async def status(self, **aim: Unpack[Aim]) -> NodeStatus:
+    async def status(self, **aim: Unpack[CallOptions]) -> NodeStatus:
         """Return a node's view of itself and the cluster. Without `address`, any node of the live ledger answers."""
         return await self._ask(Operations.status, Request(), **aim)
 
-    async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[Aim]) -> Samples:
+    async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[CallOptions]) -> Samples:
         """Return a node's health indicators: one sample per second for the last 15 minutes, or only since `after_s`."""
         return await self._ask(Operations.indicators, rows.SamplesAfter(after_s), **aim)
 
-    async def members(self, **aim: Unpack[Aim]) -> MemberList:
+    async def members(self, **aim: Unpack[CallOptions]) -> MemberList:
         """Return a node's list of the cluster's members. Without `address`, any node of the live ledger answers."""
         return await self._ask(Operations.members, Request(), **aim)
 
@@ -158,7 +158,7 @@ class AdminMethods(ClientCore):
         """
         await self._ask(Operations.end_synchronous_backup, Request(), deadline_s=deadline_s)
 
-    async def losses(self, **how: Unpack[How]) -> list[LossInfo]:
+    async def losses(self, **how: Unpack[ReadOptions]) -> list[LossInfo]:
         """Return this ledger's losses (recoveries that may have lost payments), open or closed, oldest first."""
         return await self._ask(Operations.losses, ReadRequest(), **how)
 
@@ -181,7 +181,7 @@ class AdminMethods(ClientCore):
         if number:
             raise Rejected(f"{operation.name}: the ledger has no room to record more about its losses")
 
-    async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
+    async def list_access(self, **how: Unpack[ReadOptions]) -> list[AccessInfo]:
         """Return the access list, in the order in which names were added."""
         return await self._ask(Operations.list_access, ReadRequest(), **how)
 

@@ -4,12 +4,12 @@ core.py has what those methods share. The blocking Client in sync_client.py runs
 """
 
 from raftpay.client.admin import AdminMethods
-from raftpay.client.core import CLOSED, DEADLINE_S, SILENCE_S_MAX, Aim, How
+from raftpay.client.core import CLOSED, DEADLINE_S, SILENCE_S_MAX, Aim, CallOptions, How, ReadOptions
 from raftpay.client.reads import ReadMethods
 from raftpay.client.reports import ReportMethods
 from raftpay.client.writes import WriteMethods
 
-__all__ = ["CLOSED", "DEADLINE_S", "SILENCE_S_MAX", "Aim", "AsyncClient", "How"]
+__all__ = ["CLOSED", "DEADLINE_S", "SILENCE_S_MAX", "Aim", "AsyncClient", "CallOptions", "How", "ReadOptions"]
 
 
 class AsyncClient(AdminMethods, ReadMethods, ReportMethods, WriteMethods):

@@ -56,8 +56,8 @@ from raftpay.wire.rpc import Params, RpcResponse, decode_value
 from raftpay.wire.tls import client_tls
 
 
-class Aim(TypedDict, total=False):
-    """The keyword options that every query accepts.
+class CallOptions(TypedDict, total=False):
+    """The keyword options that every query accepts. `Aim` is an older name of this class.
 
     address: ask only this node, and only once.
     deadline_s: the deadline of this call, instead of the client's.
@@ -67,16 +67,22 @@ class Aim(TypedDict, total=False):
     deadline_s: float | None
 
 
-class How(Aim, total=False):
+class ReadOptions(CallOptions, total=False):
     """The keyword options of queries about the ledger: `read`, in addition to `address` and `deadline_s`.
 
     read: "linearizable" (the default) sees every write that was acknowledged before the call. A number of seconds
         allows an answer that is at most that old, which a nearby node can usually give without asking the leader.
         "local" returns what one node knows, however stale.
+
+    `How` is an older name of this class.
     """
 
     read: Read
 
+
+# The names that these two have in releases up to 0.6.0.
+Aim = CallOptions
+How = ReadOptions
 
 # If a node is silent for this long, the client asks the others whether there is a new leader. A follower takes about as
 # long to notice that its leader is gone.

@@ -13,7 +13,7 @@ from raftpay.client.arguments import (
     check_deadline,
 )
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
-from raftpay.client.core import ClientCore, How
+from raftpay.client.core import ClientCore, ReadOptions
 from raftpay.client.datetimes import in_nanoseconds, time_bound
 from raftpay.errors import Rejected
 from raftpay.ledger import (
@@ -60,7 +60,7 @@ async def async_items_of(
 class ReadMethods(ClientCore):
     """The part of AsyncClient that reads the ledger."""
 
-    async def units(self, **how: Unpack[How]) -> dict[str, int]:
+    async def units(self, **how: Unpack[ReadOptions]) -> dict[str, int]:
         """Return the number of decimals of each custom currency, by code. `to_minor` and `to_decimal` accept it."""
         try:
             return await self._ask(Operations.units, ReadRequest(), **how)
@@ -69,71 +69,75 @@ class ReadMethods(ClientCore):
                 raise
             return {}  # Units cannot be recorded until all nodes support them, so there are none.
 
-    async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
+    async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[ReadOptions]) -> list[AccountRecord | None]:
         """Return the account for each id, in order, with None for an id that has no account."""
         return await self._look_up(Operations.lookup_accounts, ids, **how)
 
-    async def lookup_transfers(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransferRecord | None]:
+    async def lookup_transfers(self, ids: Sequence[str], **how: Unpack[ReadOptions]) -> list[TransferRecord | None]:
         """Return the transfer for each id, in order, with None for an id that has no transfer."""
         return await self._look_up(Operations.lookup_transfers, ids, **how)
 
-    async def lookup_transactions(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransactionRecord | None]:
+    async def lookup_transactions(
+        self, ids: Sequence[str], **how: Unpack[ReadOptions]
+    ) -> list[TransactionRecord | None]:
         """Return the transaction for each id, in order, with None for an id that is unknown or was refused."""
         return await self._look_up(Operations.lookup_transactions, ids, **how)
 
-    async def lookup_refusals(self, ids: Sequence[str], **how: Unpack[How]) -> list[int]:
+    async def lookup_refusals(self, ids: Sequence[str], **how: Unpack[ReadOptions]) -> list[int]:
         """Return why each id was permanently refused, as the number of a CreateTransferResult, or 0 if unknown."""
         return await self._look_up(Operations.lookup_refusals, ids, **how)
 
-    async def audit_subjects(self, ids: Sequence[str], **how: Unpack[How]) -> list[AuditSubject | None]:
+    async def audit_subjects(self, ids: Sequence[str], **how: Unpack[ReadOptions]) -> list[AuditSubject | None]:
         """Return what each of these audit events changed, or None if that was not recorded. Used by `reconcile`."""
         return await self._look_up(Operations.audit_subjects, ids, **how)
 
-    async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+    async def account_transfers(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
         return await self._ask(Operations.account_transfers, rows.HistoryRequest(in_nanoseconds(query)), **how)
 
-    async def account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Page[BalanceRecord]:
+    async def account_balances(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> Page[BalanceRecord]:
         """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
         return await self._ask(Operations.account_balances, rows.HistoryRequest(in_nanoseconds(query)), **how)
 
-    async def balance_at(self, account_id: str, time: int | datetime, **how: Unpack[How]) -> BalanceRecord | None:
+    async def balance_at(
+        self, account_id: str, time: int | datetime, **how: Unpack[ReadOptions]
+    ) -> BalanceRecord | None:
         """Return the balances of an account at a time (a datetime, or nanoseconds), or None if it did not exist."""
         request = rows.BalanceAt(account_id, time_bound(time, "time", is_end=True))
         return await self._ask(Operations.balance_at, request, **how)
 
-    async def query_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+    async def query_transfers(self, query: TransferQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
         """Return one page of the transfers that match the query.
 
         A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
         """
         return await self._ask(Operations.query_transfers, rows.TransfersRequest(in_nanoseconds(query)), **how)
 
-    async def open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+    async def open_holds(self, query: HoldsQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
         """Return one page of the open holds, at most 256. `iter_open_holds` returns them all."""
         return await self._ask(Operations.open_holds, rows.HoldsRequest(query), **how)
 
-    async def list_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Page[AccountRecord]:
+    async def list_accounts(self, query: AccountsQuery, **how: Unpack[ReadOptions]) -> Page[AccountRecord]:
         """Return one page of the accounts, in order of creation. `iter_accounts` returns them all."""
         return await self._ask(Operations.list_accounts, rows.AccountsRequest(query), **how)
 
-    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> AsyncIterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
         return async_items_of(self.account_transfers, query, how)
 
-    def iter_account_balances(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[BalanceRecord]:
+    def iter_account_balances(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> AsyncIterator[BalanceRecord]:
         """Yield the balances of one account after each matching transfer, page by page."""
         return async_items_of(self.account_balances, query, how)
 
-    def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+    def iter_transfers(self, query: TransferQuery, **how: Unpack[ReadOptions]) -> AsyncIterator[TransferRecord]:
         """Yield all transfers that match the query. Unlike `query_transfers`, this continues past empty pages."""
         return async_items_of(self.query_transfers, query, how)
 
-    def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+    def iter_open_holds(self, query: HoldsQuery, **how: Unpack[ReadOptions]) -> AsyncIterator[TransferRecord]:
         """Yield all open holds, page by page. A hold that is adjusted or partly captured meanwhile may appear twice."""
         return async_items_of(self.open_holds, query, how)
 
-    def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> AsyncIterator[AccountRecord]:
+    def iter_accounts(self, query: AccountsQuery, **how: Unpack[ReadOptions]) -> AsyncIterator[AccountRecord]:
         """Yield all accounts that match the query, in order of creation, page by page."""
         return async_items_of(self.list_accounts, query, how)
 
@@ -145,7 +149,7 @@ class ReadMethods(ClientCore):
         limit: int = PAGE_EVENTS,
         internal: bool = True,
         rewinds: bool = False,
-        **how: Unpack[How],
+        **how: Unpack[ReadOptions],
     ) -> AsyncIterator[Change]:
         """Yield the ledger's events in order, and then wait for more. If a node fails, another one is used.
 
@@ -170,7 +174,7 @@ class ReadMethods(ClientCore):
         limit: int = PAGE_EVENTS,
         internal: bool = True,
         rewinds: bool = False,
-        **how: Unpack[How],
+        **how: Unpack[ReadOptions],
     ) -> ChangePage:
         """Return the next events after a cursor. Arguments and errors are those of `changes`.
 
@@ -186,6 +190,6 @@ class ReadMethods(ClientCore):
         tail = self._open_session().tail
         return await tail.page(request, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
 
-    async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
+    async def trial_balance(self, **how: Unpack[ReadOptions]) -> TrialBalance:
         """Return the totals over all accounts, with one line per currency. Debits and credits must be equal."""
         return await self._ask(Operations.trial_balance, ReadRequest(), **how)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raftpay import protocol as rows
 from raftpay.client.arguments import invalid
 from raftpay.client.balance_pages import BalancePages, ListingSizes
-from raftpay.client.core import ClientCore, How
+from raftpay.client.core import ClientCore, ReadOptions
 from raftpay.client.datetimes import in_nanoseconds
 from raftpay.errors import Rejected
 from raftpay.ledger import BalanceSheet, BalancesQuery, Page, PeriodLock, TransferRecord, ValueQuery
@@ -80,7 +80,7 @@ def later_pages(query: BalancesQuery, first: BalanceSheet, sizes: ListingSizes =
 class ReportMethods(ClientCore):
     """The part of AsyncClient that produces financial reports and closes accounting periods."""
 
-    async def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
+    async def balances(self, query: BalancesQuery, **how: Unpack[ReadOptions]) -> BalanceSheet:
         """Return the summed balances of the accounts with a given id prefix, all as of the same instant.
 
         A large sum takes several requests, and the deadline applies to each. Raises CursorLost if the ledger has been
@@ -92,7 +92,9 @@ class ReportMethods(ClientCore):
             sheet = aggregator.take(await self._ask(Operations.balances, aggregator.request, **how))
         return sheet
 
-    async def iter_balance_pages(self, query: BalancesQuery, **how: Unpack[How]) -> AsyncIterator[list[GroupTotals]]:
+    async def iter_balance_pages(
+        self, query: BalancesQuery, **how: Unpack[ReadOptions]
+    ) -> AsyncIterator[list[GroupTotals]]:
         """Yield all items of `balances` in order, as lists of varying length. Use it for millions of groups.
 
         Each page of `balances` reads all accounts, whereas this reads them only a few times. It keeps up to 64 MiB.
@@ -107,15 +109,15 @@ class ReportMethods(ClientCore):
                 yield page
                 await asyncio.sleep(0)
 
-    async def value_transfers(self, query: ValueQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+    async def value_transfers(self, query: ValueQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
         """Return one page of an account's statement by value date. A page can be empty although more pages follow."""
         return await self._ask(Operations.value_transfers, rows.ValueDatesRequest(query), **how)
 
-    async def related_transfers(self, transfer_id: str, **how: Unpack[How]) -> list[TransferRecord]:
+    async def related_transfers(self, transfer_id: str, **how: Unpack[ReadOptions]) -> list[TransferRecord]:
         """Return up to 256 transfers of the same payment as this one: its hold, changes, captures, void, refunds."""
         return await self._ask(Operations.related_transfers, rows.RelatedRequest(transfer_id), **how)
 
-    async def period(self, **how: Unpack[How]) -> PeriodLock:
+    async def period(self, **how: Unpack[ReadOptions]) -> PeriodLock:
         """Return the last day that is closed for accounting, and the UTC offset at which the ledger's days end."""
         try:
             return await self._ask(Operations.period, rows.ReadRequest(), **how)
@@ -125,7 +127,7 @@ class ReportMethods(ClientCore):
             # No period or offset can be set until all nodes support them, so these defaults apply.
             return PeriodLock(None, 0)
 
-    async def clock(self, **how: Unpack[How]) -> LedgerClock:
+    async def clock(self, **how: Unpack[ReadOptions]) -> LedgerClock:
         """Return the ledger's current time, and the UTC offset at which its days end.
 
         Nodes before 0.5.0 do not report their time, so with those this machine's time is returned.

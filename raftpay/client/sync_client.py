@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
 
 from raftpay.client.arguments import check_deadline
-from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
+from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, ReadOptions
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.core import arguments_from_env
 from raftpay.client.creation import EventCreation
@@ -249,23 +249,23 @@ class Client:
             request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
         )
 
-    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
+    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> Iterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
         return items_of(self.account_transfers, query, how)
 
-    def iter_account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[BalanceRecord]:
+    def iter_account_balances(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> Iterator[BalanceRecord]:
         """Yield the balances of one account after each matching transfer, page by page."""
         return items_of(self.account_balances, query, how)
 
-    def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
+    def iter_transfers(self, query: TransferQuery, **how: Unpack[ReadOptions]) -> Iterator[TransferRecord]:
         """Yield all transfers that match the query. Unlike `query_transfers`, this continues past empty pages."""
         return items_of(self.query_transfers, query, how)
 
-    def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
+    def iter_open_holds(self, query: HoldsQuery, **how: Unpack[ReadOptions]) -> Iterator[TransferRecord]:
         """Yield all open holds, page by page. A hold that is adjusted or partly captured meanwhile may appear twice."""
         return items_of(self.open_holds, query, how)
 
-    def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Iterator[AccountRecord]:
+    def iter_accounts(self, query: AccountsQuery, **how: Unpack[ReadOptions]) -> Iterator[AccountRecord]:
         """Yield all accounts that match the query, in order of creation, page by page."""
         return items_of(self.list_accounts, query, how)
 
@@ -277,13 +277,13 @@ class Client:
         limit: int = PAGE_EVENTS,
         internal: bool = True,
         rewinds: bool = False,
-        **how: Unpack[How],
+        **how: Unpack[ReadOptions],
     ) -> Iterator[Change]:
         """Yield the ledger's events in order, and then wait for more. If a node fails, another one is used."""
         fetch = partial(self.changes_page, limit=limit, internal=internal, rewinds=rewinds, **how)
         return changes_of(fetch, after, follow=follow)
 
-    def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
+    def balances(self, query: BalancesQuery, **how: Unpack[ReadOptions]) -> BalanceSheet:
         """Return the summed balances of the accounts with a given id prefix, all as of the same instant."""
         aggregator = BalanceAggregator(query)
         sheet = None
@@ -294,7 +294,7 @@ class Client:
             sheet = aggregator.take(part)
         return sheet
 
-    def iter_balance_pages(self, query: BalancesQuery, **how: Unpack[How]) -> Iterator[list[GroupTotals]]:
+    def iter_balance_pages(self, query: BalancesQuery, **how: Unpack[ReadOptions]) -> Iterator[list[GroupTotals]]:
         """Yield all items of `balances` in order, as lists of varying length. Use it for millions of groups."""
         first = self.balances(first_page_query(query), **how)
         if not first.cursor:

@@ -12,7 +12,7 @@ from typing import Any
 
 import raftpay
 from raftpay import config, pytest_plugin, testing, webhooks
-from raftpay.client.async_client import Aim, How
+from raftpay.client.async_client import CallOptions, ReadOptions
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.results import Result
 from raftpay.ledger.types import TransferDetails
@@ -39,7 +39,7 @@ def blocks() -> Iterator[str]:
     yield from _class(raftpay.AsyncClient)
     yield from _class(raftpay.Client, omitted=frozenset(dir(raftpay.AsyncClient)))
     yield "It has the methods of `AsyncClient`, without `await`."
-    for options in (Aim, How, TransferDetails):
+    for options in (CallOptions, ReadOptions, TransferDetails):
         yield from _class(options)
     yield "## Functions"
     for name, function in [*((item.__name__, item) for item in functions), ("config.load", config.load)]:
