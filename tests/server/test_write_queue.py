@@ -16,9 +16,9 @@ def queue() -> WriteQueue:
     return WriteQueue(size_bytes_max=10_000_000, small_events_max=1000, requests_max=1000)
 
 
-def put(queue: WriteQueue, connection: RpcConnection, events: int, *, number: int = 0, deadline: float = 1.0) -> None:
+def put(queue: WriteQueue, connection: RpcConnection, events: int, *, number: int = 0, queued_s: float = 1.0) -> None:
     request = CheckedRequest(msgspec.Raw(b""), events * 100, events)
-    queue.add(QueuedWrite(RpcCall(connection, number), request, deadline, is_single=False))
+    queue.add(QueuedWrite(RpcCall(connection, number), request, queued_s, is_single=False))
 
 
 def taken(queue: WriteQueue) -> list[tuple[RpcConnection, int]]:
@@ -105,12 +105,12 @@ def test_one_connection_never_fills_the_queue(queue: WriteQueue) -> None:
 
 def test_what_has_waited_too_long_is_taken_out_wherever_it_stands(queue: WriteQueue) -> None:
     one, other = Collected(), Collected()
-    for number, deadline in enumerate((3.0, 1.0, 2.0)):
-        put(queue, one, FULL, number=number, deadline=deadline)
-    put(queue, other, 1, deadline=4.0)
+    for number, queued_s in enumerate((3.0, 1.0, 2.0)):
+        put(queue, one, FULL, number=number, queued_s=queued_s)
+    put(queue, other, 1, queued_s=4.0)
 
-    due = queue.take_if(lambda write: write.deadline <= 2.0)
+    due = queue.take_if(lambda write: write.queued_s <= 2.0)
 
     assert [write.call.message_id for write in due] == [1, 2]
-    assert queue.next_deadline == 3.0
+    assert queue.oldest_queued_s == 3.0
     assert (len(queue), queue.event_count) == (2, FULL + 1)

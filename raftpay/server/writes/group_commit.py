@@ -102,15 +102,18 @@ class WriteDeadlines:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, write: QueuedWrite) -> None:
-        write.deadline = self._loop.time() + self._timeout_s
+        write.queued_s = self._loop.time()
         if self._timer is None:
-            self._timer = self._loop.call_at(write.deadline, self._refuse_overdue)
+            self._timer = self._loop.call_at(self._deadline_s(write), self._refuse_overdue)
+
+    def _deadline_s(self, write: QueuedWrite) -> float:
+        return write.queued_s + self._timeout_s
 
     @property
     def has_overdue_command(self) -> bool:
         now = self._loop.time()
         return any(
-            batch and batch[0].deadline < now and batch[0].deadline + self._extra_s() < now
+            batch and self._deadline_s(batch[0]) < now and self._deadline_s(batch[0]) + self._extra_s() < now
             for batch in self._proposer.in_flight.values()
         )
 
@@ -127,14 +130,14 @@ class WriteDeadlines:
         size_bytes = sum(write.request.size_bytes for batch in self._proposer.in_flight.values() for write in batch)
         carrying_s = size_bytes / SLOW_LINK_BYTES_S
         for write in self._proposer.unanswered_writes():
-            if write.deadline + carrying_s > now:
-                deadlines.append(write.deadline + carrying_s)
+            if (deadline_s := self._deadline_s(write) + carrying_s) > now:
+                deadlines.append(deadline_s)
             else:
                 write.call.refuse(UNKNOWN, f"in the log, but not committed within {limit}; it may still be")
-        for write in self._queue.take_if(lambda queued: queued.deadline <= now):
+        for write in self._queue.take_if(lambda queued: self._deadline_s(queued) <= now):
             write.call.refuse(UNAVAILABLE, f"waited {limit} for its place in the log; nothing was written")
-        if (next_deadline := self._queue.next_deadline) is not None:
-            deadlines.append(next_deadline)
+        if (queued_s := self._queue.oldest_queued_s) is not None:
+            deadlines.append(queued_s + self._timeout_s)
         if deadlines:
             # Look again within `timeout_s` in any case, because the target may speed up.
             due_s = max(min(deadlines), now + _DEADLINE_INTERVAL_S) + extra_s
@@ -354,7 +357,7 @@ class GroupCommit:
         if write.call.gives_up_s == inf and not write.call.connection.is_lost:
             return False
         now_s = self._loop.time()
-        waited_s = now_s - (write.deadline - self._limits.request_timeout_s)
+        waited_s = now_s - write.queued_s
         if write.call.connection.is_lost:
             return waited_s > _LOST_WAIT_S
         # A write that did not wait is always tried. Otherwise one slow command could make the node refuse for ever.
@@ -366,7 +369,7 @@ class GroupCommit:
             self._command_s = now_s - self.proposer.last_proposed_s
             took_s = self._command_s - self._raft.round_trip_us / 1e6
             self.pacing.ended(batch, took_s)
-            self._raft.health.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
+            self._raft.health.commits.add(now_s - batch[0].queued_s)
         self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count
         if not self._is_flush_due:
             self.flush_soon()

@@ -40,8 +40,8 @@ class QueuedWrite(Struct, eq=False):
 
     call: Call
     request: CheckedRequest
-    # The request times out at this time of the event loop's clock. It is set when the request joins the queue.
-    deadline: float = inf
+    # When the request joined the queue, by the event loop's clock. Its timeout counts from then.
+    queued_s: float = inf
     # True if the reply has a single result code rather than one for each event.
     is_single: bool = False
     # The request's place in the fair order (its virtual finish time, in bytes). Lower values leave the queue first.
@@ -208,8 +208,8 @@ class WriteQueue:
         return writes
 
     @property
-    def next_deadline(self) -> float | None:
-        return min((write.deadline for write in self._writes), default=None)
+    def oldest_queued_s(self) -> float | None:
+        return min((write.queued_s for write in self._writes), default=None)
 
     def _release(self, write: QueuedWrite) -> None:
         connection = write.call.connection
