@@ -356,6 +356,34 @@ def test_on_a_long_link_the_next_command_does_not_wait_for_the_one_before(run_cl
     run_scenario(scenario)
 
 
+def test_a_repeat_waits_for_its_first_copy_while_other_writes_go_on(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster("[commit]\ncommands_in_flight_max = 8\n") as cluster:
+            leader = await cluster.leader()
+            proposer = leader.service.group_commit.proposer
+            first, repeating, other = [await cluster.client(leader) for _ in range(3)]
+            await first.create_accounts("alice", "bob")
+            unfinished = []
+            proposer._finish = lambda *outcome: unfinished.append(outcome)
+            first.send_transfers(payment("slow"))
+            await until(lambda: unfinished)
+
+            repeat = repeating.send_transfers(payment("slow"))
+            repeating.send_transfers(payment("behind"))
+            await repeating.call("status")
+            other.send_transfers(payment("other"))
+            await until(lambda: len(unfinished) > 1)
+
+            logged = [one.id for command in commands_of(leader) for batch in command.requests for one in batch.events]
+            assert logged[-3:] == ["bob", "slow", "other"]
+            del proposer._finish
+            for outcome in unfinished:
+                proposer._finish(*outcome)
+            assert (await repeating.result(repeat))[1] == bytes([CreateTransferResult.EXISTS])
+
+    run_scenario(scenario)
+
+
 def test_a_full_queue_refuses_more_as_overloaded(run_cluster: RunCluster) -> None:
     settings = SLOW + "[limits]\nqueue_requests_max = 3\n[commit]\ncommands_in_flight_max = 1\n"
 

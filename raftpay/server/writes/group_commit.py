@@ -7,7 +7,8 @@ and this module decides when it leaves. In this order:
    caller will have given up before it is committed.
 2. Throttle: the expensive writes of some callers stay in the queue for now (`WriteThrottle`).
 3. The log must have room for another command. It must have none in flight if the history gate has to check again,
-   and none that is overdue, whose callers may have sent the same writes again.
+   and none that is overdue, whose callers may have sent the same writes again in other requests. A repeat of a request
+   in flight waits for that one in any case.
 4. Pause: while sealing is behind, only a few small writes go.
 5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
 6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
@@ -304,10 +305,14 @@ class GroupCommit:
         if queue.held and self._throttle_timer is None:
             self._throttle_timer = self._loop.call_later(_THROTTLE_INTERVAL_S, self._on_throttle_timer)
         while queue.has_due and self.proposer.has_room():
-            if self.proposer.in_flight and (
-                self._history_gate.needs_second_check(queue) or self.deadlines.has_overdue_command
-            ):
-                return
+            if self.proposer.in_flight:
+                queue.hold_repeats(self.proposer.in_flight.values())
+                if (
+                    not queue.has_due
+                    or self._history_gate.needs_second_check(queue)
+                    or self.deadlines.has_overdue_command
+                ):
+                    return
             if self._pause_timer is not None:
                 if self._pause_events:
                     taken = self._propose_next(queue.take_small, self._pause_events)

@@ -33,6 +33,8 @@ from raftpay.server.writes.requests import CheckedRequest, build_command, with_c
 from raftpay.wire.fair_share import FairShare
 
 _turn_of: Final = attrgetter("turn")
+# This much of a request includes the id of its first event. Comparing more would make large requests slow.
+_HEAD_BYTES: Final = 256
 
 
 class QueuedWrite(Struct, eq=False):
@@ -70,6 +72,10 @@ class QueuedWrite(Struct, eq=False):
         return before is not None and before.message_id == self.request.after and not before.is_refused
 
 
+def _head_of(write: QueuedWrite) -> bytes:
+    return bytes(memoryview(write.request.encoded)[:_HEAD_BYTES])
+
+
 class _ConnectionUsage(Struct, gc=False):
     """The totals of one connection's queued requests. `turn` is the queue position of its latest request."""
 
@@ -83,7 +89,7 @@ class WriteQueue:
     """A bounded queue of write requests that shares each log entry fairly among callers.
 
     `event_count` is the sum of the queued requests' `weight`, which is roughly their number of events. A request is
-    large if its weight exceeds `small_events_max`. The requests in `held` are throttled, and stay in the queue for now.
+    large if its weight exceeds `small_events_max`. The requests in `held` stay in the queue for now.
     """
 
     def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
@@ -145,6 +151,15 @@ class WriteQueue:
     def has_large(self) -> bool:
         small_max = self.small_events_max
         return self.event_count > small_max and any(write.request.weight > small_max for write in self._writes)
+
+    def hold_repeats(self, in_flight: Iterable[Sequence[QueuedWrite]]) -> None:
+        """Hold back the requests that begin like one in these commands, and later requests of their connections."""
+        heads = {_head_of(write) for batch in in_flight for write in batch}
+        connections = set[CallerConnection]()
+        for write in self._writes:
+            if write.call.connection in connections or _head_of(write) in heads:
+                self.held.add(write)
+                connections.add(write.call.connection)
 
     def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """Remove and return the requests for the next command, at least one.
