@@ -144,6 +144,7 @@ class ClientSession:
         # The usual query gets a slot at once and is answered by a follower. It needs no `asyncio.timeout`, whose timer
         # would take a fifth of the client's time for it.
         ends_s = self.loop.time() + deadline_s
+        retry_state.ends_s = ends_s
         slots = self.query_slots
         if slots.locked():
             async with asyncio.timeout_at(ends_s):

@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from raftpay.client.attempts import send_with_retries
+from raftpay.client.attempts import send_with_retries, with_time_left
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.deadlines import DeadlineTimer
 from raftpay.client.retries import Destination, RetryState, is_final
@@ -84,7 +84,9 @@ class FollowerReads:
         if address not in self._watches:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
-            method = retry_state.method_for(connection.epoch)
+            method = with_time_left(
+                retry_state.method_for(connection.epoch), connection.epoch, ends_s - self._loop.time()
+            )
             coalesces = is_grouped or len(waiting) > 1
             connection.request(method, params, partial(_settle, answer), coalesces=coalesces)
             retry_state.sent()

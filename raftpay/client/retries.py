@@ -158,7 +158,7 @@ class RetryState:
 
     # For a long poll, how long the node may delay its response on purpose.
     wait_s = 0.0
-    # For a batched request, the loop time at which the first of its callers gives up.
+    # The loop time at which the first of the request's callers gives up, or None if the node is not to know it.
     ends_s: float | None = None
     # `faster_method` is sent instead of `method` to nodes that support it. `chosen_method` is the one last sent.
     faster_method = chosen_method = ""

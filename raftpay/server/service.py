@@ -7,6 +7,7 @@ admins to admin_operations.py.
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 from time import gmtime, strftime
 from types import GeneratorType
 from typing import Any, Final
@@ -73,6 +74,7 @@ from raftpay.server.rpc.calls import (
     INVALID,
     OVERLOADED,
     RESTORED,
+    TOO_LATE,
     UNAVAILABLE,
     Call,
     RefusalSender,
@@ -328,6 +330,9 @@ class Service:
     def _answer(
         self, call: Call, answer: QueryFunction, request: Request, admitted: Caller, read: Read
     ) -> Iterator[None]:
+        if _is_abandoned(call):
+            call.refuse(*TOO_LATE)
+            return
         # Repeat the check made on arrival, because another cluster may have taken over while the query waited.
         if read != "local" and self._refuse_if_stale(call, request, has_passed_barrier=True):
             return
@@ -399,6 +404,10 @@ class Service:
             call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {request.index}; ask again")
         else:
             self._submit_query(_digest, call, request)
+
+
+def _is_abandoned(call: Call) -> bool:
+    return call.connection.is_lost or (call.gives_up_s != inf and call.gives_up_s < asyncio.get_running_loop().time())
 
 
 def _account_read(request: Request) -> AccountRead | None:

@@ -1,10 +1,12 @@
 """Real followers answer history, and know each other's health."""
 
+import asyncio
 from functools import partial
 
+import pytest
 from msgspec.structs import replace
 
-from raftpay import Account, AccountQuery, AsyncClient, Transfer
+from raftpay import Account, AccountQuery, AsyncClient, NotCommitted, Transfer
 from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import HistoryRequest, Operations
 from raftpay.raft.node_health import STARVED, HealthMonitor
@@ -55,6 +57,33 @@ def test_a_follower_that_was_behind_shows_nothing_under_rights_that_are_gone(run
                 errors.append(connection.only().error)
 
             assert [error and error.code for error in errors] == ["unavailable"] * 2
+
+    run_scenario(scenario)
+
+
+def test_a_query_is_not_run_once_its_caller_has_given_up(run_cluster):
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await client.create_accounts([Account("a", "EUR")])
+            leader = await cluster.leader()
+            queries = leader.replica.ledger.queries
+            ran = []
+            queries.trial_balance = lambda: ran.append(True) or type(queries).trial_balance(queries)
+            barrier = asyncio.get_running_loop().create_future()
+            leader.raft.read_barrier = lambda: barrier
+
+            for _ in range(3):
+                with pytest.raises(NotCommitted):
+                    await client.trial_balance(deadline_s=0.1)
+            patient = asyncio.create_task(client.trial_balance())
+            # The node counts each deadline from the request's arrival.
+            await client.status(address=leader.node_config.client)
+            await asyncio.sleep(0.1)
+            del leader.raft.read_barrier
+            barrier.set_result(None)
+
+            assert (await patient).totals
+            assert len(ran) == 1
 
     run_scenario(scenario)
 
