@@ -4,6 +4,7 @@ Tests get it as the fixture `scripted_s3`. It has one bucket, under any name, an
 """
 
 import re
+import ssl
 import threading
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress
@@ -70,13 +71,15 @@ class ScriptedS3:
     request carried out all the same, or wait for `is_closed` to hang.
     """
 
-    def __init__(self, host: str = LOOPBACK) -> None:
+    def __init__(self, host: str = LOOPBACK, tls: ssl.SSLContext | None = None) -> None:
         self.objects: dict[str, bytes] = {}
         self.requests: list[Request] = []
         self.script: Callable[[Request], Reply | None] = lambda _: None
         self.is_closed, self._lock = threading.Event(), threading.Lock()
         self._server = _Server(self, host)
-        self.endpoint = f"http://{host}:{self._server.server_port}"
+        if tls is not None:
+            self._server.socket = tls.wrap_socket(self._server.socket, server_side=True)
+        self.endpoint = f"{'https' if tls else 'http'}://{host}:{self._server.server_port}"
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()

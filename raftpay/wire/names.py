@@ -17,7 +17,7 @@ import socket
 import time
 from collections.abc import Callable
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.wire.loop_thread import Join, patched_by, real_lock, start_thread
 
@@ -25,18 +25,28 @@ from raftpay.wire.loop_thread import Join, patched_by, real_lock, start_thread
 FRESH_ANSWER_S: Final = 0.25
 # If there is none, `resolve` raises DnsPendingError after this long, so that its caller can say what it waits for.
 FIRST_ANSWER_S: Final = 0.5
+# `watch` looks a name up at most this often, and reports a lookup that takes longer than this.
+WATCH_S: Final = 1.0
 
 
 class DnsPendingError(socket.gaierror):
     """The first lookup of a name has no answer yet. It goes on, so try again."""
 
 
+class DnsTrouble(NamedTuple):
+    message: str
+    # Whether a dial can go on all the same, with a late answer or an earlier one.
+    has_addresses: bool
+
+
 class _NameLookup:
     """One call of the system's resolver. It knows the addresses of the lookup before it until it has its own."""
 
-    def __init__(self, host: str, addresses: list[str]) -> None:
+    def __init__(self, host: str, before: "_NameLookup | None") -> None:
         self._host = host
-        self.addresses = addresses
+        self.addresses: list[str] = [] if before is None else before.addresses
+        # Why the latest lookup that has ended was slow or has failed, or None.
+        self._complaint: str | None = None if before is None else before._complaint
         self._process = os.getpid()
         self._began_s = time.monotonic()
         self._error: Exception | None = None
@@ -52,6 +62,19 @@ class _NameLookup:
     def patience_s(self) -> float:
         return max(0.0, self._began_s + FRESH_ANSWER_S - time.monotonic()) if self.addresses else FIRST_ANSWER_S
 
+    @property
+    def age_s(self) -> float:
+        return time.monotonic() - self._began_s
+
+    @property
+    def trouble(self) -> DnsTrouble | None:
+        complaint = self._complaint or (self._slowness if self.is_running else None)
+        return None if complaint is None else DnsTrouble(complaint, bool(self.addresses))
+
+    @property
+    def _slowness(self) -> str | None:
+        return f"DNS takes over {WATCH_S:g} s for {self._host}" if self.age_s > WATCH_S else None
+
     def start(self) -> None:
         try:
             start_thread("raftpay-resolver", self._run)
@@ -63,8 +86,10 @@ class _NameLookup:
         try:
             rows = (_socket if patched_by() else socket).getaddrinfo(self._host, None, 0, socket.SOCK_STREAM)
             self.addresses = list(dict.fromkeys(str(row[4][0]) for row in rows))
+            self._complaint = self._slowness
         except (OSError, ValueError) as error:
             self._error = error
+            self._complaint = f"DNS cannot resolve {self._host}: {error}"
             if isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME:
                 self.addresses = []
         finally:
@@ -135,10 +160,24 @@ def resolve_blocking(host: str) -> list[str]:
     return lookup.answer()
 
 
+def watch(host: str) -> DnsTrouble | None:
+    """Keep the addresses of a name at hand, for a library that resolves it itself. Call this before each request.
+
+    It returns what is wrong with DNS for this name, if anything, and waits only while no address is known.
+    """
+    lookup = _lookups.get(host)
+    if lookup is None or lookup.age_s > WATCH_S:
+        lookup = _begin(host)
+    if lookup.is_running and not lookup.addresses:
+        with contextlib.suppress(OSError):  # The lookup keeps the error.
+            resolve_blocking(host)
+    return lookup.trouble
+
+
 def _begin(host: str) -> _NameLookup:
     lookup = _lookups.get(host)
     if lookup is None or not lookup.is_running:
-        lookup = _NameLookup(host, [] if lookup is None else lookup.addresses)
+        lookup = _NameLookup(host, lookup)
         lookup.start()
         _lookups[host] = lookup
     return lookup

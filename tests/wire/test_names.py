@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import socket
-import threading
 
 import pytest
 
@@ -11,39 +10,16 @@ from raftpay import AsyncClient, NotCommitted, Transfer
 from raftpay.wire import names
 from tests.client.peer import answer_with, peers
 from tests.relay.receivers import Brokers, Receiver, event, sender
+from tests.wire.name_server import scripted_dns
 
 NAME = "n1.pay.test"
 PAYMENT = Transfer("t", "a", "b", 1)
 
 
-class NameServer:
-    """Stands in for the system's resolver. `answer` is addresses, or the number of an error."""
-
-    def __init__(self):
-        self.answer = ["127.0.0.1"]
-        self.questions = 0
-        self.is_answering = threading.Event()
-        self.is_answering.set()
-
-    def getaddrinfo(self, host, port, *_):
-        if host == NAME:
-            self.questions += 1
-            self.is_answering.wait(30)
-            if isinstance(self.answer, int):
-                raise socket.gaierror(self.answer, "as scripted")
-        return [
-            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, port))
-            for one in (self.answer if host == NAME else [host])
-        ]
-
-
 @pytest.fixture
 def dns(monkeypatch):
-    server = NameServer()
-    monkeypatch.setattr(socket, "getaddrinfo", server.getaddrinfo)
-    monkeypatch.setattr(names, "_lookups", {})
-    yield server
-    server.is_answering.set()
+    with scripted_dns(monkeypatch, NAME) as server:
+        yield server
 
 
 def by_name(node):

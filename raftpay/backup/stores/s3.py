@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import obstore
@@ -19,6 +19,7 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from raftpay.backup.stores.bucket import NOT_S3, S3ReplyError
+from raftpay.backup.stores.name_proxy import NOT_PROXIED, StoreNames, proxy_url
 from raftpay.backup.stores.repeats import AnswerTimes, RepeatedRequest
 from raftpay.errors import ConfigError
 
@@ -65,6 +66,17 @@ _ADVICE: Final = {
 _Answer = TypeVar("_Answer")
 
 
+class _ClientKind(NamedTuple):
+    """What obstore can set only for a whole client, and not for one request."""
+
+    is_large: bool = False
+    has_checksum: bool = True
+    is_proxied: bool = False
+
+
+_USUAL: Final = _ClientKind()
+
+
 class S3Requests:
     """Sends the real S3 requests for the objects below a prefix of a bucket."""
 
@@ -73,32 +85,35 @@ class S3Requests:
         _check_settings(bucket)
         self._bucket = bucket
         self._prefix = prefix
-        self._clients: dict[tuple[bool, bool], S3Store] = {}
-        self._usual = self._client(is_large=False, has_checksum=True)
+        self._names = StoreNames(_dialled_urls(bucket))
+        self._clients: dict[_ClientKind, S3Store] = {}
+        self._client(_USUAL)
         self._puts = AnswerTimes()
         self._gets = AnswerTimes()
         self._listings = AnswerTimes()
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
         is_large = len(data) > _SMALL_BYTES_MAX
-        client = self._client(is_large=is_large, has_checksum=has_checksum)
         # A repeated write is safe, because no object is replaced.
-        _send(partial(obstore.put, client, name, data, mode="create"), None if is_large else self._puts)
+        self._send(
+            lambda client: obstore.put(client, name, data, mode="create"),
+            None if is_large else self._puts,
+            _ClientKind(is_large, has_checksum),
+        )
 
     def get(self, name: str) -> bytes:
         request = RepeatedRequest[bytes](self._gets)
 
-        def attempt() -> bytes:
-            with _library_errors():
-                found = obstore.get(self._usual, name)
-                request.note_reply()
-                return _body(found)
+        def download(client: S3Store) -> bytes:
+            found = obstore.get(client, name)
+            request.note_reply()
+            return _body(found)
 
-        return request.send(attempt)
+        return request.send(partial(self._attempt, download, _USUAL))
 
     def peek(self, name: str) -> None:
         try:
-            _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})), self._gets)
+            self._send(lambda client: _body(obstore.get(client, name, options={"range": (0, 1)})), self._gets)
         except S3ReplyError as error:
             # Fall back to reading the whole object if it is empty, or if the server does not support range requests.
             if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
@@ -109,40 +124,58 @@ class S3Requests:
         # A directory bucket (S3 Express) lists names unsorted, so all names are fetched as a single page.
         size = _ALL_KEYS if self._bucket.endswith(("--x-s3", "--xa-s3")) else _PAGE_KEYS
         while True:
-            page = _send(partial(self._page, folder, after, size), self._listings)
+            page = self._send(partial(self._page, folder, after, size), self._listings)
             yield dict(page)
             if len(page) < size:
                 return
             after = page[-1][0].removeprefix(f"{folder}/")
 
-    def _page(self, folder: str, after: str, size: int) -> list[tuple[str, int]]:
+    def _page(self, folder: str, after: str, size: int, client: S3Store) -> list[tuple[str, int]]:
         """List one page. Each has a listing of its own, because the library's stream cannot repeat a request."""
         offset = f"{folder}/{_start(after)}" if after else None
-        for page in obstore.list(self._usual, folder, offset=offset, chunk_size=size):
+        for page in obstore.list(client, folder, offset=offset, chunk_size=size):
             # A store that ignores the offset sends the earlier pages first.
             if any(each["path"] > f"{folder}/{after}" for each in page):
                 return [(each["path"], each["size"]) for each in page]
         return []
 
     def delete(self, name: str) -> None:
-        _send(lambda: obstore.delete(self._usual, name))
+        self._send(lambda client: obstore.delete(client, name))
 
-    def _client(self, *, is_large: bool, has_checksum: bool) -> S3Store:
-        """Return a cached client for this kind of request, because obstore sets timeouts and checksums per client."""
-        if (is_large, has_checksum) not in self._clients:
+    def _send(
+        self, request: Callable[[S3Store], _Answer], times: AnswerTimes | None = None, kind: _ClientKind = _USUAL
+    ) -> _Answer:
+        """Return the request's answer, after repeats if necessary. Raises S3ReplyError."""
+        return RepeatedRequest[_Answer](times).send(partial(self._attempt, request, kind))
+
+    def _attempt(self, request: Callable[[S3Store], _Answer], kind: _ClientKind) -> _Answer:
+        trouble = self._names.look_for_trouble()
+        try:
+            with _library_errors():
+                return request(self._client(kind._replace(is_proxied=trouble is not None and trouble.has_addresses)))
+        except S3ReplyError as error:
+            if error.status or error.code or not (trouble := trouble or self._names.look_for_trouble()):
+                raise
+            raise S3ReplyError(0, message=f"{trouble.message}. Check the name servers. {error}") from error
+
+    def _client(self, kind: _ClientKind) -> S3Store:
+        if kind not in self._clients:
             options: ClientConfig = {
                 "allow_http": os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
                 "timeout": timedelta(seconds=_REQUEST_TIMEOUT_S),
                 "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
             }
-            if not is_large:
+            if kind.is_proxied:
+                options["proxy_url"] = proxy_url()
+                options["proxy_excludes"] = NOT_PROXIED
+            if not kind.is_large:
                 options["read_timeout"] = os.environ.get("AWS_READ_TIMEOUT") or _READ_TIMEOUT
             config: S3Config = {}
-            if has_checksum and "AWS_CHECKSUM_ALGORITHM" not in os.environ:
+            if kind.has_checksum and "AWS_CHECKSUM_ALGORITHM" not in os.environ:
                 config["checksum_algorithm"] = "SHA256"
             try:
                 with _library_errors():
-                    self._clients[is_large, has_checksum] = S3Store(
+                    self._clients[kind] = S3Store(
                         self._bucket,
                         prefix=self._prefix or None,
                         config=config,
@@ -153,13 +186,25 @@ class S3Requests:
                 raise ConfigError(
                     f"s3://{self._bucket}/{self._prefix}: {_failure(error)}. Check the URL and the AWS_* variables"
                 ) from error
-        return self._clients[is_large, has_checksum]
+        return self._clients[kind]
 
 
 def endpoint_host() -> str:
     """Return the host of the endpoint in the environment. If several variables name different ones, return them all."""
     hosts = {urlsplit(os.environ[name]).hostname or "" for name in _ENDPOINT_VARIABLES if name in os.environ}
     return " ".join(sorted(hosts)) or "amazonaws.com"
+
+
+def _dialled_urls(bucket: str) -> list[str]:
+    """Return the URLs of the store, and of the service that issues credentials for a role, as obstore makes them."""
+    region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
+    urls = [os.environ[name] for name in _ENDPOINT_VARIABLES if name in os.environ]
+    if not urls:
+        is_virtual_host = os.environ.get("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "").lower() == "true"
+        urls.append(f"https://{f'{bucket}.' if is_virtual_host else ''}s3.{region}.amazonaws.com")
+    if "AWS_WEB_IDENTITY_TOKEN_FILE" in os.environ and "AWS_ACCESS_KEY_ID" not in os.environ:
+        urls.append(os.environ.get("AWS_ENDPOINT_URL_STS") or f"https://sts.{region}.amazonaws.com")
+    return urls
 
 
 def _check_settings(bucket: str) -> None:
@@ -196,14 +241,6 @@ def _body(found: "obstore.GetResult") -> bytes:
     if found.meta["e_tag"] is None:
         raise S3ReplyError(HTTPStatus.OK, message="200 OK without an ETag")
     return bytes(found.bytes())
-
-
-def _send(request: Callable[[], _Answer], times: AnswerTimes | None = None) -> _Answer:
-    def attempt() -> _Answer:
-        with _library_errors():
-            return request()
-
-    return RepeatedRequest[_Answer](times).send(attempt)
 
 
 @contextmanager

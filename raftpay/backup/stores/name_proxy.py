@@ -1,0 +1,115 @@
+"""Keeps the S3 library working while DNS is slow or down.
+
+The library resolves names itself, within the timeout of a request, and forgets each answer. So while DNS is in trouble,
+its connections go through an HTTP proxy in this process, which dials as all other parts do (wire/names.py). The proxy
+only copies bytes, so TLS still ends at the store. It listens on loopback, and needs a password that only we know.
+"""
+
+import hmac
+import re
+import secrets
+import socket
+import threading
+from base64 import b64encode
+from contextlib import suppress
+from functools import cache
+from socketserver import StreamRequestHandler, ThreadingTCPServer
+from typing import Final
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+from raftpay.wire.names import DnsTrouble, is_name, watch
+from raftpay.wire.sockets import connect
+
+# The library connects to IP addresses directly, such as that of a machine's credentials.
+NOT_PROXIED: Final = "0.0.0.0/0,::/0"
+# For each address of a name. The library gives up after four seconds in all.
+_CONNECT_S: Final = 1.5
+_HEAD_S: Final = 5.0
+_HEAD_BYTES_MAX: Final = 64 << 10
+_PIECE_BYTES: Final = 256 << 10
+_REQUEST_LINE: Final = re.compile(rb"([A-Z]+) (?:http://)?([^/ ]+)\S* HTTP/1\.1\r\n")
+_PASSWORD_LINE: Final = re.compile(rb"proxy-authorization: Basic (\S+)\r\n", re.IGNORECASE)
+
+
+class StoreNames:
+    """The names that the S3 library dials for these URLs, except those that it leaves to a proxy of the user's."""
+
+    def __init__(self, urls: list[str]) -> None:
+        proxies = getproxies()
+        self._hosts: list[str] = []
+        for parts in map(urlsplit, urls):
+            host = parts.hostname or ""
+            is_proxied = (parts.scheme in proxies or "all" in proxies) and not proxy_bypass(host)
+            if host and is_name(host) and not is_proxied:
+                self._hosts.append(host)
+
+    def look_for_trouble(self) -> DnsTrouble | None:
+        """Return the trouble with the first name that has any. This waits for the first answer for each name."""
+        return next(filter(None, [watch(host) for host in self._hosts]), None)
+
+
+@cache
+def proxy_url() -> str:
+    """Start the proxy unless it runs already, and return its URL with the password. Raises OSError."""
+    proxy = _Proxy()
+    threading.Thread(target=proxy.serve_forever, name="raftpay-name-proxy", daemon=True).start()
+    return f"http://{proxy.login}@127.0.0.1:{proxy.server_address[1]}"
+
+
+class _Proxy(ThreadingTCPServer):
+    daemon_threads = True
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Tunnel)
+        self.login: Final = f"raftpay:{secrets.token_hex(16)}"
+
+
+class _Tunnel(StreamRequestHandler):
+    """Joins one connection of the library to the host that its first request names. Any failure closes it."""
+
+    server: _Proxy
+    timeout = _HEAD_S
+    # Unbuffered, so that reading the head leaves the body in the socket.
+    rbufsize = 0
+    disable_nagle_algorithm = True
+
+    def handle(self) -> None:
+        with suppress(OSError, ValueError):
+            head = self._read_head()
+            request = _REQUEST_LINE.match(head)
+            password = _PASSWORD_LINE.search(head)
+            if request and password and hmac.compare_digest(password[1], b64encode(self.server.login.encode())):
+                self._join(request[2].decode(), b"" if request[1] == b"CONNECT" else head.replace(password[0], b""))
+
+    def _read_head(self) -> bytes:
+        head = b""
+        while not head.endswith(b"\r\n\r\n") and (line := self.rfile.readline(_HEAD_BYTES_MAX - len(head))):
+            head += line
+        return head
+
+    def _join(self, authority: str, plain_request: bytes) -> None:
+        with connect(authority if ":" in authority else f"{authority}:80", timeout_s=_CONNECT_S) as store:
+            store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if plain_request:
+                store.sendall(plain_request)
+            else:
+                self.connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+            # From here on the library's timeouts apply. It closes a connection that is silent or idle for too long.
+            store.settimeout(None)
+            self.connection.settimeout(None)
+            replies = threading.Thread(target=_copy, args=(store, self.connection), daemon=True)
+            replies.start()
+            _copy(self.connection, store)
+            replies.join()
+
+
+def _copy(source: socket.socket, target: socket.socket) -> None:
+    """Copy until either side has ended, and then end the other direction too."""
+    with suppress(OSError):
+        while piece := source.recv(_PIECE_BYTES):
+            target.sendall(piece)
+    for end in (source, target):
+        with suppress(OSError):
+            end.shutdown(socket.SHUT_RDWR)
