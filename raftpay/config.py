@@ -234,6 +234,8 @@ class ClusterConfig:
     snapshot: SnapshotConfig = dataclasses.field(default_factory=SnapshotConfig)
     scrub: ScrubConfig = dataclasses.field(default_factory=ScrubConfig)
     history: HistoryConfig = dataclasses.field(default_factory=HistoryConfig)
+    # True if the file sets `connections_max`. If open files are scarce, the default leaves more of them to history.
+    sets_connections_max: bool = dataclasses.field(default=False, compare=False)
 
     @property
     def entry_bytes_max(self) -> int:
@@ -317,6 +319,7 @@ def parse(text: str, path: Path) -> ClusterConfig:
         snapshot=reader.section(SnapshotConfig, "snapshot", document),
         scrub=reader.section(ScrubConfig, "scrub", document),
         history=reader.section(HistoryConfig, "history", document),
+        sets_connections_max="connections_max" in document.get("limits", {}),
     )
     _check_relations(reader, config)
     return config

@@ -142,6 +142,7 @@ def test_the_example_has_a_section_for_every_part_of_the_configuration() -> None
         "leader_zone",
         "step_aside",
         "replace_after_s",
+        "sets_connections_max",
     }
 
     assert set(tomllib.loads(with_tls(EXAMPLE.read_text()))) == parts | {"cluster"}

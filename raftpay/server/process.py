@@ -266,7 +266,7 @@ def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
     """Return the configuration with `connections_max` lowered to fit the open file limit. Raises ConfigError."""
     files_max = raise_file_limit()
     room = clients_max(files_max, has_tls=config.tls is not None)
-    is_default = config.limits.connections_max == LimitsConfig().connections_max
+    is_default = not config.sets_connections_max and config.limits.connections_max == LimitsConfig().connections_max
     if is_default:
         room = default_clients_max(room)
     if room >= config.limits.connections_max:

@@ -111,6 +111,14 @@ def test_idle_clients_leave_a_node_the_files_that_it_needs(config: ClusterConfig
         wait_alive(config)
 
 
+@pytest.mark.parametrize(("limits", "allowed"), [("", 1984), ("[limits]\nconnections_max = 10000\n", 3904)])
+def test_only_the_default_of_connections_leaves_files_to_history(config: ClusterConfig, limits, allowed) -> None:
+    config.path.write_text(config.path.read_text() + limits)
+
+    with started(config, "n1", log=subprocess.PIPE, files_max=4096) as process:
+        read_until(process, f"connections_max={allowed}")
+
+
 def test_a_node_refuses_to_start_with_too_few_files(config: ClusterConfig) -> None:
     with started(config, "n1", log=subprocess.PIPE, files_max=128) as process:
         assert "LimitNOFILE" in read_until(process, "may open 128 files")
