@@ -60,7 +60,7 @@ class SeedTally(msgspec.Struct):
                 simulated_s=outcome.simulated_s,
                 counts=outcome.counts,
                 answered_min=outcome.answered,
-                fully_answered=int(outcome.answered >= plan.requests + 2),
+                fully_answered=int(not plan.has_fleet and outcome.answered >= plan.requests + 2),
                 recovery_max_s=outcome.recovery_s,
                 faults=hits,
                 failures=[FailedSeed(plan.seed, outcome.violation, outcome.what, plan.command())]

@@ -5,6 +5,8 @@ A run has these phases:
 2. A majority is healthy, but other faults last. The cluster must make progress all the same (progress_checks.py).
 3. No fault is left. All open requests must be answered, and one more write must succeed, within RECOVERY_S.
 4. The nodes' ledgers are compared, and the history of requests is audited.
+
+A run with a fleet has the phases of fleet_run.py instead.
 """
 
 import gc
@@ -27,9 +29,10 @@ from raftpay_lab.sim.faults import clocks
 from raftpay_lab.sim.faults.fault_plan import Fault, draw_fault_plan, draw_refills
 from raftpay_lab.sim.faults.injector import KINDS
 from raftpay_lab.sim.faults.lasting_faults import LastingFaults
-from raftpay_lab.sim.scenarios import damage_everywhere, full_disks, spares
+from raftpay_lab.sim.scenarios import damage_everywhere, fleet_run, full_disks, spares
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, SimBackup, draw_scenario
 from raftpay_lab.sim.scenarios.failover import SimStandby
+from raftpay_lab.sim.scenarios.fleet_run import FleetRun, FleetTrouble
 from raftpay_lab.sim.scenarios.request_generators import AdminGenerator
 from raftpay_lab.sim.scenarios.workload import Workload
 from raftpay_lab.sim.settings import SEALED, SimSettings, SpareLayout, client_address, first_number, group_accounts
@@ -77,6 +80,9 @@ class SimPlan:
     # Whether the run has the phase with lasting faults. They are drawn from the seed, unless a test gives `lasting`.
     has_lasting_faults: bool = False
     lasting: LastingFaults | None = None
+    # Whether a fleet of impatient clients pays. Its trouble is drawn from the seed, unless a test gives `trouble`.
+    has_fleet: bool = False
+    trouble: FleetTrouble | None = None
 
     @property
     def damages_everywhere(self) -> bool:
@@ -97,6 +103,8 @@ class SimPlan:
         parts = [f"raftpay sim --seed {self.seed} --nodes {self.nodes} --requests {self.requests}"]
         if self.kinds != tuple(KINDS):
             parts.append(f"--faults {','.join(self.kinds) or 'none'}")
+        if self.has_fleet:
+            parts.append("--fleet")
         if self.only is not None:
             parts.append(f"--only {','.join(map(str, self.only)) or 'none'}")
         if not self.spares and spares.draw_layout(self.seed, self.nodes).spares:
@@ -283,6 +291,11 @@ class Simulation:
                 )
         self.network.is_narrow = False
 
+    @property
+    def recovery_s(self) -> float:
+        ended_s: float = getattr(self, "recovered_s", self.schedule.now_s)
+        return ended_s - getattr(self, "stopped_s", ended_s)
+
     def counted(self) -> RunCounts:
         counts = self.invariants.counts
         counts.answered, counts.commands = self.workload.answered, len(self.invariants.committed)
@@ -430,6 +443,31 @@ class Simulation:
             program.check(ledger)
 
 
+class FleetSimulation(Simulation):
+    """A run in which a fleet takes the place of the workload. It has no backup and no spare."""
+
+    def __init__(self, run: SimPlan, on_line: Callable[[str], None] | None = None) -> None:
+        self._trouble = run.trouble or FleetTrouble.draw(run.seed)
+        has_faults = self._trouble is FleetTrouble.RANDOM_FAULTS
+        kinds = tuple(kind for kind in run.kinds if has_faults and kind in fleet_run.FAULT_KINDS)
+        plain = SimPlan(run.seed, run.nodes, kinds=kinds, only=run.only, scenario=BackupScenario())
+        links = fleet_run.fleet_links(run.nodes)
+        super().__init__(plain, on_line, links=links, settings=fleet_run.fleet_settings(run.seed))
+        self._fleet = FleetRun(run.seed, self.cluster, self.planned)
+
+    def run(self) -> None:
+        self._fleet.check(self._trouble, self._pass_time)
+
+    @property
+    def recovery_s(self) -> float:
+        return self._fleet.recovery_s
+
+    def counted(self) -> RunCounts:
+        counts = super().counted()
+        counts.answered = self._fleet.paid_count
+        return counts
+
+
 @contextmanager
 def without_logs_and_gc() -> Iterator[None]:
     """Disable logging, and the cyclic garbage collector, which would take a fifth of the time and free little."""
@@ -447,7 +485,7 @@ def without_logs_and_gc() -> Iterator[None]:
 def simulate(run: SimPlan, on_line: Callable[[str], None] | None = None) -> SimOutcome:
     """Run one seed and return its outcome. Violations and exceptions are reported in the outcome, not raised."""
     outcome = SimOutcome(run)
-    simulation = Simulation(run, on_line)
+    simulation = FleetSimulation(run, on_line) if run.has_fleet else Simulation(run, on_line)
     try:
         with without_logs_and_gc():
             simulation.run()
@@ -460,8 +498,7 @@ def simulate(run: SimPlan, on_line: Callable[[str], None] | None = None) -> SimO
     outcome.counts = simulation.counted()
     outcome.trace_digest = simulation.trace.digest()
     outcome.simulated_s = simulation.schedule.now_s
-    ended_s = getattr(simulation, "recovered_s", simulation.schedule.now_s)
-    outcome.recovery_s = ended_s - getattr(simulation, "stopped_s", ended_s)
+    outcome.recovery_s = simulation.recovery_s
     outcome.faults, outcome.coverage = simulation.planned, simulation.faults.coverage
     if outcome.violation:
         outcome.last_events = list(simulation.trace.last_lines(LAST_EVENTS))

@@ -28,6 +28,7 @@ SIMULATOR = [
     simulator("sim", "", 3),
     simulator("sim-synchronous", "--synchronous", 2),
     simulator("sim-five", "--nodes 5", 1.5),
+    simulator("sim-fleet", "--fleet", 1.5),
     simulator("sim-damage", "--faults damage", 1),
 ]
 # A shorter `make faults`, and the upgrades.

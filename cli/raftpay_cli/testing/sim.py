@@ -16,6 +16,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
 from raftpay_cli.settings import CliSettings
 from raftpay_lab.sim.faults.injector import IMPOSSIBLE, KINDS, ROLES
+from raftpay_lab.sim.scenarios import damage_everywhere, fleet_run
 from raftpay_lab.sim.seed_search import SeedTally, cores, search, soak
 from raftpay_lab.sim.simulation import SimOutcome, SimPlan, check_kinds, shrink, simulate
 from raftpay_lab.sim.trace import RunCounts
@@ -64,6 +65,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option(
     "--no-lasting-faults", is_flag=True, help="Skip the phase in which faults last and a majority must go on."
 )
+@click.option("--fleet", is_flag=True, help="Let impatient clients pay through a burst or faults. Goodput must return.")
 @click.option("--trace", is_flag=True, help="Print every event of the run to stderr.")
 @pass_settings
 def sim(
@@ -80,6 +82,7 @@ def sim(
     no_spares: bool,
     synchronous: bool,
     no_lasting_faults: bool,
+    fleet: bool,
     trace: bool,
 ) -> int:
     """Simulate a cluster under faults, from a seed.
@@ -90,6 +93,8 @@ def sim(
     as few faults as possible. With many seeds, only the first failure is explained. docs/internals/testing.md says what
     is simulated.
     """
+    if fleet and (synchronous or damage_everywhere.KIND in faults):
+        raise click.UsageError("a run with --fleet has no backup and no damage: leave out --synchronous and damage")
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
     like = SimPlan(
         first,
@@ -100,6 +105,7 @@ def sim(
         spares=not no_spares,
         is_synchronous=synchronous,
         has_lasting_faults=not no_lasting_faults,
+        has_fleet=fleet,
     )
     if seconds is not None:
         tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
@@ -110,7 +116,8 @@ def sim(
         _explain(outcome)
         emit(_outcome_json(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
         return ExitCode.REFUSED if outcome.violation else ExitCode.OK
-    emit(_tally_json(tally, faults), is_json=settings.is_json, table=lambda: _tally_tables(tally, faults))
+    kinds = tuple(kind for kind in faults if not fleet or kind in fleet_run.FAULT_KINDS)
+    emit(_tally_json(tally, kinds), is_json=settings.is_json, table=lambda: _tally_tables(tally, kinds))
     if tally.failures:
         _explain(simulate(replace(like, seed=tally.failures[0].seed)))
     return ExitCode.REFUSED if tally.failed else ExitCode.OK

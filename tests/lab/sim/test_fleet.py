@@ -2,19 +2,35 @@
 
 import pytest
 
-from raftpay_lab.sim.scenarios.fleet_run import FleetRun
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay_lab.sim.scenarios.fleet_run import FleetTrouble
+from raftpay_lab.sim.simulation import SimPlan, simulate
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "trouble", [FleetRun.burst, FleetRun.frozen_leader, FleetRun.frozen_cluster, FleetRun.slow_batch]
-)
+@pytest.mark.parametrize("trouble", list(FleetTrouble))
 @pytest.mark.parametrize(("seed", "nodes"), [(2, 5), (3, 3)])
 def test_goodput_returns(trouble, seed, nodes):
-    FleetRun(seed, nodes).run(trouble)
+    outcome = simulate(SimPlan(seed, nodes, has_fleet=True, trouble=trouble))
+
+    assert not outcome.violation, outcome.what
+    assert bool(outcome.coverage) == (trouble is FleetTrouble.RANDOM_FAULTS)
 
 
 def test_goodput_returns_after_all_nodes_were_frozen():
-    FleetRun(1).run(FleetRun.frozen_cluster)
+    outcome = simulate(SimPlan(1, has_fleet=True, trouble=FleetTrouble.FROZEN_CLUSTER))
+
+    assert not outcome.violation, outcome.what
+    assert outcome.answered > 500
+
+
+@pytest.mark.long
+def test_a_leader_that_logs_writes_too_late_for_their_callers_is_noticed(monkeypatch):
+    monkeypatch.setattr(GroupCommit, "_is_too_late", lambda *_: False)
+
+    outcome = simulate(SimPlan(3, has_fleet=True, trouble=FleetTrouble.BURST))
+
+    assert outcome.violation == "goodput"
+    assert "--fleet" in outcome.plan.command()
