@@ -116,9 +116,10 @@ bench: .venv ## Measure throughput and latency
 bench-costs: .venv ## Measure the most expensive requests
 	$(BIN)/python -m bench.costs $(ARGS)
 
-# Millions of transfers: rate, memory, disk, restarts, a node that lost its disk.
+# Millions of transfers: rate, memory, disk, restarts, a node that lost its disk. Then `raftpay sql` over thousands of files.
 bench-history: .venv ## Measure a ledger with millions of transfers
 	$(BIN)/python -m bench.history
+	$(BIN)/python -m bench.old_ledger_sql
 
 # A wallet's requests against raftpay and PostgreSQL. It fetches PostgreSQL and wrk if they are missing. See ARGS=--help.
 bench-postgres: .venv .venv/dev ## Compare raftpay with PostgreSQL
@@ -148,6 +149,7 @@ doctor-calm: .venv ## Check for an hour that the doctor raises no false alarm (a
 soak: .venv .venv/test ## Run the simulator and the ledger's model with fresh seeds
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS)
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS) --synchronous
+	$(BIN)/raftpay sim --for $(SOAK_SECONDS) --fleet
 	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_model.py
 
 # What unauthenticated clients may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.

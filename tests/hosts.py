@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
@@ -26,11 +25,6 @@ def are_permitted() -> bool:
     return subprocess.run(tried, capture_output=True, check=False).returncode == 0
 
 
-def can_be_far() -> bool:
-    """Whether they can also delay and lose packets. Debian's packages: vde-switch, vde-wirefilter, nftables."""
-    return all(map(shutil.which, ("vde_switch", "wirefilter", "nft"))) and Path("/dev/net/tun").exists()
-
-
 def command_inside(module: str, *arguments: str) -> list[str]:
     """The command that runs a module of Python on a machine of its own."""
     return [*_UNSHARE, sys.executable, "-m", module, *arguments]
@@ -43,7 +37,6 @@ class Hosts:
         self._table = folder / "hosts"
         self._addresses = {name: f"{NETWORK}{number}" for number, name in enumerate(names, 11)}
         self._holders: dict[str, subprocess.Popen[bytes]] = {}
-        self._wires: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Self:
         self._write_table()
@@ -62,9 +55,7 @@ class Hosts:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for wire in self._wires:
-            wire.kill()
-        for process in (*self._wires, *self._holders.values()):
+        for process in self._holders.values():
             process.communicate()
 
     def command(self, name: str, command: Sequence[str]) -> list[str]:
@@ -78,28 +69,6 @@ class Hosts:
     def join(self, name: str) -> None:
         """Put the cable back."""
         _run("ip", "link", "set", f"to-{name}", "up")
-
-    def delay(self, name: str, delay_ms: float) -> None:
-        """Lead the host's cable through a program that delays each packet, in both directions."""
-        bridge, near, far, hub = f"at-{name}", f"near-{name}", f"far-{name}", self._table.with_name(f"hub-{name}")
-        _run("ip", "link", "add", bridge, "up", "type", "bridge")
-        _run("ip", "link", "set", f"to-{name}", "master", bridge)
-        for tap, master in ((near, bridge), (far, "lan")):
-            _run("ip", "tuntap", "add", tap, "mode", "tap")
-            _run("ip", "link", "set", tap, "master", master, "up")
-        self._wire("vde_switch", "--hub", "--tap", near, "--sock", str(hub))
-        while not (hub / "ctl").exists():
-            assert self._wires[-1].poll() is None, "vde_switch has ended"
-            time.sleep(0.01)
-        self._wire("wirefilter", "-v", f"{hub}:tap://{far}", "-d", str(delay_ms))
-
-    def _wire(self, *command: str) -> None:
-        self._wires.append(subprocess.Popen([*_WITH_US, *command], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL))
-
-    def lose(self, name: str, percent: int) -> None:
-        """Drop so many of the packets that reach the host from others."""
-        chain = f"type filter hook input priority 0; iifname eth0 numgen random mod 100 < {percent} drop;"
-        _run(*self._enter(name), "nft", f"table inet lossy {{ chain input {{ {chain} }}; }}")
 
     def move(self, name: str) -> None:
         """Give the host another address under its name."""

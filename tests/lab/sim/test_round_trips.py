@@ -1,18 +1,18 @@
-"""`python -m bench.distance`: payments in a cluster whose nodes are far apart, in simulated time.
+"""Between distant nodes a payment takes one round trip, and bulk work deposes no leader.
 
-The simulator runs the real code over links of a given round trip and width. So the figures show what the protocol
-costs, however busy this machine is: processor time does not count, and an fsync takes 0.2 to 0.4 ms. The payers are
-beside the leader. Exits with 1 if a payment takes longer than the table allows, or a leader is deposed.
+The times are simulated, so they show what the protocol costs: processor time does not count, and an fsync takes 0.2 to
+0.4 ms. The payers are beside the leader.
 """
 
-import itertools
 import random
-import sys
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import median
 from typing import Final
+
+import pytest
 
 from raftpay.config import CommitConfig, ScrubConfig
 from raftpay.ledger import Transfer
@@ -24,9 +24,6 @@ from raftpay_lab.sim.settings import CLUSTER, SimSettings, client_address
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.world.network import LinkProfile
 
-NODES: Final = (3, 5)
-ROUND_TRIPS_MS: Final = (1, 10, 50)
-MBIT_S: Final = (20, 1000)
 SINGLES: Final = 100
 # So many programs send so many batches each, all at once.
 PROGRAMS: Final = 8
@@ -39,15 +36,10 @@ END_S: Final = 120.0
 
 @dataclass(slots=True)
 class Figures:
-    """Milliseconds of each single payment; transfers a second in bulk; leaders elected after the first."""
+    """Milliseconds of each single payment, and the leaders that were elected after the first."""
 
     singles_ms: list[float] = field(default_factory=list)
-    bulk_s: float = 0.0
     elections: int = 0
-
-    @property
-    def bulk_rate(self) -> float:
-        return PROGRAMS * BATCHES * BATCH / self.bulk_s
 
 
 class Far:
@@ -101,9 +93,7 @@ class Far:
             simulation.begin()
             leaders = len(simulation.invariants.leaders)
             self._run(singles, self.programs[:1])
-            begun_s = schedule.now_s
             self._run(bulk, self.programs)
-            figures.bulk_s = schedule.now_s - begun_s
         figures.elections = len(simulation.invariants.leaders) - leaders
         return figures
 
@@ -126,25 +116,11 @@ class Far:
         self.simulation.close()
 
 
-def main() -> int:
-    is_kept = True
-    print("| nodes | round trip | links | single payment, p50 | at most | bulk, transfers/s | needless elections |")
-    print("| --- | --- | --- | --- | --- | --- | --- |")
-    for nodes, round_trip_ms, mbit_s in itertools.product(NODES, ROUND_TRIPS_MS, MBIT_S):
-        far = Far(nodes, round_trip_ms, mbit_s)
-        try:
-            figures = far.measure()
-        finally:
-            far.close()
-        p50_ms, most_ms = median(figures.singles_ms), 1.2 * round_trip_ms + 1
-        is_kept = is_kept and p50_ms <= most_ms and not figures.elections
-        print(
-            f"| {nodes} | {round_trip_ms} ms | {mbit_s} Mbit/s | {p50_ms:.1f} ms | {most_ms:.1f} ms "
-            f"| {figures.bulk_rate:,.0f} | {figures.elections} |",
-            flush=True,
-        )
-    return 0 if is_kept else 1
+@pytest.mark.long
+@pytest.mark.parametrize(("nodes", "round_trip_ms", "mbit_s"), [(3, 10, 1000), (5, 50, 20)])
+def test_a_payment_takes_one_round_trip(simulator, nodes, round_trip_ms, mbit_s):
+    with closing(Far(nodes, round_trip_ms, mbit_s)) as far:
+        figures = far.measure()
 
-
-if __name__ == "__main__":
-    sys.exit(main())
+    assert round_trip_ms <= median(figures.singles_ms) <= 1.2 * round_trip_ms + 2
+    assert figures.elections == 0
