@@ -524,6 +524,28 @@ def test_a_queued_write_whose_caller_has_given_up_or_gone_is_not_logged(run_clus
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize(("others", "is_refused"), [(0, False), (2, True)])
+def test_only_under_a_backlog_a_write_needs_time_to_spare(run_cluster: RunCluster, others, is_refused) -> None:
+    async def scenario() -> None:
+        async with run_cluster("[limits]\nrequest_timeout_s = 600\n[commit]\ncommand_events_max = 2\n") as cluster:
+            group_commit = (await cluster.leader()).service.group_commit
+            group_commit.proposer.has_room = lambda: False
+            calls = [RpcCall(Collected(), 1) for _ in range(1 + others)]
+            for number, call in enumerate(calls):
+                group_commit.submit(call, check_create_transfers(msgspec.msgpack.encode([payment(f"t{number}")])))
+            await until(lambda: len(group_commit._queue) == len(calls))
+            now_s = asyncio.get_running_loop().time()
+            next(iter(group_commit._queue)).queued_s = now_s - 80
+            calls[0].gives_up_s = now_s + 20
+            del group_commit.proposer.has_room
+            group_commit.flush_soon()
+
+            await until(lambda: not any(call.is_open for call in calls))
+            assert [call.is_refused for call in calls] == [is_refused] + [False] * others
+
+    run_scenario(scenario)
+
+
 def test_no_write_is_logged_behind_an_overdue_one(run_cluster: RunCluster) -> None:
     settings = SLOW + "[limits]\nrequest_timeout_s = 0.1\n[commit]\ncommands_in_flight_max = 4\n"
 

@@ -60,6 +60,9 @@ _DEADLINE_INTERVAL_S: Final = 0.02
 _THROTTLE_INTERVAL_S: Final = 0.02
 # A write whose connection is closed is still logged within this time, because a script may send one and exit.
 _LOST_WAIT_S: Final = 0.5
+# While more waits than one command can take, a write must have this share of its wait to spare. A busy node reads its
+# sockets late, so a caller gives up earlier than the node knows, and an answer that is just in time would be wasted.
+_BACKLOG_MARGIN: Final = 0.5
 
 STOPPING: Final = "this node is stopping; nothing was written, use another one"
 OUT_OF_TURN: Final = (
@@ -366,7 +369,10 @@ class GroupCommit:
         if write.call.connection.is_lost:
             return waited_s > _LOST_WAIT_S
         # A write that did not wait is always tried. Otherwise one slow command could make the node refuse for ever.
-        return now_s + min(waited_s, self._command_s) > write.call.gives_up_s
+        needed_s = min(waited_s, self._command_s)
+        if self._queue.event_count > self._events_max:
+            needed_s += _BACKLOG_MARGIN * waited_s
+        return now_s + needed_s > write.call.gives_up_s
 
     def _on_finished(self, batch: list[QueuedWrite], is_applied: bool) -> None:
         if is_applied and batch:
