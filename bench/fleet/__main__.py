@@ -19,8 +19,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import uvloop
 
@@ -65,24 +66,36 @@ async def start(fleet: Fleet, _leader_pid: int) -> str:
     return f"all have paid after {fleet.all_paid_after_s(began_s):.1f} s (aim 3)"
 
 
-# Each case with its number of clients, and the further transfers in each call, without which nodes outrun the clients.
-CASES: Final = {"burst": (burst, 40, 500), "freeze": (freeze, 900, 0), "start": (start, 600, 0)}
+class Case(NamedTuple):
+    run: Callable[[Fleet, int], Awaitable[str]]
+    clients: int
+    # The default of --slow, with which two cores can carry the clients.
+    slow: int
+    # The further transfers in each call, without which the nodes outrun the clients.
+    ballast: int = 0
+
+
+CASES: Final = {
+    "burst": Case(burst, clients=40, slow=4, ballast=500),
+    "freeze": Case(freeze, clients=900, slow=6),
+    "start": Case(start, clients=600, slow=20),
+}
 
 
 async def measure(name: str, cluster: LocalCluster, factor: int) -> None:
-    case, count, ballast = CASES[name]
+    case = CASES[name]
     certificate = cluster.config.certificate
     async with AsyncClient(cluster.addresses, certificate=certificate, deadline_s=60) as admin:
         await admin.create_accounts(ACCOUNTS)
         token = await admin.add_access("fleet", Role.PAYER)
-        clients = [AsyncClient(cluster.addresses, certificate=certificate, token=token) for _ in range(count)]
-        fleet = Fleet(clients, random.Random(), ballast=ballast)
+        clients = [AsyncClient(cluster.addresses, certificate=certificate, token=token) for _ in range(case.clients)]
+        fleet = Fleet(clients, random.Random(), ballast=case.ballast)
         before = await admin.status(address=cluster.address(cluster.wait_leader()))
         # One collection would stop all clients at once.
         gc.disable()
         began_s = time.monotonic()
         used_s = time.process_time()
-        print(f"{name}: {await case(fleet, before.pid)}", flush=True)
+        print(f"{name}: {await case.run(fleet, before.pid)}", flush=True)
         share = (time.process_time() - used_s) / (time.monotonic() - began_s) / factor
         for client in clients:
             await client.close()
@@ -115,7 +128,7 @@ def main() -> None:
     )
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"some of {', '.join(CASES)}")
     parser.add_argument(
-        "--slow", type=int, choices=range(1, 26), default=8, metavar="K", help="slow motion, 1 to 25 (8)"
+        "--slow", type=int, choices=range(1, 26), metavar="K", help="slow motion, 1 to 25 (each case has its own)"
     )
     parser.add_argument("--slowed-in", type=Path, help=argparse.SUPPRESS)
     given = parser.parse_args()
@@ -124,13 +137,14 @@ def main() -> None:
     # SIGTERM must end the nodes too, as Ctrl-C does.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     for name in given.cases or CASES:
+        factor = given.slow or CASES[name].slow
         if given.slowed_in:
-            run_slowly(name, given.slowed_in, given.slow)
+            run_slowly(name, given.slowed_in, factor)
             continue
         with tempfile.TemporaryDirectory(prefix="raftpay-bench-") as folder:
             # Use OpenSSL's own defaults. A host that prefers P-384 makes each handshake five times as costly.
-            environment = {"OPENSSL_CONF": os.devnull, **os.environ, **slow_environment(Path(folder), given.slow)}
-            command = [sys.executable, "-m", "bench.fleet", name, f"--slow={given.slow}", f"--slowed-in={folder}/nodes"]
+            environment = {"OPENSSL_CONF": os.devnull, **os.environ, **slow_environment(Path(folder), factor)}
+            command = [sys.executable, "-m", "bench.fleet", name, f"--slow={factor}", f"--slowed-in={folder}/nodes"]
             if code := subprocess.Popen(command, env=environment).wait():
                 sys.exit(code)
 
