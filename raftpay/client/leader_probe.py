@@ -23,7 +23,7 @@ from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.wire.rpc import RpcResponse, decode_value
 
 ANSWER_S_MAX: Final = 0.5
-# The first and the longest pause after a node has confirmed that the silent one still leads.
+# The first and the longest pause after a node has named a leader that does not answer, such as the silent one.
 CONFIRMED_PAUSE_S: Final = 0.1
 CONFIRMED_PAUSE_S_MAX: Final = 0.4
 # The node with the fewest misses is asked. Naming no usable leader is one miss, and these count as more.
@@ -85,15 +85,21 @@ class LeaderProbe:
             return
         named = witness.leader_address
         if named == silent.address:
-            inquiry.next_s = self._loop.time() + inquiry.pause_s * self._router.rng.uniform(0.5, 1.0)
-            inquiry.pause_s = min(2 * inquiry.pause_s, CONFIRMED_PAUSE_S_MAX)
+            self._pause(inquiry)
             return
         leader = witness if named == address else await self._greet(named, silent)
-        if leader is None or not _replaces(leader, silent.epoch, self._connections.known.clusters):
+        if leader is None and address in silent.epoch.members:
+            # A new leader is slow to accept a crowd of clients. Dialling further followers would not help.
+            self._pause(inquiry)
+        elif leader is None or not _replaces(leader, silent.epoch, self._connections.known.clusters):
             inquiry.misses[address] += 1
         elif silent.is_open and not self._router.is_pinned_follower(silent.address):
             self._router.accept_leader_hint(named, by=silent.address)
             silent.abort(f"it is silent, and {named} leads now")
+
+    def _pause(self, inquiry: _Inquiry) -> None:
+        inquiry.next_s = self._loop.time() + inquiry.pause_s * self._router.rng.uniform(0.5, 1.0)
+        inquiry.pause_s = min(2 * inquiry.pause_s, CONFIRMED_PAUSE_S_MAX)
 
     async def _greet(self, address: str, silent: Connection) -> Welcome | None:
         """Return whom the node at this address follows, or None if it does not answer or is the silent node itself."""

@@ -1,12 +1,13 @@
 """A leader that falls silent is given up as soon as another says that it leads, and not before."""
 
 import asyncio
+import socket
 from collections.abc import Callable, Coroutine
 
 import msgspec
 import pytest
 
-from raftpay import AsyncClient, CreateTransferResult, NotCommitted, Transfer
+from raftpay import AsyncClient, CreateTransferResult, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.client.connection import SilenceTimeouts
 from raftpay.client.core import SUSPICION_S
 from raftpay.protocol import EpochInfo, Welcome
@@ -200,3 +201,22 @@ def test_a_slow_leader_costs_one_other_node_a_few_handshakes_which_also_find_its
             ]
 
     run_unhurried(scenario())
+
+
+def test_no_further_follower_is_dialled_while_the_new_leader_is_slow_to_accept():
+    async def scenario(crowded):
+        async with peers(4) as nodes, AsyncClient([one.address for one in nodes], silence_s_max=60) as client:
+            leader, *followers = nodes
+            members = [one.address for one in nodes]
+            for node in nodes:
+                node.epoch = Welcome(standing="live", leader_address=crowded, members=members)
+            client._router.leader = leader.address
+            leader.usual = stay_silent
+
+            with pytest.raises(OutcomeUnknown):
+                await client.create_transfer(Transfer("t", "a", "b", 1), deadline_s=2.5)
+
+            assert sum(bool(one.connections_made) for one in followers) == 1
+
+    with socket.create_server(("127.0.0.1", 0)) as never_accepting:
+        run_unhurried(scenario(f"127.0.0.1:{never_accepting.getsockname()[1]}"))
