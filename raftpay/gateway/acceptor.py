@@ -11,16 +11,14 @@ Rules 1 and 3 need Linux's TCP_INFO.
 """
 
 import asyncio
-import contextlib
 import logging
 import socket
-import struct
-import sys
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftpay.wire.limits import ThrottledLog
+from raftpay.wire.tcp_info import CLOSE_WAIT, ESTABLISHED, TcpInfo, tcp_info
 
 _log: Final = logging.getLogger("raftpay.gateway")
 BACKLOG: Final = 2048
@@ -32,18 +30,6 @@ _DROPS_PER_TURN_MAX: Final = 64
 # Without TLS, a caller may send its request and end its side at once. It counts as gone only after this time.
 _HALF_CLOSED_S_MAX: Final = 0.5
 _PAUSE_AFTER_ERROR_S: Final = 0.1
-# The fields tcpi_state, tcpi_unacked and tcpi_last_data_sent of struct tcp_info, and two of its states.
-_TCP_INFO: Final = struct.Struct("=B23xI16xI")
-_ESTABLISHED: Final = 1
-_CLOSE_WAIT: Final = 8
-
-
-class _TcpInfo(NamedTuple):
-    state: int = _ESTABLISHED
-    # Of a listening socket: how many connections wait to be accepted.
-    queued: int = 0
-    # Of a connection on which we have sent nothing: how long ago it was made.
-    age_s: float = 0.0
 
 
 class Acceptor:
@@ -101,17 +87,17 @@ class Acceptor:
                 self._warnings.write((error.errno,), reason=error)
                 self._pause(_PAUSE_AFTER_ERROR_S)
                 return
-            info = _tcp_info(connection)
+            info = tcp_info(connection)
             if not self._has_gone(info):
                 self._begin(connection)
                 break
             connection.close()
         self._fit_queue(info.age_s)
 
-    def _has_gone(self, info: _TcpInfo) -> bool:
-        if info.state == _CLOSE_WAIT and not self._has_tls:
+    def _has_gone(self, info: TcpInfo) -> bool:
+        if info.state == CLOSE_WAIT and not self._has_tls:
             return info.age_s > _HALF_CLOSED_S_MAX
-        return info.state != _ESTABLISHED
+        return info.state != ESTABLISHED
 
     def _begin(self, connection: socket.socket) -> None:
         async def begin() -> None:
@@ -131,10 +117,10 @@ class Acceptor:
         while self._begun_s and self._begun_s[0] < self._loop.time() - _WAIT_S_MAX:
             self._begun_s.popleft()
         if self._end_of_crowd is None:
-            if waited_s < _WAIT_S_MAX or _tcp_info(self._listener).queued < _CROWD_MIN:
+            if waited_s < _WAIT_S_MAX or tcp_info(self._listener).queued < _CROWD_MIN:
                 return
             self._warnings.write((), reason="more callers connect than the gateway can serve")
-        elif waited_s > _WAIT_S_MAX / 10 and _tcp_info(self._listener).queued:
+        elif waited_s > _WAIT_S_MAX / 10 and tcp_info(self._listener).queued:
             self._end_of_crowd.cancel()
         else:
             return
@@ -144,11 +130,3 @@ class Acceptor:
     def _restore_queue(self) -> None:
         self._end_of_crowd = None
         self._listener.listen(BACKLOG)
-
-
-def _tcp_info(of: socket.socket) -> _TcpInfo:
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            state, queued, age_ms = _TCP_INFO.unpack(of.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-            return _TcpInfo(state, queued, age_ms / 1000)
-    return _TcpInfo()

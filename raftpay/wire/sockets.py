@@ -60,17 +60,22 @@ async def listen(
     key: str,
     tls: Callable[[], TlsContext] | None = None,
     is_expected: IsExpected = lambda _: False,
+    accepts_per_turn: int = 1,
 ) -> "Listener":
     """Accept connections at "host:port". Raises ConfigError if the port is not available.
 
     `key` is the address's name in the cluster file, "peer" or "client", for the error message. `tls` returns the
     context for each new connection. Hosts for which `is_expected` is true get their TLS handshakes before others.
+
+    uvloop accepts one connection for each listening descriptor in a turn of the loop. On a busy node a crowd would
+    therefore time out in the kernel's queue, so `accepts_per_turn` gives the socket that many descriptors.
     """
     host, port = split_address(address)
     handshakes = None if tls is None else Handshakes(make_protocol, tls, is_expected)
     begin = make_protocol if handshakes is None else handshakes.begin
+    loop = asyncio.get_running_loop()
     try:
-        server = await asyncio.get_running_loop().create_server(begin, host, port, backlog=_BACKLOG)
+        server = await loop.create_server(begin, host, port, backlog=_BACKLOG)
     except OSError as error:
         raise ConfigError(
             f"cannot listen for {key}s on {address}: {error.strerror or error}. "
@@ -82,19 +87,22 @@ async def listen(
         _tune(listener, _TCP_KEEPIDLE, IDLE_S_MAX)
         _tune(listener, socket.TCP_KEEPINTVL, 10)
         _tune(listener, socket.TCP_KEEPCNT, 6)
-    return Listener(server, handshakes)
+    copies = [listener.dup() for listener in server.sockets for _ in range(1, accepts_per_turn)]
+    servers = [server, *[await loop.create_server(begin, sock=copy, backlog=_BACKLOG) for copy in copies]]
+    return Listener(servers, handshakes)
 
 
 class Listener:
     """A listening socket, and the TLS handshakes that are in progress on it."""
 
-    def __init__(self, server: asyncio.AbstractServer, handshakes: Handshakes | None) -> None:
-        self._server = server
+    def __init__(self, servers: list[asyncio.Server], handshakes: Handshakes | None) -> None:
+        self._servers = servers
         self._handshakes = handshakes
 
     def close(self) -> None:
         """Stop accepting connections. Established connections stay open."""
-        self._server.close()
+        for server in self._servers:
+            server.close()
         if self._handshakes is not None:
             self._handshakes.close()
 

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 from raftpay.errors import TlsError
 from raftpay.wire.limits import unauthenticated_max
+from raftpay.wire.tcp_info import ESTABLISHED, tcp_info
 from raftpay.wire.tls import TlsContext, explain
 
 logger = logging.getLogger("raftpay.wire")
@@ -28,7 +29,7 @@ HANDSHAKES_MAX: Final = 1024
 # After a quiet period they may use up to UNUSED_S_MAX seconds' worth of that share at once, so that clients reconnect
 # quickly after an election.
 HANDSHAKES_SHARE: Final = 0.1
-UNUSED_S_MAX: Final = 3.0
+UNUSED_S_MAX: Final = 20.0
 # Each second in which the loop is idle while handshakes wait earns them this many more.
 _IDLE_WEIGHT: Final = 3
 # They run for at most this long at a time, so that a crowd of clients delays no heartbeat, and then pause.
@@ -57,6 +58,11 @@ def _is_whole_record(data: bytes) -> bool:
 def _host_of(transport: asyncio.BaseTransport) -> str:
     address = transport.get_extra_info("peername")
     return str(address[0]) if address else "unknown"
+
+
+def _has_gone(transport: asyncio.BaseTransport) -> bool:
+    connection = transport.get_extra_info("socket")
+    return connection is not None and tcp_info(connection).state != ESTABLISHED
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -409,6 +415,10 @@ class Handshakes:
             self._pause()
 
     def _work(self, transport: TlsTransport) -> None:
+        # The first step costs the most. A client that gave up while it waited has left its greeting behind.
+        if not transport.has_begun and _has_gone(transport):
+            transport.abort()
+            return
         began_s = time.thread_time()
         transport.continue_handshake()
         used_s = time.thread_time() - began_s

@@ -9,10 +9,11 @@ import ssl
 import subprocess
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
+import uvloop
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
@@ -226,6 +227,54 @@ def test_handshakes_also_get_the_time_that_nothing_else_needs(made: Path, monkey
             caller.transport.close()
 
     with_port(made, test)
+
+
+def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    begun = []
+    wrap = TlsContext.wrap_bio
+
+    def watched(context, *arguments, **options):
+        begun.append(options.get("server_side"))
+        return wrap(context, *arguments, **options)
+
+    async def test(address: str, _: NodeTls) -> None:
+        call, said = client_tls(made / "client-alice.crt"), ssl.MemoryBIO()
+        with pytest.raises(ssl.SSLWantReadError):
+            call.context.wrap_bio(ssl.MemoryBIO(), said, server_hostname=call.name).do_handshake()
+        monkeypatch.setattr(TlsContext, "wrap_bio", watched)
+        # The loop does not run meanwhile, as on a busy node.
+        with socket.create_connection(split_address(address)) as gone:
+            gone.sendall(said.read())
+
+        patient = await dial(Caller, address, tls=call)
+
+        assert await patient.ask(b"x") == b"x"
+        assert begun.count(True) == 1
+        patient.transport.close()
+
+    with_port(made, test)
+
+
+def test_a_crowd_is_accepted_several_in_a_turn_of_uvloop() -> None:
+    accepted = []
+
+    def accept() -> asyncio.Protocol:
+        accepted.append(asyncio.Protocol())
+        return accepted[-1]
+
+    async def run() -> None:
+        (port,) = free_ports(1)
+        listener = await listen(accept, f"127.0.0.1:{port}", key="client", accepts_per_turn=8)
+        with closing(listener), ExitStack() as crowd:
+            for _ in range(40):
+                crowd.enter_context(socket.create_connection(("127.0.0.1", port)))
+            for _ in range(8):
+                await asyncio.sleep(0)
+            assert len(accepted) == 40
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", port))
+
+    uvloop.run(run())
 
 
 class Line(asyncio.Transport):

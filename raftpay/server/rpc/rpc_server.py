@@ -62,6 +62,7 @@ LOG_IN_BYTES_MAX: Final = 1024
 IDLE_S: Final = 5.0
 # The status reports a refused connection for this long.
 REFUSING_S: Final = 60.0
+_ACCEPTS_PER_TURN: Final = 8
 _GREET: Final = Operations.greet.name
 
 
@@ -418,7 +419,9 @@ class RpcServer:
         """Listen on "host:port". Raises ConfigError if the port is not available."""
         self.tls = tls
         context = None if tls is None else lambda: tls.accepting_tokens if self._access() else tls.accepting_clients
-        self._listener = await listen(self.connect, address, key="client", tls=context)
+        self._listener = await listen(
+            self.connect, address, key="client", tls=context, accepts_per_turn=_ACCEPTS_PER_TURN
+        )
         self._check_clients()
 
     def _check_clients(self) -> None:
