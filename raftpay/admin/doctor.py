@@ -20,6 +20,7 @@ from raftpay.health.observations import ObservedNode
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, Sample
 from raftpay.protocol import Operations, SamplesAfter
 from raftpay.protocol.status import AutomaticStep
+from raftpay.wire.names import dns_problem
 
 ANSWER_TIMEOUT_S: Final = 1.5
 
@@ -41,7 +42,7 @@ def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[Obser
 
 def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | None) -> ObservedNode:
     node = replace(known, address=seen.address).with_status(
-        seen.status, "" if seen.is_down else seen.problem, time.time()
+        seen.status, "" if seen.is_down else seen.problem, time.time(), dns_problem(seen.address)
     )
     if seen.status is not None:
         asked = SamplesAfter(known.after_s(seen.status))

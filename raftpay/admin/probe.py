@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.health.status_checks import why_not_ready
 from raftpay.protocol import LookupRequest, NodeStatus, Operation, Operations, Reply, Request, RequestType, Token
+from raftpay.wire.names import dns_problem
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import connect
 from raftpay.wire.tls import client_tls, explain
@@ -58,6 +59,11 @@ def is_listening(address: str) -> bool:
     return True
 
 
+def _silence(address: str) -> str:
+    problem = dns_problem(address)
+    return f"it does not answer, and {problem}. Check the name servers" if problem else _SILENT
+
+
 def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
     """Return why the node at this address fails a liveness check, or "" if the node answers at all.
 
@@ -72,7 +78,7 @@ def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None
             answer = call(address, Operations.status, Request(), timeout_s=timeout_s)
     except ProtocolError:
         return ""
-    return _SILENT if answer is None else ""
+    return _silence(address) if answer is None else ""
 
 
 def catch_up_problem(
@@ -85,7 +91,7 @@ def catch_up_problem(
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
-            return _SILENT
+            return _silence(address)
         # `is_serving` proves that the node is current: it sends a linearizable read, which a lagging node delays.
         is_member = status.is_voter or status.is_spare
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
@@ -107,7 +113,7 @@ def readiness_problem(address: str, *, timeout_s: float, certificate: Path | Non
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
-            return _SILENT
+            return _silence(address)
         if not status.epoch.is_open:
             return ""
         leader: NodeStatus | None = status

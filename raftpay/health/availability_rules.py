@@ -38,7 +38,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
             # This finding can be a brief false alarm: a node that is shutting down also answers only its peers.
-            evidence = f"Its peers reach it, but it does not answer at {node.address}."
+            evidence = f"Its peers reach it, but it does not answer at {node.address}.{_dns_note(node)}"
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
         heard_s = _heard_s(moment, node)
@@ -48,11 +48,16 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
             node.name,
             (f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
             + _silence(moment, node)
+            + (_dns_note(node) if moment.is_present else "")
             + _outlook(moment, node),
             since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
             effect=STOPPED if margin < 0 else effect,
             why=[f"silent for more than {GRACE_S:g} s, or with no node left that could tell for how long"],
         )
+
+
+def _dns_note(node: ObservedNode) -> str:
+    return node.dns_problem and f" Check the name servers first: on the machine that asked, {node.dns_problem}."
 
 
 def _silence(moment: ClusterMoment, node: ObservedNode) -> str:

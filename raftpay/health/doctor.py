@@ -13,6 +13,7 @@ from raftpay.health.findings import Diagnosis, Finding
 from raftpay.health.observations import ObservedNode
 from raftpay.protocol import MemberList
 from raftpay.protocol.ledger_state import LedgerState, state_of
+from raftpay.wire.names import dns_problem
 
 ANSWER_TIMEOUT_S: Final = 2.0
 
@@ -80,7 +81,8 @@ class Doctor:
         try:
             status = await self._client.status(address=node.address, deadline_s=self._timeout_s)
         except ClientError as error:
-            return node.with_status(None, str(error) if isinstance(error, Rejected) else "", time.time())
+            refusal = str(error) if isinstance(error, Rejected) else ""
+            return node.with_status(None, refusal, time.time(), dns_problem(node.address))
         seen = node.with_status(status, "", time.time())
         # If the node's samples cannot be fetched, keep just its status. Older releases have no samples.
         with suppress(ClientError):

@@ -27,6 +27,8 @@ class ObservedNode:
     status: NodeStatus | None = None
     # If the node answered with an error instead of its status, this is the error's text.
     refusal: str = ""
+    # What was wrong with DNS for the node's name on the observer's machine, if anything.
+    dns_problem: str = ""
     # The time since which the node has not answered status requests, or None if it answered the last one.
     silent_since_s: float | None = None
     # The node's per-second measurements, oldest first. Nodes of older releases have none.
@@ -36,9 +38,11 @@ class ObservedNode:
     # Nodes that run on the same machine have the same value here.
     machine: str = ""
 
-    def with_status(self, status: NodeStatus | None, refusal: str, now_s: float) -> "ObservedNode":
+    def with_status(
+        self, status: NodeStatus | None, refusal: str, now_s: float, dns_problem: str = ""
+    ) -> "ObservedNode":
         since_s = self.silent_since_s or now_s if status is None else None
-        return replace(self, status=status, refusal=refusal, silent_since_s=since_s)
+        return replace(self, status=status, refusal=refusal, silent_since_s=since_s, dns_problem=dns_problem)
 
     def after_s(self, status: NodeStatus) -> float:
         """Return the time of the newest sample already fetched, or 0 to fetch all samples again.

@@ -174,6 +174,13 @@ def watch(host: str) -> DnsTrouble | None:
     return lookup.trouble
 
 
+def dns_problem(address: str) -> str:
+    """Return what was wrong with DNS when this process last dialled "host:port", or "". This asks nothing anew."""
+    lookup = _lookups.get(address.rpartition(":")[0])
+    trouble = None if lookup is None else lookup.trouble
+    return "" if trouble is None else trouble.message
+
+
 def _begin(host: str) -> _NameLookup:
     lookup = _lookups.get(host)
     if lookup is None or not lookup.is_running:

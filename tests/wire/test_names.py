@@ -7,7 +7,9 @@ import socket
 import pytest
 
 from raftpay import AsyncClient, NotCommitted, Transfer
+from raftpay.local.ports import free_ports
 from raftpay.wire import names
+from tests.cli.command_tree import raftpay
 from tests.client.peer import answer_with, peers
 from tests.relay.receivers import Brokers, Receiver, event, sender
 from tests.wire.name_server import scripted_dns
@@ -96,3 +98,16 @@ def test_a_relay_delivers_to_the_last_known_address(dns, outside_programs, tmp_p
                     assert await to.send([event(number)]) == 1
 
     asyncio.run(scenario())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("command", ["status", "doctor", "node ready --name n1 --deadline 0.1"])
+def test_commands_name_dns_as_the_cause_of_a_silent_node(dns, tmp_path, command):
+    dns.answer = socket.EAI_AGAIN
+    hosts = [f"--node=n1={NAME}", "--node=n2=127.0.0.2", "--node=n3=127.0.0.3"]
+    (port,) = free_ports(1)
+    assert raftpay("init", "--cluster=pay", f"--folder={tmp_path}/pay", f"--client-port={port}", *hosts).exit_code == 0
+
+    ended = raftpay(*command.split(), "--config", f"{tmp_path}/pay/cluster.toml")
+
+    assert f"DNS cannot resolve {NAME}" in " ".join(ended.output.split())
