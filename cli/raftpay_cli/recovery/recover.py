@@ -288,7 +288,8 @@ def _describe_loss(made: RecoveryPlan) -> str:
     if made.complete_until:
         lost = (
             f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. "
-            "Later ones may be missing: their senders must send them again, under the same ids."
+            "Later ones may be missing: `raftpay reconcile` brings them back from other old disks. Without those, "
+            "their senders must repeat them under the same ids, as docs/recover/restore.md describes."
         )
     else:
         lost = (

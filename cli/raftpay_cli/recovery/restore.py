@@ -375,7 +375,8 @@ def advice(restored: RestoreSummary, *, is_restored: bool, is_rewound: bool = Fa
         f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "
         "`raftpay reconcile --old URL --mistake ID --apply` brings back those that do not depend on the mistake."
         if is_rewound
-        else f"Payments acknowledged {after} may be missing. Send them again under the same ids: none is paid twice."
+        else f"Payments acknowledged {after} may be missing. `raftpay reconcile` brings them back from old disks. "
+        "Without those, their senders must repeat them under the same ids, as docs/recover/restore.md describes."
     )
     start = (
         "Start the nodes. They answer queries, and take payments once you run `raftpay open`."

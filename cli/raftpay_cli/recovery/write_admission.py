@@ -58,7 +58,7 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
     if not opened.is_admitted:
         first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
-        say(f"Gateways refuse writes until `raftpay admit`, or a restart with --lineage.{first}")
+        say(f"Gateways refuse writes until you run `raftpay admit`.{first}")
     return ExitCode.OK
 
 
