@@ -363,9 +363,9 @@ class SnapshotShipper:
     async def _expire(self) -> None:
         target = self._target
         days = self._target.config.keep_days
-        if days is None or not self.is_proven or self._now_s() < self._expire_due_s:
-            return
-        # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it.
+        # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it. A new ledger has none yet.
         now_ns = self._replica.ledger.time
+        if days is None or not now_ns or not self.is_proven or self._now_s() < self._expire_due_s:
+            return
         await self._expiry.run(lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
         self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S

@@ -147,6 +147,9 @@ def test_with_keep_the_node_that_ships_removes_what_is_too_old(
 
     async def scenario() -> None:
         async with run_cluster(f'{backup_to(target)}keep = "1d"\n') as cluster:
+            # The ledger has no time before its first write, so until then nothing can count as old.
+            await until(lambda: any(target.glob("state*/*")))
+            await asyncio.sleep(0.3)
             await (await cluster.client(await cluster.leader())).create_accounts("alice")
 
             await until(lambda: not left_over.exists())
