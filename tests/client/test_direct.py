@@ -1,6 +1,7 @@
 """Blocking calls in their caller's thread, and each way in which the event loop takes over from one."""
 
 import contextlib
+import gc
 import itertools
 import os
 import select
@@ -239,11 +240,14 @@ def interrupted_payments(client, interrupt):
         steps_left = place
         result = None
         with contextlib.suppress(KeyboardInterrupt):
+            # A collection would run the finalizers of unrelated objects as steps of this call.
+            gc.disable()
             sys.setprofile(step)
             try:
                 result = client.create_transfer(payment).result
             finally:
                 sys.setprofile(None)
+                gc.enable()
         if steps_left > 0:
             assert place > 50
             return

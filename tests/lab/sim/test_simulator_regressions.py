@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from raftpay.backup.table_objects import snapshot_index
 from raftpay.raft.io.transport import PeerEvents
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, ReadIndex, Watermark
 from raftpay.raft.options import RaftOptions
@@ -59,13 +60,15 @@ def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(si
     schedule, volumes = simulation.schedule, simulation.faults._volumes
 
     def look() -> None:
-        if any(name.endswith(".snap") for name in follower.disk.list(FOLDER)):
+        if names := [name for name in follower.disk.list(FOLDER) if name.endswith(".snap")]:
+            installed.extend(names)
             journal_ends.append(follower.process.journal.last_index)
             volumes.copy(follower, random.Random(0))
         else:
             schedule.after(0.0001, look)
 
     journal_ends: list[int] = []
+    installed: list[str] = []
     with without_logs_and_gc():
         simulation.begin()
         schedule.run_until(10.0, lambda: False)
@@ -74,8 +77,7 @@ def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(si
         follower.start()
         schedule.after(0.001, look)
         schedule.run_until(15.0, lambda: bool(journal_ends))
-        snapshot_index = leader_of(simulation.members).process.raft.snapshot_index
         simulation.close()
 
     ((_, copied, _),) = volumes._copies
-    assert journal_ends[0] < copied.last_index == snapshot_index
+    assert journal_ends[0] < copied.last_index == snapshot_index(installed[0])
