@@ -1,4 +1,4 @@
-"""What a release must pass, and the rows of its table. The sizes make all of it take about 140 minutes on two cores."""
+"""What a release must pass, and the rows of its table. The sizes make all of it take about three hours on two cores."""
 
 from raftpay_lab.drills.faults import KINDS
 from tests.release_check import counts
