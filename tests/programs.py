@@ -59,9 +59,23 @@ def unpack_from_debian(programs: list[str], folder: Path) -> None:
     if not shutil.which("apt-get"):
         sys.exit(f"The tests need {', '.join(programs)}. Install them on the PATH, then run `make test-all` again.")
     with tempfile.TemporaryDirectory() as root:
-        extract_from_debian(["prometheus", *programs], Path(root))
+        extract_from_debian(["prometheus", *programs, *HAPROXY_LIBRARIES], Path(root))
         for program in programs:
             shutil.copy(next(Path(root, "usr").glob(f"*bin/{program}")), folder)
+        if "haproxy" in programs:
+            give_haproxy_its_libraries(Path(root), folder)
+
+
+def give_haproxy_its_libraries(root: Path, folder: Path) -> None:
+    """Moves the program beside the libraries that were extracted into `root`, and leaves a script in its place."""
+    own = folder.parent / "haproxy"
+    own.mkdir(exist_ok=True)
+    for library in root.glob("usr/lib/*/lib*.so.*"):
+        shutil.copy(library, own)
+    script = folder / "haproxy"
+    script.replace(own / "haproxy")
+    script.write_text(HAPROXY_SCRIPT)
+    script.chmod(0o755)
 
 
 def install_from_npm(folder: Path) -> None:
