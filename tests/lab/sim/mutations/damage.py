@@ -47,7 +47,7 @@ MUTANTS: Final = (
         "salvage-keeps-the-tail",
         "a damaged journal is cut off at its first damaged entry",
         Around(SalvagedJournal._ends_before, end_at_any_damage),
-        "durability",
+        REPAIRED,
     ),
     mutant(
         "salvage-writes-the-copy",
