@@ -53,22 +53,24 @@ def payments(client: Client) -> Iterator[None]:
         yield
 
 
+def reload_certificates(node: subprocess.Popen[bytes], log: Path) -> None:
+    # A node also reloads by itself, so the number of its reloads says nothing.
+    before = log.read_text().count("certificates read")
+    node.send_signal(signal.SIGHUP)
+    wait_until(lambda: log.read_text().count("certificates read") > before, "the node reads its new certificates")
+
+
 def replace_certificates(folder: Path, nodes: Nodes) -> Iterator[None]:
     """After each step, all nodes have read them."""
     made = folder / "pay"
-    for number, (created, copied) in enumerate(NEW_CERTIFICATES, 1):
+    for created, copied in NEW_CERTIFICATES:
         for words in created:
             command = [sys.executable, "-m", "raftpay_cli", "cert", *words.split()]
             subprocess.run(command, cwd=made, check=True, capture_output=True)
         for name, node in nodes.items():
             for path in (made / "tls").glob(copied.format(name)):
                 shutil.copy(path, folder / HOSTS[name] / "tls")
-            node.send_signal(signal.SIGHUP)
-        logs = [folder / f"{name}.log" for name in nodes]
-        wait_until(
-            lambda logs=logs, number=number: all(log.read_text().count("certificates read") == number for log in logs),
-            "the nodes read their new certificates",
-        )
+            reload_certificates(node, folder / f"{name}.log")
         yield
 
 
