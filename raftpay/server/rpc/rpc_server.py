@@ -62,6 +62,7 @@ LOG_IN_BYTES_MAX: Final = 1024
 IDLE_S: Final = 5.0
 # The status reports a refused connection for this long.
 REFUSING_S: Final = 60.0
+# How many clients are accepted in one turn of the event loop. Each takes a descriptor of the listening socket.
 _ACCEPTS_PER_TURN: Final = 8
 _GREET: Final = Operations.greet.name
 
@@ -218,7 +219,7 @@ class _Connection(asyncio.Protocol):
             and not self._is_write_paused
         )
 
-    def _try_take_turn(self) -> bool:
+    def _try_admit_next(self) -> bool:
         """Return whether the first request of the backlog may be started now. A large one may begin to rest."""
         if self._is_resting or not self._has_room():
             return False
@@ -240,7 +241,7 @@ class _Connection(asyncio.Protocol):
         turns = self._server.turns
         name = self.caller.name
         is_new = False
-        while not self._is_closing and (self._try_take_turn() if self._backlog else self._unread):
+        while not self._is_closing and (self._try_admit_next() if self._backlog else self._unread):
             if not turns.try_start(name, self._start_requests):
                 break
             begun_s = self._loop.time()
@@ -248,7 +249,7 @@ class _Connection(asyncio.Protocol):
                 is_new |= self._decode()
             # Short requests that arrived together start together, so they can share a log entry or a read barrier.
             size_bytes = 0
-            while self._backlog and size_bytes < _TOGETHER_BYTES and self._try_take_turn() and not self._is_closing:
+            while self._backlog and size_bytes < _TOGETHER_BYTES and self._try_admit_next() and not self._is_closing:
                 size_bytes += _size_of(self._backlog[0])
                 self._begin(self._backlog.popleft())
             turns.charge(name, begun_s)
