@@ -41,6 +41,11 @@ def announce_no_cut(store: Callable[..., None], superblock: Superblock, **change
         store(superblock, **changes)
 
 
+def sync_only_subfolders(sync: Callable[..., None], disk: SimDisk, folder: str = "") -> None:
+    if folder:
+        sync(disk, folder)
+
+
 MUTANTS: Final = (
     Mutant(
         "journal-fsync",
@@ -84,7 +89,8 @@ MUTANTS: Final = (
         "hard-state-fsync-at-start",
         "seed 5032",
         "a start relies on a rename that the killed process before it has not fsynced",
-        (Skipped(SimDisk.fsync_folder, within=HardStateFile.open),),
+        # The journal's recovery syncs the same folder, for the name of `journal-marks`.
+        (Around(SimDisk.fsync_folder, sync_only_subfolders, within=(HardStateFile.open, recover)),),
         first=14,
     ),
     Mutant(
