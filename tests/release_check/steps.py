@@ -57,7 +57,7 @@ STEPS = [
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",
-        f"{PYTHON} -m tests.lab.sim.mutations --control 0",
+        f"{PYTHON} -m tests.lab.sim.mutations --control 0 --seeds 100",
         15,
         totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
     ),

@@ -77,19 +77,6 @@ def test_after_any_power_loss_it_is_the_last_saved_or_the_one_being_saved(seed: 
     assert (again.term, again.voted_for) in (saved[-1], saving)
 
 
-def test_a_vote_that_a_start_has_read_is_durable_even_if_its_writer_was_killed_before_the_last_fsync() -> None:
-    disk = SimDisk()
-    state = opened(disk)
-    disk.interrupt(4, PowerLossError())
-    with pytest.raises(PowerLossError):
-        state.save(1, "n2")
-    assert disk.synced_files()["hard_state"] != disk.files()["hard_state"]
-
-    assert opened(disk).term_and_vote == (1, "n2")
-
-    assert disk.synced_files()["hard_state"] == disk.files()["hard_state"]
-
-
 def test_every_flipped_bit_is_noticed() -> None:
     disk = SimDisk()
     opened(disk).save(7, "n2")

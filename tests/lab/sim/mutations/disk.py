@@ -17,7 +17,7 @@ from raftpay.storage.segment import erase
 from raftpay.storage.superblock import Superblock
 from raftpay_lab.sim.world.disk import SimDisk, SimFile
 from tests.lab.sim.mutations.mutant import Mutant
-from tests.lab.sim.mutations.operators import Around, Instead, ReadAs, Returns, Skipped, Unwritten
+from tests.lab.sim.mutations.operators import Around, Instead, Returns, Skipped, Unwritten
 
 
 def forget_if_corrupt(
@@ -39,6 +39,12 @@ def forget_if_corrupt(
 def announce_no_cut(store: Callable[..., None], superblock: Superblock, **changes: int) -> None:
     if not changes["truncate_segment"]:
         store(superblock, **changes)
+
+
+def store_without_sync(
+    store: Callable[..., None], journal: Journal, _write: Callable[..., None], **changes: int
+) -> None:
+    store(journal, journal._superblock.store, **changes)
 
 
 def sync_only_subfolders(sync: Callable[..., None], disk: SimDisk, folder: str = "") -> None:
@@ -97,15 +103,16 @@ MUTANTS: Final = (
         "unreadable-hard-state",
         "D3",
         "an unreadable hard state is taken for no term and no vote",
-        (Around(HardStateFile.open, forget_if_corrupt),),
-        first=4,
+        # The journal's record of the last vote would refuse the start too.
+        (Around(HardStateFile.open, forget_if_corrupt), Skipped(HardStateFile.check_ballot)),
+        faults=("rot",),
     ),
     Mutant(
         "hard-state-crc",
         "D9",
         "the bytes of term and vote are not checked",
         (Returns(crc32c, ANY, within=_decode),),
-        first=15,
+        scenario_test="tests/storage/test_hard_state.py::test_every_flipped_bit_is_noticed",
     ),
     Mutant(
         "record-crc",
@@ -128,14 +135,6 @@ MUTANTS: Final = (
         "what is wrong in the journal is cut as a torn tail, synced or not",
         (Skipped(_Scan.judge),),
         first=18,
-    ),
-    Mutant(
-        "astray-is-no-torn-tail",
-        "D12",
-        "a newest record that the disk wrote elsewhere passes for a torn tail",
-        (ReadAs(_Scan, "misplaced", lambda _scan: ""),),
-        faults=("misdirect",),
-        first=28,
     ),
     Mutant(
         "erase-at-cut",
@@ -179,7 +178,7 @@ MUTANTS: Final = (
         "compaction-in-marks",
         "D5",
         "segments are removed before the marks durably say so",
-        (Instead(Superblock.store_durably, Superblock.store, within=Journal.compact_to),),
+        (Around(Journal._store, store_without_sync, within=Journal.compact_to),),
     ),
     Mutant(
         "reset-in-marks",

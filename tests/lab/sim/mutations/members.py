@@ -46,7 +46,7 @@ MUTANTS: Final = (
         "S23",
         "a change of the members stays in force when it is cut from the log",
         (Skipped(Configurations.truncate_from),),
-        first=3,
+        first=28,
     ),
     Mutant(
         "heard-until-committed",

@@ -124,6 +124,6 @@ MUTANTS: Final = (
         "D16",
         "after a start everything in the journal counts as committed",
         (Instead(RaftLog.getRaftCommitIndex, lambda log: max(1, log.journal.last_index)),),
-        first=16,
+        first=59,
     ),
 )

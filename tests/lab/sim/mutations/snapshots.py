@@ -63,7 +63,7 @@ MUTANTS: Final = (
         "S21",
         "a leader is silent towards a follower that needs a snapshot",
         (Around(Replication.probe_for, ask_only_within_the_log),),
-        first=8,
+        first=26,
     ),
     Mutant(
         "offer",
@@ -120,7 +120,7 @@ MUTANTS: Final = (
         "compaction takes segments whose successor is not on the disk yet",
         (ReadAs(Journal, "synced_index", lambda _journal: inf, within=Journal.compact_to),),
         faults=("slow",),
-        first=60,
+        first=76,
     ),
     Mutant(
         "fetched-fsync",

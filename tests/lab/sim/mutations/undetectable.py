@@ -174,6 +174,12 @@ UNDETECTABLE: Final = (
         ("tests/upstream_bugs/test_journal.py::test_d11_there_is_room_on_the_disk_for_the_whole_of_each_segment",),
     ),
     UndetectableMutant(
+        "D12",
+        "a newest record that the disk wrote elsewhere does not pass for a torn tail",
+        "a second line: `journal-marks` records each entry before it is acknowledged",
+        ("tests/storage/test_journal_recovery.py::test_the_newest_record_gone_astray_is_no_torn_tail",),
+    ),
+    UndetectableMutant(
         "D13",
         "indexes, terms and offsets have 64 bits",
         "runs are too short",
