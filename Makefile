@@ -197,7 +197,7 @@ faults: .venv .venv/dev ## Run real processes under faults
 	$(BIN)/python -m tests.faults.changes
 
 # Everything that a release needs, as root. It resumes on the same commit. STEPS='fast sim' runs only these, STEPS=--table none.
-release-check: .venv .venv/test .venv/bytecode .venv/programs ## Run everything that a release needs (as root, about two hours)
+release-check: .venv .venv/test .venv/bytecode .venv/programs ## Run everything that a release needs (as root, about four hours)
 	$(BIN)/python -m tests.release_check $(STEPS)
 
 # The files in deploy/, each by its own tool. The first run fetches two of them; systemd-analyze comes with systemd.

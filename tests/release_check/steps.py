@@ -1,4 +1,4 @@
-"""What a release must pass, and the rows of its table. The sizes make all of it take about three hours on two cores."""
+"""What a release must pass, and the rows of its table. The sizes make all of it take about four hours on two cores."""
 
 from raftpay_lab.drills.faults import KINDS
 from tests.release_check import counts
@@ -23,7 +23,7 @@ def simulator(name: str, options: str, minutes: float) -> Step:
 
 
 # The long one has `make model`.
-TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 12), tier("long", "test-long", 60)]
+TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 15), tier("long", "test-long", 80)]
 SIMULATOR = [
     simulator("sim", "", 3),
     simulator("sim-synchronous", "--synchronous", 2),
@@ -32,11 +32,11 @@ SIMULATOR = [
     simulator("sim-damage", "--faults damage", 1),
 ]
 # A shorter `make faults`, and the upgrades.
-FAILPOINTS = Step("failpoints", f"{PYTHON} -m tests.failpoints", 15, totals(kills=r"^(\d+) steps, "))
+FAILPOINTS = Step("failpoints", f"{PYTHON} -m tests.failpoints", 30, totals(kills=r"^(\d+) steps, "))
 FAULTS = [
     Step("upgrades", f"{PYTHON} -m tests.releases.upgrade_under_faults --minutes 2", 5, counts.of_upgrades),
     Step(
-        "recoveries", f"{PYTHON} -m tests.failpoints.recoveries --every 5", 4, totals(kills=r": killed at (\d+) steps")
+        "recoveries", f"{PYTHON} -m tests.failpoints.recoveries --every 5", 6, totals(kills=r": killed at (\d+) steps")
     ),
     # Without root it would leave out some kinds, unless they are named.
     Step("faults", f"{RAFTPAY} drill faults --minutes 3 --kinds {','.join(KINDS)} --json", 4, counts.of_fault_drill),
@@ -52,7 +52,7 @@ STEPS = [
     Step("fuzz-http", "make fuzz-http", 10, counts.of_pytest, cores=2),
     FAILPOINTS,
     *SIMULATOR,
-    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 40, totals(cases=r"^([\d,]+) cases, 0 failed$")),
+    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 100, totals(cases=r"^([\d,]+) cases, 0 failed$")),
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(

@@ -41,7 +41,7 @@ class _OfFunction:
         raise NotImplementedError
 
     def check(self, right: Function) -> None:
-        """Raises RemedyMovedError."""
+        """Raises SafeguardMovedError."""
 
     def patches(self) -> list[Patch]:
         right = _plain(self.right)
@@ -191,7 +191,7 @@ class AtOnce:
 
 @contextmanager
 def taken_out(mutations: Sequence[Mutation]) -> Iterator[None]:
-    """Have this process misbehave as the mutations say, until the block ends. Raises RemedyMovedError."""
+    """Have this process misbehave as the mutations say, until the block ends. Raises SafeguardMovedError."""
     patches = [one for mutation in mutations for one in mutation.patches()]
     assert len({(owner, name) for owner, name, _ in patches}) == len(patches), "one mutation for each name"
     with ExitStack() as stack:
@@ -232,7 +232,7 @@ def _names(code: CodeType) -> set[str]:
 
 
 def _callers(within: Within, name: str) -> set[int]:
-    """The ids of the code for which a name misbehaves; none for all code. Raises RemedyMovedError."""
+    """The ids of the code for which a name misbehaves; none for all code. Raises SafeguardMovedError."""
     for caller in _each(within):
         if name not in _names(caller.__code__):
             raise SafeguardMovedError(f"{caller.__qualname__} does not use {name}")
