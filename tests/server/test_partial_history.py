@@ -25,6 +25,7 @@ from raftpay.storage.snapshots import has_summaries
 from tests.lab.sim.mutations.operators import Returns, taken_out
 from tests.server.cluster import run_scenario
 from tests.server.joining import with_n4
+from tests.server.rotting_files import IDLE, bytes_of
 from tests.server.sealed_history import EXISTS, SIZES, pay, results_of, sealed, statement
 from tests.server.wiped_node import PAID, compact, new, refilling
 from tests.waiting import until
@@ -64,6 +65,26 @@ def test_a_wiped_node_votes_without_history_and_is_ready_only_with_it(run_cluste
             assert await asyncio.to_thread(readiness_problem, address, timeout_s=5) == ""
             assert await statement(own) == await statement(client)
             assert wiped.replica.archive.summarised_files == refill.leader.replica.archive.summarised_files
+
+    run_scenario(scenario)
+
+
+def test_a_damaged_segment_is_not_taken_from_a_peer_and_that_peer_learns_of_the_damage(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster, settings=IDLE) as refill:
+            wiped, other = refill.wiped, refill.other
+            refill.give_back(other)
+            path = min((other.node_config.data / "archive").glob("*transfers*.parquet"))
+            name, intact = f"archive/{path.name}", path.read_bytes()
+            path.write_bytes(bytes(len(intact)))
+
+            await until(lambda: any(line.startswith(name) for line in other.replica.scrubber.damaged))
+            await until(lambda: len(wiped.replica.archive.sealed.missing) == 1)
+            assert not (wiped.node_config.data / name).exists()
+
+            refill.give_back(refill.leader)
+            await until(lambda: status_of(wiped).history is None)
+            assert bytes_of(wiped, name) == intact
 
     run_scenario(scenario)
 

@@ -46,8 +46,8 @@ class Refill:
             for path in (node.node_config.data / "archive").glob("*.parquet"):
                 path.rename(path.with_suffix(".hidden"))
 
-    def give_back(self):
-        for node in (self.leader, self.other):
+    def give_back(self, *nodes):
+        for node in nodes or (self.leader, self.other):
             for path in (node.node_config.data / "archive").glob("*.hidden"):
                 path.rename(path.with_suffix(".parquet"))
 
