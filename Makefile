@@ -236,9 +236,10 @@ test-versions: .venv .venv/programs ## Test with the lowest and the newest depen
 	for versions in lowest-direct highest; do \
 		$(COMPILE) --extra dev --resolution $$versions -o .venv/$$versions.txt && \
 		$(PYTHON) -m venv --clear .venv-$$versions && \
+		ln -s ../.venv/programs .venv-$$versions/programs && \
 		.venv-$$versions/bin/python -m pip install --quiet --disable-pip-version-check -r .venv/$$versions.txt && \
 		.venv-$$versions/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e . && \
-		.venv-$$versions/bin/python -m pytest $(SPREAD) || exit 1; \
+		.venv-$$versions/bin/python -m pytest $(SPREAD) $(ARGS) || exit 1; \
 	done
 
 clean: ## Delete the virtual environments, caches and outputs

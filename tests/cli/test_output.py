@@ -183,11 +183,11 @@ def unread() -> Iterator[int]:
 
 
 @pytest.fixture(scope="module")
-def cluster(cluster: LocalCluster) -> LocalCluster:
+def cluster(shared_cluster: LocalCluster) -> LocalCluster:
     """With the accounts bank and alice."""
-    with Client(cluster.addresses) as client:
+    with Client(shared_cluster.addresses) as client:
         assert client.create_accounts([Account("bank", "EUR"), Account("alice", "EUR")]).are_ok
-    return cluster
+    return shared_cluster
 
 
 @pytest.fixture(autouse=True)

@@ -322,7 +322,7 @@ def test_a_wrapper_can_override_where_an_export_goes(capsys: pytest.CaptureFixtu
         ("raftpay nothing x", ""),
         ("raftpay relay shop", "file,shop\n"),
         # bash makes three words of --option=value.
-        ("raftpay drill zones --store = a", "plain,away\n"),
+        ("raftpay statement --format = ca", "plain,camt.053\n"),
         ("raftpay --config = clu", "file,clu\n"),
         ("raftpay --deadline = 5 lo", "plain,local\n"),
     ],
