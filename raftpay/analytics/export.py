@@ -468,5 +468,5 @@ def _read(store: ObjectStore, name: str) -> ExportStep:
                 "that wrote it, or a newer one"
             )
         return msgspec.convert(record, ExportStep)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise CorruptionError(f"{name} in the target is damaged: {error}. {_ELSEWHERE}") from error

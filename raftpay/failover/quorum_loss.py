@@ -453,7 +453,7 @@ def read_plan(path: Path) -> RecoveryPlan:
     """Read a recovery plan from a file. Raises ConfigError if the file is not a plan that this release can read."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=RecoveryPlan)
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"{path} is not a plan that this release can read ({error}): make one with `raftpay recover plan`"
         ) from error

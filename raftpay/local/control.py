@@ -84,7 +84,7 @@ def decode_control_request(line: bytes) -> ControlRequest:
     """Decode one line from the control socket. Raises LocalClusterError if the line is not a valid request."""
     try:
         return _request_decoder.decode(line)
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise LocalClusterError(f"not a valid order: {error}") from error
 
 

@@ -36,7 +36,7 @@ def write_result(out: Path, result: BenchResult) -> None:
 def read_result(path: Path) -> BenchResult:
     try:
         found = msgspec.json.decode(path.read_bytes(), type=BenchResult)
-    except (OSError, msgspec.MsgspecError) as error:
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} has no result of `raftpay bench --out`: {error}") from error
     if found.format_version != FORMAT_VERSION:
         raise ConfigError(f"{path} has format {found.format_version}, this release reads {FORMAT_VERSION}")

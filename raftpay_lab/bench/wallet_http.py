@@ -40,7 +40,7 @@ class HttpBackend:
         try:
             async with self._session.request(method, url, json=body, headers=headers) as reply:
                 found = msgspec.json.decode(await reply.read(), type=dict[str, Any])
-        except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
+        except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError, UnicodeDecodeError) as error:
             raise OutcomeUnknown(f"{url}: {error or 'no reply'}", "Send it again") from error
         if reply.ok or (body is not None and found.get("happened") == "no"):
             return found
