@@ -238,6 +238,8 @@ class Served:
 @pytest.mark.parametrize("release", BEFORE, ids=str)
 @pytest.mark.parametrize("has_tls", [True, False])
 def test_both_gateways_give_the_same_replies_metrics_and_log_lines(processes, code_of, tmp_path, has_tls, release):
+    # The earlier gateways are aiohttp's server, and its older versions treat odd requests differently.
+    pytest.importorskip("aiohttp", minversion="3.14.5")
     settings = "[raft]\nelection_timeout_min_s = 2\nelection_timeout_max_s = 4\n" + "[tls]\n" * has_tls
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(loaded_cluster(tmp_path / "data", nodes=1, settings=settings, accounts=0))
