@@ -38,7 +38,7 @@ MESSAGES = (
     | st.builds(
         lambda number, code, text, leader: encode_error(number, code, text, leader=leader),
         IDS,
-        st.text(max_size=12),
+        st.from_regex(r"\A[^/]{0,12}(/[^/]{0,8}|/cursor/[^/]{0,8}/[0-9]{1,9})?\Z"),
         st.text(max_size=40),
         st.none() | st.text(max_size=20),
     )
