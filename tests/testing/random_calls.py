@@ -40,10 +40,12 @@ Arguments = tuple[list[Any], dict[str, Any]]
 class RandomArguments:
     """Draws arguments. The same seed gives the same ones for any client, but for that ledger's times and cursors."""
 
-    def __init__(self, client: Client, seed: int, today: date) -> None:
+    def __init__(self, client: Client, seed: int, now: datetime) -> None:
         self.rng = random.Random(seed)
         self._client = client
-        self._today = today
+        self._today = now.date()
+        # With this day offset it is about noon, so no day ends between one ledger's call and the other's.
+        self.noon_offset = (12 - now.hour) * 60
         self._numbers = itertools.count(1)
         # The ids that were used so far, of all events and of two kinds.
         self._ids = {"any": ["t0"], "hold": ["t0"], "transaction": ["t0"]}
@@ -103,6 +105,9 @@ class RandomArguments:
 
     def day(self) -> date:
         return self._today - timedelta(days=self.rng.choice([-1, 0, 1, 2, 5, 40, 70, 400]))
+
+    def day_offset(self) -> Any:
+        return self.one_of(self.noon_offset, self.noon_offset + 60, self.noon_offset - 60, 2000, 7)
 
     def time(self) -> int | datetime:
         """Return a time far away, or one within a nanosecond of a transfer's."""
@@ -279,7 +284,7 @@ METHODS: dict[str, tuple[int, Callable[[RandomArguments], Arguments]]] = {
         ),
     ),
     "set_unit": (1, lambda d: ([d.one_of("USDC", "PTS", "EUR", "XAU"), d.one_of(0, 6, 19)], {})),
-    "set_day_offset": (1, lambda d: ([d.one_of(0, 60, -300, 2000, 7)], {})),
+    "set_day_offset": (1, lambda d: ([d.day_offset()], {})),
     "close_period": (1, RandomArguments.period_end),
     "wait_for_backup": (1, lambda d: ([], d.some(0.5, deadline_s=120))),
     "lookup_accounts": (3, _query(lambda d: d.many(d.account_id))),
@@ -312,12 +317,13 @@ METHODS: dict[str, tuple[int, Callable[[RandomArguments], Arguments]]] = {
 }
 
 
-def random_calls(client: Client, seed: int, rounds: int, today: date) -> Iterator[tuple[str, Arguments, object]]:
+def random_calls(client: Client, seed: int, rounds: int, now: datetime) -> Iterator[tuple[str, Arguments, object]]:
     """Call the client of an empty ledger. Yield each method's name, its arguments, and its answer or exception."""
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     assert client.create_accounts([Account(name, "EUR", flags=limited if name in LIMITED else 0) for name in ACCOUNTS])
     assert client.create_transfers([Transfer(f"fund-{name}", "bank", name, 20_000) for name in LIMITED])
-    draw = RandomArguments(client, seed, today)
+    draw = RandomArguments(client, seed, now)
+    client.set_day_offset(draw.noon_offset)
     names = [name for name, (count, _) in METHODS.items() for _ in range(count)]
     for _ in range(rounds):
         for name in draw.rng.sample(names, len(names)):

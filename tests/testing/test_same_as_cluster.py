@@ -10,13 +10,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftpay import AsyncClient, Client
+from raftpay import AsyncClient, Client, TransferRecord
 from raftpay.local.cluster import LocalCluster
 from raftpay.testing import InMemoryClient, InMemoryLedger
 from tests.server.cluster import STEADY, backup_to
 from tests.testing.random_calls import METHODS, random_calls
 
 ROUNDS = 10
+# The clocks move apart by so much with each call. An answer that depends on the clock then differs in every run.
+DRIFT_S = 0.5
 NOT_COMPARED = {
     "An in-memory client has no cluster to find, and no connection": "from_env close",
     "The ledger in memory has no nodes": (
@@ -46,6 +48,9 @@ def comparable(value: object, field: str = "") -> object:
         return {"raises": type(value).__name__, "text": comparable(str(value)), **parts}
     if isinstance(value, msgspec.Struct):
         fields = {name: comparable(getattr(value, name), name) for name in value.__struct_fields__}
+        if isinstance(value, TransferRecord) and value.is_successor:
+            # These are the seconds that were left of the hold, by that ledger's clock.
+            fields["timeout_s"] = bool(value.timeout_s)
         return {"type": type(value).__name__, **fields}
     if isinstance(value, dict):
         return {key: comparable(inner) for key, inner in value.items()}
@@ -58,14 +63,15 @@ def comparable(value: object, field: str = "") -> object:
 
 def compare(real: Client, seed: int) -> set[str]:
     """Raise AssertionError at the first difference. Return the methods that have answered without an error."""
-    today = datetime.now(UTC).date()
+    now = datetime.now(UTC)
     answered = set()
     with InMemoryClient() as memory:
-        calls = zip(random_calls(memory, seed, ROUNDS, today), random_calls(real, seed, ROUNDS, today), strict=True)
+        calls = zip(random_calls(memory, seed, ROUNDS, now), random_calls(real, seed, ROUNDS, now), strict=True)
         for (name, arguments, found), (_, _, expected) in calls:
             assert comparable(found) == comparable(expected), f"{name} differs in memory, for {arguments!a}"
             if not isinstance(expected, Exception):
                 answered.add(name)
+            memory.advance(DRIFT_S)
     return answered
 
 
