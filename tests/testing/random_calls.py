@@ -107,7 +107,10 @@ class RandomArguments:
         return self._today - timedelta(days=self.rng.choice([-1, 0, 1, 2, 5, 40, 70, 400]))
 
     def day_offset(self) -> Any:
-        return self.one_of(self.noon_offset, self.noon_offset + 60, self.noon_offset - 60, 2000, 7)
+        """Return an offset that the ledger refuses, or one within an hour of `noon_offset`."""
+        minutes = self.one_of(0, 60, -60, 2000, 7)
+        is_valid = type(minutes) is int and abs(minutes) <= 60
+        return self.noon_offset + minutes if is_valid else minutes
 
     def time(self) -> int | datetime:
         """Return a time far away, or one within a nanosecond of a transfer's."""
