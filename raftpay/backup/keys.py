@@ -93,7 +93,7 @@ class BackupKeys:
             return b""
         return f'identity = "{self.identity}"\nsigned_by = "{self.signed_by.public_bytes_raw().hex()}"\n'.encode()
 
-    def pack(self, data: bytes) -> bytes:
+    def pack(self, data: bytes | memoryview) -> bytes:
         """Compress the data, and encrypt it if there is a key. Other threads keep running meanwhile."""
         packed = zstd.compress(data, _LEVEL)
         if self.recipient is None:

@@ -42,15 +42,18 @@ class BackupObjects:
         # `earlier` collects the hashes of all pieces but the last. Each of those is stored as `name` plus its hash. The
         # last piece is stored last, as `name` itself, and lists those hashes.
         earlier = b""
-        last = b""
-        for piece in _pieces(_checked(parts, name[-_HEX:], f"{what} was not backed up: it")):
-            if last:
-                digest = hashlib.sha256(last)
-                self.store.put_new(f"{name}.{digest.hexdigest()}", _wrapped(self.keys.pack(last)))
+        rest = bytearray()
+        for part in _checked(parts, name[-_HEX:], f"{what} was not backed up: it"):
+            rest += part
+            # The size is fixed, so that every writer produces the same pieces.
+            while len(rest) > PIECE_BYTES:
+                with memoryview(rest)[:PIECE_BYTES] as piece:
+                    digest = hashlib.sha256(piece)
+                    self.store.put_new(f"{name}.{digest.hexdigest()}", _wrapped(self.keys.pack(piece)))
                 earlier += digest.digest()
-            last = piece
+                del rest[:PIECE_BYTES]
         count = len(earlier) // _HASH_BYTES
-        self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(last)))
+        self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(memoryview(rest))))
 
     def file(self, name: str) -> Iterator[bytes]:
         """Yield a stored file in parts. Raises CorruptionError, possibly at the end, if it is damaged or missing."""
@@ -106,17 +109,6 @@ def _wrapped(body: bytes) -> bytes:
 def _packed_at(data: bytes) -> int:
     """Return the offset of the data in a file's last piece. The hashes of the earlier pieces come before it."""
     return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
-
-
-def _pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Split a stream of bytes into pieces of a fixed size, so that every writer produces the same pieces."""
-    rest = bytearray()
-    for part in parts:
-        rest += part
-        while len(rest) > PIECE_BYTES:
-            yield bytes(rest[:PIECE_BYTES])
-            del rest[:PIECE_BYTES]
-    yield bytes(rest)
 
 
 def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:
