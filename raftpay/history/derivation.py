@@ -18,7 +18,7 @@ from raftpay.history.files import publish, state_file
 from raftpay.history.index.keys import KeyHasher
 from raftpay.history.index.lookup_format import encode_lookup
 from raftpay.history.index.runs import publish_run, run_name, segment_run
-from raftpay.history.memory import is_large
+from raftpay.history.memory import give_back_memory, is_large
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk, RealDisk
 
@@ -37,12 +37,15 @@ def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: M
     with ExitStack() as alone:
         alone.enter_context(_reading_lock)
         segment = chain_reader.segment(manifest)
-        if not is_large(segment):
+        if is_large(segment):
+            alone.callback(give_back_memory)
+        else:
             alone.close()
         name = lookup_name(manifest)
         run_steps(publish(disk, name, encode_lookup(segment, manifest, files, is_row_major=is_row_major)))
         name = run_name(range(manifest.number, manifest.number + 1))
         run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
+        del segment
 
 
 class BackgroundDeriver:
@@ -87,7 +90,9 @@ class BackgroundDeriver:
             if not isinstance(self._disk, RealDisk):
                 yield manifest
                 continue
-            self._threads = self._threads or ThreadPoolExecutor(_THREADS, "raftpay deriving")
+            if self._threads is None:
+                give_back_memory()
+                self._threads = ThreadPoolExecutor(_THREADS, "raftpay deriving")
             work = partial(derive, self._disk, self._chain_reader, hasher, manifest, is_row_major=is_row_major)
             self._waiting.append((manifest, self._threads.submit(work)))
             yield from self._derived(_WAITING_MAX)

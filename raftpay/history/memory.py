@@ -1,7 +1,7 @@
 """Returns freed memory to the system when keeping it would add to a node's peak.
 
 A node keeps freed blocks for the next segment (server/process.py). They are too small for the texts of a segment with
-much metadata, and each catch-up leaves more of them.
+much metadata, and each catch-up leaves more of them. So they are returned before and after such a segment.
 """
 
 import ctypes
@@ -10,13 +10,13 @@ from typing import Final
 from raftpay.history.columns import SegmentColumns, utf8_view_of
 
 # A segment with more text than this is large. Encoding it takes three times its texts in memory.
-_TEXTS_BYTES_MAX: Final = 16 << 20
+TEXTS_BYTES_MAX: Final = 16 << 20
 # Only glibc has this.
 _malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 def is_large(segment: SegmentColumns) -> bool:
-    return sum(len(utf8_view_of(column)) for column in segment.transfers.texts.values()) > _TEXTS_BYTES_MAX
+    return sum(len(utf8_view_of(column)) for column in segment.transfers.texts.values()) > TEXTS_BYTES_MAX
 
 
 def give_back_memory() -> None:

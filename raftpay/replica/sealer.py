@@ -12,6 +12,7 @@ from typing import Final
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.balance_checksums import BalanceChecksums
+from raftpay.history.memory import TEXTS_BYTES_MAX, give_back_memory
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
@@ -74,7 +75,8 @@ class Sealer:
         # After a restart, replaying the log may complete segments that are already sealed.
         outcome = "sealed" if segment.number >= self._archive.segments else "already sealed, and identical"
         self._is_busy = True
-        self._background.run(self._steps(segment), lambda error: self._done(segment, outcome, error))
+        steps = self._steps(segment, is_large=self._ledger.unsealed_metadata_bytes > TEXTS_BYTES_MAX)
+        self._background.run(steps, lambda error: self._done(segment, outcome, error))
 
     def try_pause(self, pause: Callable[[], Callable[[], None]]) -> bool:
         """If unsealed rows take too much memory, pause applying entries until the current segment is sealed.
@@ -100,13 +102,15 @@ class Sealer:
                 for listener in self.on_behind:
                     listener(rest_s)
 
-    def _steps(self, segment: Segment) -> Steps:
+    def _steps(self, segment: Segment, *, is_large: bool) -> Steps:
         rows = segment.rows()
         yield
         yield from self._checksums.guard(rows, self._archive.seal(rows))
         # Drop the reference, or the memory of the rows cannot be returned to the system.
         del rows
         self._archive.store.rest()
+        if is_large:
+            give_back_memory()
 
     def _done(self, segment: Segment, outcome: str, error: StorageError | None) -> None:
         self._is_busy = False

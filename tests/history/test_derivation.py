@@ -152,7 +152,7 @@ def test_only_segments_with_little_text_are_encoded_side_by_side(wiped, monkeypa
         return encode(*arguments, **options)
 
     monkeypatch.setattr(derivation, "_THREADS", 2)
-    monkeypatch.setattr("raftpay.history.memory._TEXTS_BYTES_MAX", texts_bytes_max)
+    monkeypatch.setattr("raftpay.history.memory.TEXTS_BYTES_MAX", texts_bytes_max)
     monkeypatch.setattr(derivation, "encode_lookup", meet_and_encode)
     run(wiped.take_in())
 

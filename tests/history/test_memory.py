@@ -4,7 +4,9 @@ import sys
 
 import pytest
 
+from raftpay.history import memory
 from tests.manual import ROOT
+from tests.server.sealed_history import LedgerFixture
 
 SEAL_BESIDE_FREED_BLOCKS = """
 import os
@@ -17,10 +19,22 @@ rows = segments(1, 30)
 blocks = [b"x" * 100_000 for _ in range(1000)]
 kept = blocks[::10]
 del blocks
-for memory._TEXTS_BYTES_MAX in (memory._TEXTS_BYTES_MAX, 0):
+for memory.TEXTS_BYTES_MAX in (memory.TEXTS_BYTES_MAX, 0):
     sealed(SimDisk(), rows)
     print(memory_of(os.getpid(), "RssAnon"))
 """
+
+
+@pytest.mark.parametrize(("texts_bytes_max", "trims"), [(memory.TEXTS_BYTES_MAX, []), (-1, [1])])
+def test_memory_is_returned_once_a_large_segment_is_sealed(monkeypatch, texts_bytes_max, trims):
+    node = LedgerFixture()
+    sealed_at_trim = []
+    monkeypatch.setattr("raftpay.replica.sealer.TEXTS_BYTES_MAX", texts_bytes_max)
+    monkeypatch.setattr(memory, "_malloc_trim", lambda _: sealed_at_trim.append(node.archive.segments))
+    node.pay(25)
+
+    assert node.archive.segments == 1
+    assert sealed_at_trim == trims
 
 
 @pytest.mark.medium
