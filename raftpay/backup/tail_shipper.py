@@ -28,6 +28,7 @@ from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import fork_message
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import DamagedFileError, StorageError
+from raftpay.futures import cancel_and_wait
 from raftpay.log import log_line
 from raftpay.storage.journal import Entry
 
@@ -95,9 +96,7 @@ class TailShipper:
     async def stop(self) -> None:
         self._retry_s = float("inf")
         self._session = None
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         for worker in (*self._workers, self._marking):
             await worker.stop()
 

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
+from raftpay.futures import cancel_and_wait
 from raftpay.gateway.acceptor import BACKLOG, Acceptor
 from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.connection import HttpConnection
@@ -114,9 +115,7 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
             await asyncio.sleep(0.01)
         if answering := [task for connection, task in tasks.items() if not connection.is_idle]:
             await asyncio.wait(answering, timeout=2 * _LAST_CALL_S)
-        for task in tasks.values():
-            task.cancel()
-        await asyncio.gather(*tasks.values(), return_exceptions=True)
+        await cancel_and_wait(*tasks.values())
         await gateway.close()
 
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from raftpay.admin.discovery import try_status
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
+from raftpay.futures import resolve
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.control import (
     LINE_BYTES_MAX,
@@ -148,8 +149,7 @@ class Supervisor:
         self._close_socket()
         async with self._request_lock:
             await asyncio.to_thread(self._cluster.kill_all)
-        if not self._ended.done():
-            self._ended.set_result("the nodes were killed")
+        resolve(self._ended, "the nodes were killed")
         if self._answering:
             await asyncio.wait(self._answering, timeout=_LAST_ANSWERS_S)
 

@@ -17,6 +17,7 @@ from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
+from raftpay.futures import cancel_and_wait
 from raftpay.ledger import TransferFlag
 from raftpay.money.units import FIXED, Units
 from raftpay.payments.formats import source_of
@@ -258,8 +259,7 @@ class PayRun:
                     self._on_notice("still checking the file, and asking the ledger what it knows of it")
                 opened = await self._opening
             except asyncio.CancelledError:
-                self._opening.cancel()
-                await asyncio.gather(self._opening, return_exceptions=True)
+                await cancel_and_wait(self._opening)
                 if not self._is_stopping:
                     raise
                 return

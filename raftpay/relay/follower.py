@@ -20,6 +20,7 @@ from raftpay.app.view_cache import ChangeEncoder
 from raftpay.client import AsyncClient
 from raftpay.client.methods.changes import PAGE_EVENTS, without_internal
 from raftpay.errors import ClientError, ConfigError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.futures import cancel_and_wait
 from raftpay.ledger import ChangePage
 from raftpay.ledger.change_feed import lineage_of, order_of
 from raftpay.log import log_line
@@ -205,8 +206,7 @@ class EndpointFollower:
     async def _halt(self) -> None:
         if self._sending is not None:
             await self.delivery.drain()
-            self._sending.cancel()
-            await asyncio.gather(self._sending, return_exceptions=True)
+            await cancel_and_wait(self._sending)
             self._sending = self.lost = None
 
     async def _send(self) -> None:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from raftpay.config import ClusterConfig, LimitsConfig, address_complaint
 from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
+from raftpay.futures import resolve
 from raftpay.log import BackgroundHandler, log_line, log_through
 from raftpay.server.node import Node
 from raftpay.storage.directory import DirectorySwap
@@ -322,5 +323,4 @@ def _note_bug(broken: "asyncio.Future[Exception]", context: dict[str, Any]) -> N
     if not isinstance(error, Exception):
         error = EngineStoppedError(str(context.get("message")))
     logger.critical("unhandled error: %s", context.get("message"), exc_info=error)
-    if not broken.done():
-        broken.set_result(error)
+    resolve(broken, error)

@@ -11,6 +11,7 @@ from typing import Final
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import LedgerClosedError, ProtocolError, StorageError
+from raftpay.futures import cancel_and_wait
 from raftpay.log import log_line
 from raftpay.protocol import Request
 from raftpay.replica.automatic_steps import BY
@@ -58,10 +59,7 @@ class SynchronousBackupOperations:
         self._raft.health.on_second.append(self._on_second)
 
     async def stop(self) -> None:
-        tasks = [task for task in (self._beginning, self._answering) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._beginning, self._answering)
 
     # ---- the mode
 

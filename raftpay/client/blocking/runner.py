@@ -24,6 +24,7 @@ from raftpay.client.async_client import CLOSED, AsyncClient
 from raftpay.client.blocking.loan import Lender, Loan
 from raftpay.client.retries import SEND_AGAIN
 from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.futures import cancel_and_wait
 from raftpay.wire.loop_thread import Join, new_loop, patched_by, real_lock, real_thread_id, start_thread
 
 POLL_S_MIN: Final = 0.0005
@@ -237,9 +238,7 @@ class LoopRunner:
         await self._client._disconnect()
         if calls := asyncio.all_tasks() - {asyncio.current_task()}:
             _, late = await asyncio.wait(calls, timeout=CLOSE_TIMEOUT_S)
-            for call in late:
-                call.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+            await cancel_and_wait(*late)
 
     def _begin_call(self, call: ClientCall[T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(call(self._client))

@@ -7,6 +7,7 @@ attempts.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import ceil
 from typing import Final
 
@@ -19,6 +20,7 @@ from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.routing import Router
 from raftpay.client.retries import Decision, Destination, GiveUp, Retry, RetryState
 from raftpay.errors import detached
+from raftpay.futures import resolve
 from raftpay.protocol import Welcome
 from raftpay.protocol.recovery import TIME_LEFT
 from raftpay.wire.names import DnsPendingError
@@ -154,11 +156,7 @@ async def _try_await_leader(router: Router, seconds: float) -> bool:
     """Wait up to `seconds` for another request to find the leader, and return whether one did."""
     loop = asyncio.get_running_loop()
     over: asyncio.Future[None] = loop.create_future()
-
-    def end() -> None:
-        if not over.done():
-            over.set_result(None)
-
+    end = partial(resolve, over, None)
     timer = loop.call_later(seconds, end)
     router.on_found[end] = None
     try:

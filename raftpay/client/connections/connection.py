@@ -13,9 +13,11 @@ import logging
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, cast
 
 from raftpay.errors import ProtocolError
+from raftpay.futures import resolve
 from raftpay.protocol import Greeting, Operation, Operations, Reply, RequestType, Token, Welcome
 from raftpay.wire.lent_socket import LentSocket
 from raftpay.wire.rpc import (
@@ -213,13 +215,7 @@ class Connection(asyncio.Protocol):
     ) -> asyncio.Future[ReplyOrError]:
         """Send a request like `request`, but return a future for its result instead of taking a callback."""
         future: asyncio.Future[ReplyOrError] = self._loop.create_future()
-
-        def on_reply(reply: ReplyOrError) -> None:
-            # The future is already cancelled if its caller gave up.
-            if not future.done():
-                future.set_result(reply)
-
-        self.request(method, params, on_reply, wait_s, coalesces=coalesces, is_internal=is_internal)
+        self.request(method, params, partial(resolve, future), wait_s, coalesces=coalesces, is_internal=is_internal)
         return future
 
     async def fetch(
@@ -304,8 +300,7 @@ class Connection(asyncio.Protocol):
         self._unanswered = {}
         for on_reply in unanswered.values():
             on_reply(ConnectionError(why))
-        if not self.closed.done():
-            self.closed.set_result(None)
+        resolve(self.closed, None)
 
     def _take(self, message: RpcRequest | RpcResponse) -> None:
         if isinstance(message, RpcRequest):

@@ -24,6 +24,7 @@ from raftpay.client.connections.live_ledger import KnownClusters, greeting_of
 from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.routing import Router
 from raftpay.errors import ProtocolError
+from raftpay.futures import cancel_and_wait
 from raftpay.protocol import Operations, Request, Welcome
 from raftpay.protocol.ledger_state import LedgerState, state_of
 
@@ -111,10 +112,7 @@ class LeaderProbe:
 
     async def close(self) -> None:
         self._router.on_stand_in = lambda: None
-        tasks = list(self._probes)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._probes)
 
     async def _probe(self, silent: Connection, address: str, inquiry: _Inquiry) -> None:
         inquiry.asked.add(address)

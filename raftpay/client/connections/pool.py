@@ -19,6 +19,7 @@ from raftpay.client.connections.deadlines import NodeTimeout
 from raftpay.client.connections.ledger_choice import LedgerChooser
 from raftpay.client.connections.live_ledger import KnownLedger
 from raftpay.errors import ConfigError, ProtocolError
+from raftpay.futures import cancel_and_wait
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
 
@@ -158,10 +159,7 @@ class ConnectionPool:
         """Close all connections, and wait until their sockets are closed."""
         self.is_closed = True
         self.chooser.close()
-        opening = list(self._opening.values())
-        for task in opening:
-            task.cancel()
-        await asyncio.gather(*opening, return_exceptions=True)
+        await cancel_and_wait(*self._opening.values())
         open_ones = list(self._open.values())
         for connection in open_ones:
             connection.abort()

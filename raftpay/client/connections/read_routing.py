@@ -23,6 +23,7 @@ from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.routing import Router
 from raftpay.client.retries import Destination, RetryState, is_final
 from raftpay.errors import ClientError, ProtocolError
+from raftpay.futures import cancel_and_wait, resolve
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
@@ -92,7 +93,7 @@ class FollowerReads:
                 retry_state.method_for(connection.epoch), connection.epoch, ends_s - self._loop.time()
             )
             coalesces = is_grouped or len(waiting) > 1
-            connection.request(method, params, partial(_settle, answer), coalesces=coalesces)
+            connection.request(method, params, partial(resolve, answer), coalesces=coalesces)
             retry_state.sent()
             reply = await answer
         except ConnectionError:
@@ -111,10 +112,7 @@ class FollowerReads:
 
     async def close(self) -> None:
         self._deadlines.close()
-        watches = list(self._watches.values())
-        for watch in watches:
-            watch.cancel()
-        await asyncio.gather(*watches, return_exceptions=True)
+        await cancel_and_wait(*self._watches.values())
 
     def _try_join(self) -> Connection | None:
         """Return the connection that `_choose` returned last, if its queries are unwritten and have room for more."""
@@ -123,10 +121,7 @@ class FollowerReads:
 
     def _choose(self) -> Connection | None:
         while self.addresses:
-            address = self.addresses[0]
-            for other in self.addresses:
-                if len(self._waiting[other]) < len(self._waiting[address]):
-                    address = other
+            address = min(self.addresses, key=lambda one: len(self._waiting[one]))
             self.addresses.remove(address)
             if (connection := self._connections.ready(address)) is not None:
                 self.addresses.append(address)
@@ -138,7 +133,7 @@ class FollowerReads:
         for waiting in self._waiting.values():
             for answer, ends_s in waiting.items():
                 if ends_s <= now_s:
-                    _settle(answer, TimeoutError())
+                    resolve(answer, TimeoutError())
                 else:
                     next_s = min(next_s, ends_s)
         return next_s
@@ -154,7 +149,7 @@ class FollowerReads:
             await asyncio.sleep(QUIET_S)
             if waiting and address not in self._have_answered and not await self._try_probe(address):
                 for answer in waiting:
-                    _settle(answer, None)
+                    resolve(answer, None)
         del self._watches[address]
 
     async def _try_probe(self, address: str) -> bool:
@@ -166,11 +161,6 @@ class FollowerReads:
         except OSError:
             return False
         return isinstance(reply, RpcResponse) and reply.error is None
-
-
-def _settle(answer: asyncio.Future[_Ending], reply: _Ending) -> None:
-    if not answer.done():
-        answer.set_result(reply)
 
 
 # How often the member list is refreshed. A nearby node that has failed is tried again after this time.
@@ -221,8 +211,6 @@ class NodeDiscovery:
                 await self.followers.renew([address for address in self._router.others("") if address in healthy])
 
     async def close(self) -> None:
-        if self._asking is not None:
-            self._asking.cancel()
-            await asyncio.gather(self._asking, return_exceptions=True)
-            self._asking = None  # A cancelled task keeps its traceback, which refers to this object.
+        await cancel_and_wait(self._asking)
+        self._asking = None  # A cancelled task keeps its traceback, which refers to this object.
         await self.followers.close()

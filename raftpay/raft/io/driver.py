@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raftpay.errors import LeadershipLostError, RaftError, StorageError, WireError
+from raftpay.futures import resolve
 from raftpay.raft.engine import FOLLOWER, Engine
 from raftpay.storage.journal import Journal, SyncJob
 
@@ -173,7 +174,6 @@ class Driver:
     def fail(self, error: Exception) -> None:
         """Stop the engine permanently because of a fatal error. It sends and acknowledges nothing afterwards."""
         logger.critical("raft stops error=%s", error, exc_info=not isinstance(error, RaftError | StorageError))
-        if not self.failure.done():
-            self.failure.set_result(error)
+        resolve(self.failure, error)
         self._engine.applier.abandon()
         self._stepped.set()

@@ -21,6 +21,7 @@ from typing import Final, Protocol, cast
 from raftpay.addresses import split_address
 from raftpay.backoff import backoff_s
 from raftpay.errors import ProtocolError, TlsError, WireError
+from raftpay.futures import cancel_and_wait
 from raftpay.raft import messages
 from raftpay.raft.messages import FileChunk, Hello, HelloReply, Message
 from raftpay.raft.options import RaftOptions
@@ -472,10 +473,7 @@ class PeerTransport:
             self._diallers[peer] = dialler, asyncio.create_task(dialler.run(), name=f"dial {peer}")
 
     async def stop(self) -> None:
-        tasks = [*(task for _, task in self._diallers.values()), *self._leaving]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*(task for _, task in self._diallers.values()), *self._leaving)
         if self._server is not None:
             self._server.close()
         for connection in [*self._incoming.values(), *self._unknown]:

@@ -13,6 +13,7 @@ from typing import Final, cast
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import ProtocolError
+from raftpay.futures import resolve
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.protocol import Operations
@@ -202,8 +203,7 @@ class _Connection(asyncio.Protocol):
         self._drop_responses()
         self.last_write = None  # Break a reference cycle, so that the buffers are freed at once.
         self._server.forget(self)
-        if not self.closed.done():
-            self.closed.set_result(None)
+        resolve(self.closed, None)
 
     # ---- requests in, responses out ---------------------------------------------------------------------------------
 
