@@ -23,7 +23,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.client import AsyncClient
-from raftpay.client.methods.changes import save_cursor, saved_cursor
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.lease_clock import system_lease_clock
 from raftpay.ledger.change_feed import lineage_of, try_position
@@ -31,6 +30,7 @@ from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.protocol import Operations, RelayRequest
 from raftpay.protocol.relays import SENDING_S_MAX, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
+from raftpay.relay.cursor_file import save_cursor, saved_cursor
 from raftpay.relay.endpoints import ANSWER_S_MAX
 
 _log: Final = logging.getLogger("raftpay.relay")

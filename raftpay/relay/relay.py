@@ -22,9 +22,9 @@ from msgspec.structs import replace
 
 from raftpay.addresses import split_address
 from raftpay.client import AsyncClient
-from raftpay.client.methods.changes import save_cursor, saved_cursor
 from raftpay.errors import ConfigError
 from raftpay.log import log_line
+from raftpay.relay.cursor_file import save_cursor, saved_cursor
 from raftpay.relay.delivery import Sender
 from raftpay.relay.endpoints import Endpoints, Webhook
 from raftpay.relay.follower import SAVE_S, EndpointFollower, EventSource, retry_until_answered

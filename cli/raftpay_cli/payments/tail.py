@@ -10,10 +10,10 @@ import click
 import msgspec
 
 from raftpay.client import Client
-from raftpay.client.methods.changes import save_cursor, saved_cursor
 from raftpay.errors import CursorLost, NotCommitted
 from raftpay.ledger import Change, ChangePage, Loss, TransferFlag, TransferRecord
 from raftpay.ledger.change_feed import lineage_of, try_position
+from raftpay.relay.cursor_file import save_cursor, saved_cursor
 from raftpay_cli.amounts import format_money
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode

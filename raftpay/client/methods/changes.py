@@ -1,27 +1,24 @@
 """Reads the ledger's change stream page by page, preferably from a follower, and long-polls at its end.
 
 A long wait is made of several short polls, so that a partitioned node is noticed soon. Callers that wait at the same
-cursor share one request, so a thousand of them cost the node as much as one. The module also saves a reader's cursor in
-a file, for `raftpay tail` and the relay.
+cursor share one request, so a thousand of them cost the node as much as one.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from copy import copy
 from datetime import datetime
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.atomic_file import replace_atomically
 from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
 from raftpay.client.connections.attempts import send_with_retries
 from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.read_routing import NodeDiscovery
 from raftpay.client.connections.routing import Router
 from raftpay.client.retries import Destination, RetryState
-from raftpay.errors import ClientError, ConfigError, ProtocolError
+from raftpay.errors import ClientError, ProtocolError
 from raftpay.ledger import Change, ChangePage
 from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest, RetryKind
 from raftpay.wire.rpc import decode_value
@@ -168,27 +165,3 @@ class ChangeStreamReader:
         self._discovery.refresh(for_followers=True)
         followers = self._discovery.followers.addresses
         return self._router.rng.choice(followers) if followers and self._source not in followers else self._source
-
-
-def saved_cursor(path: Path) -> str:
-    """Return the cursor saved in the file, or "" if the file does not exist. Raises ConfigError."""
-    try:
-        cursor = path.read_text(errors="replace").strip()
-    except FileNotFoundError:
-        return ""
-    except OSError as error:
-        raise ConfigError(f"the cursor file {path} cannot be read: {error.strerror}") from error
-    if not cursor:
-        raise ConfigError(f"the cursor file {path} is empty. Write into it where to begin: a cursor, start or end")
-    return cursor
-
-
-def save_cursor(path: Path, cursor: str) -> None:
-    """Save the cursor atomically, so that a crash leaves either the old or the new one. Raises ConfigError."""
-    try:
-        with replace_atomically(path) as file:
-            file.write(f"{cursor}\n".encode())
-    except OSError as error:
-        raise ConfigError(
-            f"the cursor file {path} cannot be written: {error.strerror}. It should say {cursor}"
-        ) from error

@@ -1,0 +1,30 @@
+"""Saves a reader's cursor in a file, for the relay and `raftpay tail`."""
+
+from pathlib import Path
+
+from raftpay.atomic_file import replace_atomically
+from raftpay.errors import ConfigError
+
+
+def saved_cursor(path: Path) -> str:
+    """Return the cursor saved in the file, or "" if the file does not exist. Raises ConfigError."""
+    try:
+        cursor = path.read_text(errors="replace").strip()
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise ConfigError(f"the cursor file {path} cannot be read: {error.strerror}") from error
+    if not cursor:
+        raise ConfigError(f"the cursor file {path} is empty. Write into it where to begin: a cursor, start or end")
+    return cursor
+
+
+def save_cursor(path: Path, cursor: str) -> None:
+    """Save the cursor atomically, so that a crash leaves either the old or the new one. Raises ConfigError."""
+    try:
+        with replace_atomically(path) as file:
+            file.write(f"{cursor}\n".encode())
+    except OSError as error:
+        raise ConfigError(
+            f"the cursor file {path} cannot be written: {error.strerror}. It should say {cursor}"
+        ) from error
