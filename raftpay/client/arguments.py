@@ -124,6 +124,10 @@ def invalid(field: str, complaint: str) -> Rejected:
     return Rejected(f"{field}: {complaint}", field=field)
 
 
+def over_limit(field: str, complaint: str) -> Rejected:
+    return Rejected(f"{field}: {complaint}", code="limit", field=field)
+
+
 def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[EventBatch]:
     """Check and encode the events of one call, in order and in as few batches as the limits allow."""
     if type(events) is not list:
@@ -160,11 +164,10 @@ def _encode_some(
     body, is_tied, is_alone, more = _encode_checked(kind, events, first)
     size_bytes = header_length(len(events)) + len(body)
     if is_part and is_tied:
-        raise Rejected(
-            f"{kind.name}: more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
+        raise over_limit(
+            kind.name,
+            f"more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
             "these share their fate within one request, so split the list into requests yourself",
-            code="limit",
-            field=kind.name,
         )
     if size_bytes <= EVENTS_BYTES_MAX and len(events) + more <= BATCH_EVENTS_MAX:
         return [EventBatch(body, len(events), is_alone, more)]
@@ -172,11 +175,10 @@ def _encode_some(
         middle = _split_point(kind, events, first)
         return [*_encode_some(kind, events[:middle], first), *_encode_some(kind, events[middle:], first + middle)]
     if is_tied or len(events) == 1:
-        raise Rejected(
-            f"{kind.name}[{first}]: {len(events)} event(s) that must travel together are {size_bytes} bytes long, "
+        raise over_limit(
+            f"{kind.name}[{first}]",
+            f"{len(events)} event(s) that must travel together are {size_bytes} bytes long, "
             f"at most {EVENTS_BYTES_MAX} fit into a request",
-            code="limit",
-            field=f"{kind.name}[{first}]",
         )
     middle = len(events) // 2
     return [
@@ -189,11 +191,10 @@ def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -
     """Return the index nearest the middle at which the transfers can be split without breaking a linked chain."""
     boundaries = [at for at, event in enumerate(events[:-1], 1) if not event.flags & _TIED]
     if not boundaries:
-        raise Rejected(
-            f"{kind.name}[{first}]: {len(events)} events must travel together, and those with ADJUST or KEEP_REST "
+        raise over_limit(
+            f"{kind.name}[{first}]",
+            f"{len(events)} events must travel together, and those with ADJUST or KEEP_REST "
             f"count twice; at most {BATCH_EVENTS_MAX} fit into a request",
-            code="limit",
-            field=f"{kind.name}[{first}]",
         )
     return min(boundaries, key=lambda at: abs(2 * at - len(events)))
 

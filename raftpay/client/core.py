@@ -243,7 +243,7 @@ class ClientCore:
             self._secure()
         # The parts refer to their client weakly, so that a closed one is freed without the garbage collector.
         client = weakref.proxy(self)
-        shared = (lambda: client._open_session()), self._deadline_s
+        shared = (lambda: client._open_session().batchers), self._deadline_s
         refusals = partial(ClientCore._look_up, client, Operations.lookup_refusals, read="linearizable")
         # These three objects send accounts, transfers and transactions. The blocking Client uses them too.
         self.account_creation = EventCreation(ACCOUNT_EVENTS, *shared)

@@ -159,8 +159,8 @@ class RetryState:
 
     # For a long poll, how long the node may delay its response on purpose.
     wait_s = 0.0
-    # The loop time at which the first of the request's callers gives up, or None if the node is not to know it.
-    ends_s: float | None = None
+    # The loop time at which the first of the request's callers gives up, or infinity if the node is not to know it.
+    ends_s = float("inf")
     # `faster_method` is sent instead of `method` to nodes that support it. `chosen_method` is the one last sent.
     faster_method = chosen_method = ""
     _effect = _Effect.NONE

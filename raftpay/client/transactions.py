@@ -4,7 +4,7 @@ The module also builds the transactions that post or void the holds of another t
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, cast, overload
 
 import msgspec
@@ -19,9 +19,10 @@ from raftpay.client.arguments import (
     header_length,
     invalid,
     listed,
+    over_limit,
 )
 from raftpay.client.connections.batchers import CallResults, EventBatcher, Spans
-from raftpay.client.methods.creation import TIME_LEFT_S_MIN, EventCreation, HasBatchers
+from raftpay.client.methods.creation import TIME_LEFT_S_MIN, EventCreation
 from raftpay.client.outcomes import TRANSFER_RESULTS, Outcome, Outcomes
 from raftpay.errors import NotCommitted, ProtocolError, Rejected
 from raftpay.ledger import (
@@ -137,8 +138,8 @@ class TransactionBatcher(EventBatcher):
 class TransactionCreation(EventCreation[Transaction, CreateTransferResult]):
     batcher: type[EventBatcher] = TransactionBatcher
 
-    def __init__(self, open_session: Callable[[], HasBatchers], deadline_s: float) -> None:
-        super().__init__(TRANSACTION_EVENTS, open_session, deadline_s)
+    def __init__(self, open_batchers: Callable[[], Mapping[str, EventBatcher]], deadline_s: float) -> None:
+        super().__init__(TRANSACTION_EVENTS, open_batchers, deadline_s)
         self._encode = _encode_transactions
         self._outcomes = TransactionOutcomes
 
@@ -166,10 +167,7 @@ def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
     if weight <= BATCH_EVENTS_MAX and len(encoded) <= EVENTS_BYTES_MAX:
         return [EventBatch(encoded[header_length(len(events)) :], len(events), False, weight - len(events))]
     if len(events) == 1:
-        field = f"transactions[{first}]"
-        raise Rejected(
-            f"{field}: {weight} legs in {len(encoded)} bytes do not fit into a request", code="limit", field=field
-        )
+        raise over_limit(f"transactions[{first}]", f"{weight} legs in {len(encoded)} bytes do not fit into a request")
     size = min(len(events) // 2, max(1, len(events) * BATCH_EVENTS_MAX // weight))
     return [batch for at in range(0, len(events), size) for batch in _batches(events[at : at + size], first + at)]
 

@@ -84,8 +84,6 @@ def with_time_left(method: str, node: Welcome, left_s: float) -> str:
 
 
 def _with_deadline(method: str, connection: Connection, retry_state: RetryState) -> str:
-    if retry_state.ends_s is None:
-        return method
     return with_time_left(method, connection.epoch, retry_state.ends_s - connection.loop_time())
 
 

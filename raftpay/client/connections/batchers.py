@@ -337,10 +337,8 @@ class Batcher(ABC, Generic[ResultsT]):
     def _flush(self) -> None:
         self._is_flush_due = False
         while self._queue and self._active_count < self._requests_max:
-            calls = take_together(self._queue, self._size_bytes_max)
-            if not calls:
-                return
-            self._start(calls)
+            if calls := take_together(self._queue, self._size_bytes_max):
+                self._start(calls)
 
     def _start(self, calls: list[BatchedCall]) -> None:
         shared = self._share(calls)

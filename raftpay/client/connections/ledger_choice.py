@@ -8,12 +8,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftpay.client.connections.connection import (
-    Connection,
-    DialTimeoutError,
-    OnReply,
-    ReplyOrError,
-)
+from raftpay.client.connections.connection import Connection, DialTimeoutError, OnReply, ReplyOrError
 from raftpay.client.connections.live_ledger import KnownLedger, undecided_reason
 from raftpay.client.retries import leaves_no_trace
 from raftpay.errors import ProtocolError

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Final, Generic, Protocol
+from typing import Final, Generic
 
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events, ids_as_sent
 from raftpay.client.connections.attempts import DirectAttempt
@@ -26,17 +26,10 @@ from raftpay.protocol.replies import REPEAT_SUFFIX
 TIME_LEFT_S_MIN: Final = 0.001
 
 
-class HasBatchers(Protocol):
-    """The part of a client session that EventCreation needs: a batcher for each kind of event."""
-
-    @property
-    def batchers(self) -> Mapping[str, EventBatcher]: ...
-
-
 class EventCreation(Generic[Event, ResultKind]):
     """Creates one kind of event (accounts, transfers or transactions) for one client.
 
-    `open_session` raises Rejected if the client cannot be used. `deadline_s` is the default deadline of a call.
+    `open_batchers` raises Rejected if the client cannot be used. `deadline_s` is the default deadline of a call.
     `explain` adds the reasons for refusals to the outcomes, within the given number of seconds.
     """
 
@@ -45,7 +38,7 @@ class EventCreation(Generic[Event, ResultKind]):
     def __init__(
         self,
         kind: EventKind[Event, ResultKind],
-        open_session: Callable[[], HasBatchers],
+        open_batchers: Callable[[], Mapping[str, EventBatcher]],
         deadline_s: float,
         explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
     ) -> None:
@@ -54,7 +47,7 @@ class EventCreation(Generic[Event, ResultKind]):
         self.in_doubt: Final = InDoubtIds()
         # The attempts that blocking callers are making in their own threads. In a forked child they stay for ever.
         self.direct_attempts: Final[set[DirectAttempt]] = set()
-        self._open_session = open_session
+        self._open_batchers = open_batchers
         self._deadline_s = deadline_s
         self._explain = explain
         self._batcher: EventBatcher | None = None
@@ -87,7 +80,7 @@ class EventCreation(Generic[Event, ResultKind]):
         if isinstance(events, list):
             events = events.copy()  # The caller may change its list while this call waits.
         try:
-            self._batcher = batcher = self._open_session().batchers[self.kind.name]
+            self._batcher = batcher = self._open_batchers()[self.kind.name]
             batches = self.encode(events) if first is None else [first.batch]
             deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
             if len(batches) == 1:
@@ -105,7 +98,7 @@ class EventCreation(Generic[Event, ResultKind]):
     async def create_one(self, event: Event) -> tuple[Outcome[ResultKind], CallResults]:
         """Send one event like `create`, and return its Outcome and the batcher's results. Success needs no Outcomes."""
         try:
-            self._batcher = batcher = self._open_session().batchers[self.kind.name]
+            self._batcher = batcher = self._open_batchers()[self.kind.name]
             call = batcher.send(self.encode([event])[0], self._deadline_s)
             ends_s = call.ends_s
             results = await batcher.finish(call)

@@ -8,10 +8,7 @@ from typing import TypeVar, Unpack
 from msgspec.structs import replace
 
 from raftpay import protocol as rows
-from raftpay.client.arguments import (
-    check_address,
-    check_deadline,
-)
+from raftpay.client.arguments import check_address, check_deadline
 from raftpay.client.core import ClientCore, ReadOptions
 from raftpay.client.datetimes import in_nanoseconds, time_bound
 from raftpay.client.methods.changes import PAGE_EVENTS, async_changes_of
