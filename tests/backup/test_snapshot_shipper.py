@@ -20,14 +20,15 @@ from tests.server.cluster import STEADY, backup_to, run_scenario
 from tests.server.restores import RunCluster, target
 from tests.server.rotting_files import IDLE, begin
 from tests.server.sealed_history import SIZES, sealed
+from tests.timers import also_with_real_timers
 from tests.waiting import until
 
 __all__ = ["target"]
 
 
 @pytest.fixture(autouse=True)
-def checking_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_shipper, "_CHECK_INTERVAL_S", 0.05)
+def checking_often(monkeypatch: pytest.MonkeyPatch, set_timer) -> None:
+    set_timer(snapshot_shipper, "_CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(objects, "PIECE_BYTES", 2000)
 
 
@@ -138,6 +139,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
     run_scenario(scenario)
 
 
+@also_with_real_timers
 def test_with_keep_the_node_that_ships_removes_what_is_too_old(
     run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

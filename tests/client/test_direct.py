@@ -21,13 +21,14 @@ from raftpay.protocol import Welcome
 from raftpay.wire.rpc import encode_response
 from tests.client.background import LIMIT_S, background, node_context, transfer
 from tests.client.peer import answer_with, hang_up_after, hang_up_before, refuse, send_garbage, stay_silent
+from tests.timers import also_with_real_timers
 
 
 @pytest.fixture(params=["plain", "tls"])
-def lent(request, tmp_path, monkeypatch):
+def lent(request, tmp_path, set_timer):
     """A node, and a client whose next call is direct. That call waits for its response, however busy the machine is."""
-    monkeypatch.setattr(loan, "SUSPICION_S", LIMIT_S)
-    monkeypatch.setattr(loan, "SHARED_S", 0)
+    set_timer(loan, "SUSPICION_S", LIMIT_S)
+    set_timer(loan, "SHARED_S", 0)
     tls = certificate = None
     if request.param == "tls":
         tls = node_context(tmp_path)
@@ -279,6 +280,7 @@ def test_an_exception_at_any_point_of_a_direct_call_leaves_the_client_sound(lent
 
 
 @pytest.mark.medium
+@also_with_real_timers
 def test_threads_that_take_the_connection_from_each_other_send_each_payment_once(lent):
     peer, client = lent
 

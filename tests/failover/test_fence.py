@@ -25,16 +25,18 @@ from tests.failover.fencing import RAFT, begun, close_all, is_paid, refusal
 from tests.server.cluster import backup_to, run_scenario
 from tests.server.fake_connections import Collected
 from tests.server.restores import RunCluster, target
+from tests.timers import also_with_real_timers
 from tests.waiting import until
 
 __all__ = ["target"]
 
 
 @pytest.fixture(autouse=True)
-def looking_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fence, "_INTERVAL_S", 0.05)
+def looking_often(set_timer) -> None:
+    set_timer(fence, "_INTERVAL_S", 0.05)
 
 
+@also_with_real_timers
 def test_a_restarted_cluster_acknowledges_nothing_before_the_target_has_answered(
     run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,7 @@ from tests.backup.states import saved_states
 from tests.failover.lazy_restores import BATCHES, OLD, SEGMENTS, Backup, refund, result_of, running, until_complete
 from tests.replica.data_directory import CLUSTER, OPTIONS, content
 from tests.server.cluster import Cluster, cluster_text, run_scenario
+from tests.timers import also_with_real_timers
 from tests.waiting import until
 
 
@@ -191,12 +192,12 @@ def test_a_disk_that_lacks_history_is_recovered_only_if_a_backup_has_all_of_it(b
 
 
 @pytest.fixture
-def _impatient(in_process_nodes: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history_fetcher, "_RETRY_S", 0.02)
-    monkeypatch.setattr(takeover, "_SILENCE_S", 0.0)
-    monkeypatch.setattr(standby, "_CLOSING_S_MAX", 0.0)
-    monkeypatch.setattr(standby, "_INTERVAL_S", 0.02)
-    monkeypatch.setattr(fence, "_INTERVAL_S", 0.02)
+def _impatient(in_process_nodes: None, set_timer) -> None:
+    set_timer(history_fetcher, "_RETRY_S", 0.02)
+    set_timer(takeover, "_SILENCE_S", 0.0)
+    set_timer(standby, "_CLOSING_S_MAX", 0.0)
+    set_timer(standby, "_INTERVAL_S", 0.02)
+    set_timer(fence, "_INTERVAL_S", 0.02)
 
 
 def problems(cluster: Cluster) -> str:
@@ -204,6 +205,7 @@ def problems(cluster: Cluster) -> str:
 
 
 @pytest.mark.usefixtures("_impatient")
+@also_with_real_timers
 def test_a_test_copy_pays_during_an_outage_answers_old_ids_afterwards_and_writes_nothing(backup: Backup) -> None:
     config, _, _ = backup.restore(is_copy=True)
     before, away = content(backup.target), backup.folder / "away"

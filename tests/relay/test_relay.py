@@ -22,6 +22,7 @@ from tests.conftest import own_cluster
 from tests.gateway.web import certify
 from tests.relay.receivers import SECRETS, Brokers, Receiver, pay, relaying, until
 from tests.server.cluster import run_scenario
+from tests.timers import also_with_real_timers
 
 cluster = own_cluster
 
@@ -165,6 +166,7 @@ def test_a_changed_ca_is_loaded_without_a_signal_but_resumes_no_stopped_endpoint
     run_scenario(scenario)
 
 
+@also_with_real_timers
 def test_a_reload_changes_the_secret_and_a_stop_waits_for_the_request_in_flight(cluster, tmp_path, end):
     async def scenario():
         async with AsyncClient(cluster.addresses) as client, Receiver(lambda *_: asyncio.sleep(0.3, 204)) as shop:
