@@ -32,27 +32,16 @@ from raftpay.client.connections.connection import Connection, SilenceTimeouts
 from raftpay.client.connections.leader_probe import LeaderProbe
 from raftpay.client.connections.live_ledger import KnownLedger
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.read_routing import DEADLINE_S_MIN, NodeDiscovery
-from raftpay.client.connections.routing import Router
+from raftpay.client.connections.read_routing import NodeDiscovery, tries_follower
+from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.from_env import arguments_from_env
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.methods.changes import ChangeStreamReader
 from raftpay.client.methods.creation import EventCreation, add_reasons
-from raftpay.client.retries import Destination, RetryState
+from raftpay.client.retries import RetryState
 from raftpay.client.transactions import TransactionCreation
 from raftpay.errors import ConfigError, ProtocolError, Rejected
-from raftpay.protocol import (
-    LookupRequest,
-    Operation,
-    Operations,
-    Read,
-    ReadRequest,
-    Reply,
-    RequestType,
-    RetryKind,
-    Scan,
-    Write,
-)
+from raftpay.protocol import LookupRequest, Operation, Operations, Read, ReadRequest, Reply, RequestType, RetryKind
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 from raftpay.wire.tls import client_tls, hidden_token
 
@@ -380,19 +369,14 @@ class ClientCore:
         params = encode_params(operation, request)
         deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
         is_action = operation.kind is RetryKind.NOT_IDEMPOTENT
-        # Writes and linearizable reads of the ledger go to the leader. The rest may go to any node.
-        wants_leader = isinstance(operation, Write) or (isinstance(request, ReadRequest) and read == "linearizable")
-        if not wants_leader and address is None:
+        destination = Destination.of_call(operation, request, read)
+        if destination is not Destination.LEADER and address is None:
             session.discovery.refresh()
-        anywhere = Destination.ANY_CLUSTER if read == "local" else Destination.ANY_NODE
-        destination = Destination.LEADER if wants_leader else anywhere
         retry_state = RetryState(
             operation.name, operation.kind, self._router, destination, pinned=check_address(address)
         )
         retry_state.faster_method, decoder = variant or ("", operation.reply_decoder)
-        # A user who gives a single address wants exactly that node or proxy, so do not try followers.
-        has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
-        is_spread = isinstance(operation, Scan) and wants_leader and has_choice
+        is_spread = tries_follower(operation, retry_state, len(self._addresses), deadline_s)
         # A non-idempotent write has no id. To remember that it is in doubt, use its method and parameters as a key.
         action_keys = [f"{operation.name} {bytes(params).hex()}"] if is_action else []
         if is_action and self._in_doubt.has_any(action_keys):

@@ -19,9 +19,9 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.backoff import backoff_s
-from raftpay.client.connections.routing import Router
+from raftpay.client.connections.routing import Destination, Router
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.protocol import OPERATIONS, Read, RetryKind, Welcome
+from raftpay.protocol import OPERATIONS, RetryKind, Welcome
 from raftpay.protocol.recovery import ANNOUNCED_METHODS, TIME_LEFT
 from raftpay.wire.rpc import LACKS_HISTORY, LACKS_TIME, RpcError, with_reason_and_field
 
@@ -49,21 +49,6 @@ FOLLOW_PAUSES_MAX: Final = 8
 # The first and the longest pause before retrying a node that is slow, overloaded or lacks history.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
-
-
-class Destination(Enum):
-    """Which nodes may answer a request."""
-
-    # Writes and linearizable reads.
-    LEADER = 1
-    # Any node of the live ledger.
-    ANY_NODE = 2
-    # A local read, which even a standby may answer.
-    ANY_CLUSTER = 3
-
-    @classmethod
-    def of_read(cls, read: Read) -> "Destination":
-        return cls.LEADER if read == "linearizable" else cls.ANY_CLUSTER if read == "local" else cls.ANY_NODE
 
 
 class _Effect(IntEnum):

@@ -90,7 +90,7 @@ def test_a_long_query_stays_with_its_follower_and_others_go_around_it():
 
 
 def test_queries_that_a_healthy_follower_never_answers_end_at_their_own_deadlines_and_free_their_slots(monkeypatch):
-    monkeypatch.setattr("raftpay.client.core.DEADLINE_S_MIN", 0)
+    monkeypatch.setattr("raftpay.client.connections.read_routing.DEADLINE_S_MIN", 0)
 
     async def test():
         async def failure(deadline_s):

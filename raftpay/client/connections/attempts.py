@@ -17,8 +17,8 @@ from raftpay.client.arguments import EventBatch
 from raftpay.client.connections.connection import Connection, OnReply, ReplyOrError, TokenRefusedError
 from raftpay.client.connections.live_ledger import COPY_SKIP_REASON
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Router
-from raftpay.client.retries import Decision, Destination, GiveUp, Retry, RetryState
+from raftpay.client.connections.routing import Destination, Router
+from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
 from raftpay.errors import detached
 from raftpay.futures import resolve
 from raftpay.protocol import Welcome

@@ -20,11 +20,11 @@ from raftpay.client.connections.attempts import send_with_retries, with_time_lef
 from raftpay.client.connections.connection import Connection, ReplyOrError
 from raftpay.client.connections.deadlines import DeadlineTimer
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Router
-from raftpay.client.retries import Destination, RetryState, is_final
+from raftpay.client.connections.routing import Destination, Router
+from raftpay.client.retries import RetryState, is_final
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.futures import cancel_and_wait, resolve
-from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
+from raftpay.protocol import LookupRequest, Operations, Request, RetryKind, Scan
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
 logger = logging.getLogger("raftpay.client")
@@ -41,6 +41,12 @@ GROUP_SIZE_MAX: Final = 32
 
 # How a query to a follower ends. None means that the follower was given up, and TimeoutError that the deadline passed.
 _Ending = ReplyOrError | TimeoutError | None
+
+
+def tries_follower(operation: object, retry_state: RetryState, given_count: int, deadline_s: float) -> bool:
+    # A user who gives a single address wants exactly that node or proxy.
+    has_choice = not retry_state.is_pinned and given_count > 1 and deadline_s >= DEADLINE_S_MIN
+    return isinstance(operation, Scan) and retry_state.destination is Destination.LEADER and has_choice
 
 
 class FollowerReads:

@@ -1,5 +1,6 @@
 """Chooses the node that a request goes to, from what the client knows of the members and the leader. It does no I/O.
 
+`Destination` says which nodes may answer. A scan for the leader first tries a follower (read_routing.py).
 A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. Every request
 tries the cluster that serves the ledger before the other site. retries.py decides what a failed attempt means.
 """
@@ -7,16 +8,39 @@ tries the cluster that serves the ledger before the other site. retries.py decid
 import logging
 import random
 from collections.abc import Callable, Container, Sequence
+from enum import Enum
 from typing import Final, Protocol
 
 from raftpay.client.arguments import parse_address
 from raftpay.client.connections.live_ledger import KnownClusters
 from raftpay.errors import Rejected
+from raftpay.protocol import Read, ReadRequest, Write
 
 logger = logging.getLogger("raftpay.client")
 
 # The most addresses that a client remembers, counting those it was given and those that nodes have named.
 ADDRESSES_MAX: Final = 16
+
+
+class Destination(Enum):
+    """Which nodes may answer a request."""
+
+    # Writes and linearizable reads.
+    LEADER = 1
+    # Any node of the live ledger.
+    ANY_NODE = 2
+    # A local read, which even a standby may answer.
+    ANY_CLUSTER = 3
+
+    @classmethod
+    def of_read(cls, read: Read) -> "Destination":
+        return cls.LEADER if read == "linearizable" else cls.ANY_CLUSTER if read == "local" else cls.ANY_NODE
+
+    @classmethod
+    def of_call(cls, operation: object, request: object, read: Read) -> "Destination":
+        if isinstance(operation, Write):
+            return cls.LEADER
+        return cls.of_read(read) if isinstance(request, ReadRequest) or read == "local" else cls.ANY_NODE
 
 
 class RoutedRequest(Protocol):
