@@ -14,37 +14,17 @@ from raftpay.storage.journal_salvage import EntryId, SalvagedJournal
 from raftpay.storage.journal_scrub import SegmentDamage, check_segment
 from raftpay.storage.segment import segment_name
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
-from tests.storage.damage import FIRST, segments_of
+from tests.storage.damage import segments_of
+from tests.storage.even_journal import (
+    OPERATIONS,
+    OPTIONS,
+    PAYLOAD,
+    RECORD_BYTES,
+    disk_with,
+    journal_of,
+    place_of,
+)
 from tests.storage.journal_model import TINY
-
-# Three of these records fill a segment exactly.
-PAYLOAD = b"p" * 472
-RECORD_BYTES = 512
-OPTIONS = replace(TINY, segment_bytes=2048)
-
-
-def append(journal, last_index):
-    for index in range(journal.last_index + 1, last_index + 1):
-        journal.append(index, 1, PAYLOAD)
-
-
-def journal_of(disk, *, synced=8, written=8):
-    journal = Journal.open(disk, OPTIONS)
-    append(journal, synced)
-    journal.sync()
-    append(journal, written)
-    return journal
-
-
-def place_of(index):
-    number, position = divmod(index - 1, 3)
-    return segment_name(number + 1), FIRST + position * RECORD_BYTES
-
-
-def disk_with(files):
-    disk = SimDisk()
-    disk.put_files(files)
-    return disk
 
 
 def test_sizes_add_up_across_segments():
@@ -86,16 +66,6 @@ def test_a_compaction_keeps_the_segments_of_the_next_and_of_the_last_synced_entr
 
 
 # ---- durability
-
-OPERATIONS = {
-    "append": lambda journal: append(journal, journal.last_index + 7),
-    "sync": lambda journal: journal.sync(),
-    "truncate": lambda journal: journal.truncate_from(5),
-    "compact": lambda journal: journal.compact_to(3),
-    "reset": lambda journal: journal.reset(20, 2),
-    "rewrite": lambda journal: journal.rewrite(5, [PAYLOAD]),
-    "record a ballot": lambda journal: journal.record_ballot(journal.ballot + 1),
-}
 
 
 @pytest.mark.parametrize("operation", ["create", *OPERATIONS])

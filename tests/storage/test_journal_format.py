@@ -1,15 +1,21 @@
 """Each check of a record, on bytes that pass all the others."""
 
 import struct
+from contextlib import suppress
 
 import pytest
 from crc32c import crc32c
 
+from raftpay.errors import CorruptionError
 from raftpay.storage.journal_format import (
     RECORD_MAGIC,
     SEGMENT_HEADER_BYTES,
+    SegmentHeader,
+    SuperblockSlot,
     decode_header,
     decode_payload,
+    decode_segment_header,
+    decode_superblock_slot,
     encode_record,
     find_headers,
     has_lost_sector,
@@ -62,3 +68,28 @@ def test_only_zeros_at_the_end_of_a_sector_or_of_the_range_show_a_torn_write():
         return (b"x" * place + bytes(8)).ljust(1536, b"x")
 
     assert [place for place in range(0, 1536, 4) if has_lost_sector(with_zeros_at(place), 512, 1104)] == [1016, 1096]
+
+
+def test_a_segment_header_that_is_cut_or_changed_anywhere_is_never_accepted():
+    header = SegmentHeader(cluster=7, number=2, first_index=5, previous_term=3)
+    data = header.encode().rstrip(b"\0")
+
+    assert decode_segment_header(data, "a segment", 7) == header
+    for place in range(len(data)):
+        with pytest.raises(CorruptionError, match="does not begin a segment" if place < 8 else "crc"):
+            decode_segment_header(data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :], "a segment", 7)
+        with suppress(CorruptionError):
+            assert decode_segment_header(data[:place], "a segment", 7) is None
+
+
+def test_a_slot_that_is_cut_or_changed_keeps_the_fields_of_the_releases_before_that_place():
+    fields = range(1, 11)
+    data = SuperblockSlot(*fields).encode()
+    # The field counts of three generations of the format, by where their crc ends.
+    counts = {len(data) - 32: 7, len(data) - 20: 8, len(data): 10}
+
+    for place in range(len(data) + 1):
+        count = max((count for end, count in counts.items() if end <= place), default=0)
+        expected = (1, SuperblockSlot(*fields[:count])) if count else None
+        assert decode_superblock_slot(data[:place]) == expected
+        assert decode_superblock_slot(data[:place] + bytes(byte ^ 1 for byte in data[place:])) == expected

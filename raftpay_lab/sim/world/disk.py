@@ -554,6 +554,7 @@ class SimPreallocation:
 
     def cancel(self) -> None:
         if self._file is not None:
+            self._file.close()
             self._disk.remove(self._file.name)
             self._file = None
 
