@@ -16,7 +16,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.replica.state_machine import COMMAND_VERSION, COMMAND_VERSION_MIN
+from raftpay.replica.state_machine import COMMAND_VERSION, COMMAND_VERSION_MIN, LedgerStateMachine
 from tests.ledger.recording import new_ledger, played, read
 
 VERSIONS = range(COMMAND_VERSION_MIN, COMMAND_VERSION + 1)
@@ -30,6 +30,18 @@ def test_recorded_commands_have_the_results_and_the_ledger_that_they_had(version
 
         for place, (step, recorded) in enumerate(zip(steps, run, strict=True)):
             assert step == recorded, f"version {version}, run {number}, command {place}"
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_python_rules_give_the_recorded_results_and_the_last_ledger_of_each_run(version, monkeypatch) -> None:
+    monkeypatch.setattr("raftpay.native.IS_COMPILED", False)
+    for run in read(version):
+        ledger = new_ledger()
+        machine = LedgerStateMachine(ledger)
+        for index, step in enumerate(run, 1):
+            assert [(one.timestamp, list(one.results)) for one in machine.apply(index, step.payload)] == step.results
+
+        assert ledger.state_digest().startswith(run[-1].digest.hex())
 
 
 @pytest.mark.parametrize("version", VERSIONS)

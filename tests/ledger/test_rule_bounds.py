@@ -19,7 +19,16 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
-from raftpay.ledger.types import COMMAND_VERSION, ID_LENGTH_MAX, LEGS_MAX, ReplaySteps, SetSetting, SpendId, Step
+from raftpay.ledger.types import (
+    AMOUNT_MAX,
+    COMMAND_VERSION,
+    ID_LENGTH_MAX,
+    LEGS_MAX,
+    ReplaySteps,
+    SetSetting,
+    SpendId,
+    Step,
+)
 from tests.ledger.card_payments import HOLD, R, on
 from tests.ledger.sealing_ledger import F, SealingLedger
 
@@ -139,3 +148,29 @@ def test_a_replayed_import_keeps_a_date_between_the_opening_of_its_accounts_and_
 
     assert replay(bank, Step(CreateTransfers([event]))) == R.CREATED
     assert bank.state.lookup_transfer("t").timestamp == opened_at + stored_ns
+
+
+@pytest.mark.parametrize(("debit", "credit", "side"), [("bank", "ann", "DEBITS"), ("ann", "shop", "CREDITS")])
+@pytest.mark.parametrize(
+    ("pending", "posted", "flags", "result"),
+    [
+        (1, AMOUNT_MAX - 2, 0, "CREATED"),
+        (0, AMOUNT_MAX, 0, "OVERFLOWS_{}_POSTED"),
+        (1, AMOUNT_MAX - 1, 0, "OVERFLOWS_{}"),
+        (AMOUNT_MAX, 0, 0, "OVERFLOWS_{}"),
+        (AMOUNT_MAX, 0, F.PENDING, "OVERFLOWS_{}_PENDING"),
+        (AMOUNT_MAX - 1, 1, F.PENDING, "OVERFLOWS_{}"),
+    ],
+)
+def test_which_balance_one_more_unit_overflows(both_ways, bank, debit, credit, side, pending, posted, flags, result):
+    bank.pay(Transfer("h", "bank", "shop", pending, flags=F.PENDING), Transfer("p", "bank", "shop", posted))
+
+    assert bank.pay(Transfer("t", debit, credit, 1, flags=flags)) == [result.format(side).lower()]
+
+
+@pytest.mark.parametrize("timeout_s", [0, 1])
+def test_a_first_deadline_does_not_make_a_hold_grow(both_ways, bank, timeout_s):
+    bank.pay(replace(HOLD, timeout_s=0))
+    bank.send(Operate(OperatorAction.FREEZE, "ann"))
+
+    assert bank.pay(on("h", "adjust", F.ADJUST, timeout_s=timeout_s)) == ["created"]
