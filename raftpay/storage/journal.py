@@ -447,7 +447,7 @@ class Journal:
         # Keep the segment with the last synced entry. Otherwise a power failure could leave no segment at all.
         last = min(index, self.synced_index - 1)
         kept = 0
-        while kept < len(self._segments) - 1 and self._segments[kept].last_index <= last:
+        while self._segments[kept].last_index <= last:
             kept += 1
         if kept == 0:
             return

@@ -165,7 +165,7 @@ class MemberChanges:
 
     def tick(self) -> None:
         """Propose an automatic membership change if one is due."""
-        if not self._state.is_ready or self.is_under_way or not self._membership.members:
+        if not self._state.is_ready or self.is_under_way:
             return
         members = self._next()
         if members is not None:

@@ -133,11 +133,8 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self.reached: set[str] = set()
         self._may_campaign = False
         self._sent = _Sent(self)
-        others = [self._node(name) for name in sorted(options.peers) if name != options.name]
         conf = _configuration(options, log, on_role)
-        self._call(
-            partial(super().__init__, nodeClass=Node, transport=self._sent), self._node(options.name), others, conf
-        )
+        self._call(partial(super().__init__, nodeClass=Node, transport=self._sent), self._node(options.name), [], conf)
         # Turn off socket polling. PySyncObj owns no sockets here, and the system call would be a third of each tick.
         self._poller = _NoPoller()
 

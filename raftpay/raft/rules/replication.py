@@ -321,7 +321,6 @@ class FollowerLog:
             prev_term = journal.term_at(head)
         if not matches_previous_entry(journal, prev, prev_term):
             return AppendReply(self._state.term, False, retry_after(journal, prev, commit_index), prev)
-        self.verify(prev)
         appended = append_entries(self._log, entries, prev, self._events)
         self.verify(appended)
         is_whole = appended == prev + len(entries)
