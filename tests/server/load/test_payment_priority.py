@@ -187,3 +187,14 @@ def test_a_caller_who_logs_in_on_a_resting_connection_does_not_inherit_the_rest(
     connection.caller = MODEST
 
     assert node.priority.rest_s(connection) == 0
+
+
+@pytest.mark.parametrize(("step_s", "pauses"), [(SLICE_S, False), (0.9 * COSTLY_S, True)])
+def test_queries_pause_after_a_step_that_overran_its_slice_but_earns_no_rest(schedule, step_s, pauses):
+    node = Node(schedule, is_log_growing=True)
+    node.ask(GREEDY, 5, step_s)
+
+    node.wait(STEP_S)
+
+    gaps_s = [later - earlier for (_, earlier), (_, later) in pairwise(node.steps)]
+    assert [gap_s > step_s + SLICE_S for gap_s in gaps_s] == [pauses] * 4
