@@ -8,7 +8,7 @@ import pytest
 from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.retries import GiveUp, RetryState, is_final, leaves_no_trace
 from raftpay.errors import NotCommitted, OutcomeUnknown
-from raftpay.protocol import RetryKind
+from raftpay.protocol import RetryKind, Welcome
 from raftpay.wire.rpc import LACKS_HISTORY, RpcError
 
 ADDRESSES = [f"127.0.0.1:{port}" for port in (7201, 7202, 7203)]
@@ -174,3 +174,33 @@ def test_a_success_shows_the_leader_only_if_the_request_looked_for_it(destinatio
     assert (request.router.leader == request.address) == (destination is Destination.LEADER and not pinned)
     assert not request.router.pinned
     assert not request.try_abandon()
+
+
+@pytest.mark.parametrize(
+    ("failure", "pauses_s"),
+    [
+        ("overloaded", [0.05, 0.1, 0.2, 0.4, 0.8, 1, 1]),
+        ("lacks_history", [0.05, 0.1, 0.2, 0.4, 0.8, 1, 1]),
+        ("unavailable", [0.01, 0.02, 0.04, 0.08, *[0.1] * 6, 0.3]),
+    ],
+)
+def test_the_longest_pauses_of_a_read_that_needs_no_leader_while_another_request_seeks_one(failure, pauses_s):
+    request = request_of(RetryKind.QUERY, Destination.ANY_NODE)
+    request.router.rng.uniform = max
+    request.router.first_seeker(request_of(RetryKind.IDEMPOTENT))
+
+    found_s = [pause_s for _ in range(3 * len(pauses_s)) if (pause_s := fail(request, failure).pause_s)]
+
+    assert found_s[: len(pauses_s)] == pauses_s
+
+
+@pytest.mark.parametrize(("has_standing", "is_named"), list(product([False, True], repeat=2)))
+@pytest.mark.parametrize("faster", ["", "packed_changes", "balance_with_currency"])
+def test_a_faster_method_goes_only_to_a_node_that_knows_it(faster, has_standing, is_named):
+    request = request_of(RetryKind.QUERY)
+    request.faster_method = faster
+    is_known = {"": False, "packed_changes": has_standing, "balance_with_currency": is_named}[faster]
+
+    chosen = request.method_for(Welcome(standing="live" * has_standing, methods=(faster,) * is_named))
+
+    assert chosen == request.chosen_method == (faster if is_known else request.method)
