@@ -157,14 +157,14 @@ def lose_nodes(crowd: Crowd) -> None:
     crowd.report_memory("these")
 
 
-def write_config(folder: Path, nodes: int, settings: str = "") -> None:
+def write_config(folder: Path, nodes: int, settings: str = "", *, cluster_id: str = "crowd") -> None:
     """Write a cluster file that earlier releases can read too."""
     folder.mkdir()
-    (folder / "cluster.toml").write_text(render_local(cluster_id="crowd", ports=free_pairs(nodes)) + settings)
+    (folder / "cluster.toml").write_text(render_local(cluster_id=cluster_id, ports=free_pairs(nodes)) + settings)
 
 
-def restore(folder: Path, target: Path, environment: dict[str, str]) -> None:
-    command = [sys.executable, "-m", "raftpay_cli", "restore", "--from", target.as_uri()]
+def restore(folder: Path, target: Path, environment: dict[str, str], *options: str) -> None:
+    command = [sys.executable, "-m", "raftpay_cli", "restore", "--from", target.as_uri(), *options]
     began_s = time.monotonic()
     environment = os.environ | environment | {"TMPDIR": str(folder)}
     child = subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.DEVNULL)

@@ -22,6 +22,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from bench.cluster import loaded_cluster, processor_s
+from bench.crowd import restore, running, write_config
 from bench.history_load import ACCOUNTS, DEADLINE_S, KINDS, Batch, Payments, client_of, pay
 from bench.memory_limit import in_page_cache, leave_page_cache, limited
 from bench.usage import memory_of
@@ -276,6 +277,21 @@ def refill(old: Ledger, name: str) -> None:
     )
 
 
+def restore_lazily(ledger: Ledger) -> None:
+    """Restore a copy on three nodes, and make a payment whose id is unlike those of the history."""
+    parent = ledger.cluster.config_path.parents[1]
+    folder = parent / "restored"
+    ledger.settle()
+    write_config(folder, 3, cluster_id=ledger.cluster.config.cluster_id)
+    began_s = time.perf_counter()
+    restore(folder, parent / "target", {}, "--lazy", "--copy")
+    with running(LocalCluster(folder), ACCOUNTS) as copy:
+        copy.client.open_books()
+        assert copy.client.create_transfer(Transfer("first", account_id(0), account_id(1), 1))
+        seconds = time.perf_counter() - began_s
+    say(f"a lazy restore of {ledger.payments.count:,} transfers takes its first payment after {seconds:.1f} s")
+
+
 def compare_rates(old: Ledger, young: Ledger, kind: str, count: int) -> None:
     turns = [(young.turn(kind), old.turn(kind)) for _ in range(max(1, round(count / TURN)))]
     (first_s, first_used_s), (last_s, last_used_s) = (
@@ -388,10 +404,16 @@ def main() -> int:
     if arguments.refill_from:
         compare_refills(kinds, (arguments.refill_from, total))
         return 0
+    with new_ledger() as young:
+        young.stop(absent := young.follower())
+        young.fill(kinds, min(MILLION, total // 10))
+        restore_lazily(young)
+        refill(young, absent)
     with new_ledger() as old:
         old.stop(absent := old.follower())
         grow(old, kinds, total)
         limit_bytes = max(memory_mb(old.cluster, "VmHWM")) * MILLION + LIMIT_ROOM_BYTES
+        restore_lazily(old)
         refill(old, absent)
         for kind in kinds:
             with new_ledger() as young:
