@@ -7,7 +7,7 @@ from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.rules.admin_actions import granted_at
 from raftpay.ledger.rules.permissions import TargetTransfer, is_in_prefix, may_target
 from raftpay.ledger.types import COMMAND_VERSION
-from tests.ledger.card_payments import on
+from tests.ledger.card_payments import HOLD, on
 from tests.ledger.sealing_ledger import F, SealingLedger
 
 CALLERS = [
@@ -91,3 +91,13 @@ def test_a_grant_rules_out_the_versions_that_would_misread_it(role, required_ver
     assert (tables.required_version, tables.uses_cards) == (required_version, uses_cards)
     assert ("access/withholds" in tables.settings.values) == needs_settings
     assert granted_at(tables.settings.values, "shop") == (bank.time if role else None)
+
+
+@pytest.mark.parametrize(("amount", "allowed"), [(49, "bank, ann, ann's phone, shop"), (51, "bank, ann, ann's phone")])
+def test_who_may_lower_or_raise_a_hold_that_ann_placed_for_the_shop(both_ways, amount, allowed):
+    def may_adjust(caller):
+        bank = SealingLedger(COMMAND_VERSION)
+        bank.send(*(AuditEvent("eve", "a grant", entry) for entry in CALLERS), CreateTransfers([HOLD], "ann"))
+        return bank.send(CreateTransfers([on("h", "adjust", F.ADJUST, amount)], caller)) == ["created"]
+
+    assert ", ".join(one.name for one in CALLERS if may_adjust(one.name)) == allowed

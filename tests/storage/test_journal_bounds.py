@@ -5,7 +5,7 @@ from itertools import combinations_with_replacement, count
 
 import pytest
 
-from raftpay.errors import StorageError
+from raftpay.errors import CorruptionError, StorageError
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import STEP_BYTES
 from raftpay.storage.journal import Journal
@@ -14,7 +14,7 @@ from raftpay.storage.journal_salvage import EntryId, SalvagedJournal
 from raftpay.storage.journal_scrub import SegmentDamage, check_segment
 from raftpay.storage.segment import segment_name
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
-from tests.storage.damage import segments_of
+from tests.storage.damage import overwrite, segments_of
 from tests.storage.even_journal import (
     OPERATIONS,
     OPTIONS,
@@ -198,3 +198,19 @@ def test_a_salvage_takes_only_an_entry_of_the_size_that_was_lost(index, part):
     assert salvaged.first_gap(EntryId(0, 0), 1) is None
     salvaged.write(EntryId(0, 0))
     assert Journal.open(disk_with(disk.synced_files()), OPTIONS).last_index == 8
+
+
+@pytest.mark.parametrize("synced", range(9))
+def test_a_start_notices_a_lost_end_exactly_if_it_had_a_synced_entry(synced):
+    disk = SimDisk()
+    journal_of(disk, synced=synced).close()
+    for index in range(8, 0, -1):
+        name, offset = place_of(index)
+        overwrite(disk, name, offset, bytes(RECORD_BYTES))
+        kept = disk_with({one: data for one, data in disk.files().items() if not one.endswith(".seg") or one <= name})
+
+        if index > synced:
+            assert Journal.open(kept, OPTIONS).last_index == index - 1
+        else:
+            with pytest.raises(CorruptionError, match=f"entries up to {synced} were synced"):
+                Journal.open(kept, OPTIONS)
