@@ -163,7 +163,8 @@ def write_config(folder: Path, nodes: int, settings: str = "", *, cluster_id: st
     (folder / "cluster.toml").write_text(render_local(cluster_id=cluster_id, ports=free_pairs(nodes)) + settings)
 
 
-def restore(folder: Path, target: Path, environment: dict[str, str], *options: str) -> None:
+def restore(folder: Path, target: Path, environment: dict[str, str], *options: str) -> str:
+    """Return what the command took. Its peak is never below that of this process."""
     command = [sys.executable, "-m", "raftpay_cli", "restore", "--from", target.as_uri(), *options]
     began_s = time.monotonic()
     environment = os.environ | environment | {"TMPDIR": str(folder)}
@@ -172,7 +173,7 @@ def restore(folder: Path, target: Path, environment: dict[str, str], *options: s
     child.returncode = os.waitstatus_to_exitcode(status)
     assert not child.returncode
     used = f"{usage.ru_utime + usage.ru_stime:.1f} s of processor time, peak {usage.ru_maxrss * 1024 / 1e6:,.0f} MB"
-    report("restore", f"{time.monotonic() - began_s:.1f} s, {used}")
+    return f"{time.monotonic() - began_s:.1f} s, {used}"
 
 
 def main() -> None:
@@ -198,7 +199,7 @@ def main() -> None:
             first.kill_all()
         began_s = time.monotonic()
         write_config(folder / "restored", arguments.nodes)
-        restore(folder / "restored", target, environment)
+        report("restore", restore(folder / "restored", target, environment))
         with running(LocalCluster(folder / "restored", environment=environment), arguments.accounts) as crowd:
             crowd.client.open_books()
             assert crowd.sample() == expected, "the restored ledger differs"
