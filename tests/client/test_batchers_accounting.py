@@ -28,8 +28,11 @@ def pay(client, number, deadline_s=0.05):
 
 @pytest.mark.parametrize("fate", FATES)
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed, caplog):
+def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed):
+    unhandled = []
+
     async def test(node, client):
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
         await pay(client, "first", 10)
         batcher = client._session.batchers["transfers"]
         node.usual = FATES[fate]
@@ -48,7 +51,7 @@ def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed, caplog):
         assert batcher._deadlines._timer is None
 
     run(test)
-    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
+    assert unhandled == []
 
 
 def test_a_node_is_told_the_shortest_deadline_of_a_shared_request():
