@@ -45,7 +45,7 @@ def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: M
         run_steps(publish(disk, name, encode_lookup(segment, manifest, files, is_row_major=is_row_major)))
         name = run_name(range(manifest.number, manifest.number + 1))
         run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
-        del segment
+        del segment  # Otherwise its memory is still in use when `give_back_memory` runs.
 
 
 class BackgroundDeriver:

@@ -1,4 +1,4 @@
-"""Every reason for which a leader hands over by itself. handover.py acts on them, on an order, and at a stop.
+"""Every reason for which a leader hands over by itself, in the table `REASONS`. handover.py acts on them.
 
 Each function returns the peers that would do better, or none if its reason does not apply. It changes nothing.
 """
