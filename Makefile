@@ -11,6 +11,11 @@ COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links
 LOCK = $(COMPILE) --universal --python-version 3.11 --generate-hashes --custom-compile-command 'make lock'
 # Python compiles a module when it is first imported, and most of those in the packages never are.
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
+# pip takes several times as long as uv to read the index. uv would ignore a mirror or a proxy that is set for pip.
+UV_INSTALL = ! $(BIN)/python -m pip config list | grep -Eq '\.(index-url|no-index|proxy)=' \
+	&& sed -n '/^uv==/,/via/p' requirements/dev.lock > .venv/uv.lock \
+	&& $(INSTALL) --only-binary uv --require-hashes -r .venv/uv.lock \
+	&& $(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python
 # More workers than cores (tests/conftest.py). Each takes neighbouring tests, which share clusters; one that is done takes from the others.
 SPREAD = --numprocesses auto --dist worksteal
 COMMON := demo compile test check format bench dist clean
@@ -29,7 +34,8 @@ export PYTHONDONTWRITEBYTECODE =
 	@# Making it again with another Python would mix the libraries of the two.
 	@$(BIN)/python -m pip --version > /dev/null 2>&1 || $(PYTHON) -m venv .venv
 	@echo '[2/3] Installing the packages of requirements/run.lock.'
-	@$(INSTALL) --require-hashes -r requirements/run.lock
+	@($(UV_INSTALL) --require-hashes -r requirements/run.lock) 2> .venv/uv.log \
+		|| $(INSTALL) --require-hashes -r requirements/run.lock
 	@echo '[3/3] Installing raftpay.'
 	@HATCH_BUILD_NO_HOOKS=true $(INSTALL) --no-deps --no-build-isolation -e .
 	@touch $@
