@@ -71,7 +71,7 @@ MUTANTS: Final = (
         "an fsync that began before a cut counts for what was appended after it",
         (Unwritten(SyncJob, "index", within=Journal.truncate_from),),
         faults=("exile", "slow"),
-        first=20,
+        first=70,
     ),
     Mutant(
         "write-again",

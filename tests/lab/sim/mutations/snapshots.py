@@ -63,7 +63,7 @@ MUTANTS: Final = (
         "S21",
         "a leader is silent towards a follower that needs a snapshot",
         (Around(Replication.probe_for, ask_only_within_the_log),),
-        first=26,
+        first=91,
     ),
     Mutant(
         "offer",
