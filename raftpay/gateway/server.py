@@ -90,10 +90,12 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
     connections_max = min(limits.connections_max, raise_file_limit() // 2)
     loop = asyncio.get_running_loop()
     tasks: dict[HttpConnection, asyncio.Task[None]] = {}
+    # A TLS handshake can outlast the shutdown. Its requests would find the gateway's clients closed.
+    has_ended = False
 
     def connect() -> asyncio.Protocol:
         """Accept a connection. At the limit, a gateway with tokens evicts another one, and one without refuses."""
-        if not gateway.has_tokens and len(gateway.connections) >= connections_max:
+        if has_ended or (not gateway.has_tokens and len(gateway.connections) >= connections_max):
             return _Refusal()
         return HttpConnection(
             gateway.answer, gateway.connections, tasks, connections_max=connections_max, idle_s_max=limits.idle_s_max
@@ -113,6 +115,7 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
         began_s = loop.time()
         while tasks and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - is_busy has no event
             await asyncio.sleep(0.01)
+        has_ended = True
         if answering := [task for connection, task in tasks.items() if not connection.is_idle]:
             await asyncio.wait(answering, timeout=2 * _LAST_CALL_S)
         await cancel_and_wait(*tasks.values())

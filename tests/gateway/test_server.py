@@ -1,9 +1,11 @@
 """`raftpay serve` as real processes."""
 
+import asyncio
 import contextlib
 import os
 import signal
 import socket
+import ssl
 import time
 from http.client import HTTPResponse
 from pathlib import Path
@@ -12,7 +14,7 @@ import pytest
 
 from raftpay.gateway import server
 from raftpay.gateway.certificate import HttpsCertificate
-from raftpay.gateway.gateway import GatewayOptions
+from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.local.ports import free_ports
 from raftpay.wire import tls_watch
 from tests.conftest import own_cluster
@@ -140,6 +142,34 @@ def test_https_serves_its_own_origin_and_closes_a_connection_whose_handshake_is_
 
             finished.request("GET", "/healthz", headers={"Origin": web.url})
             assert finished.getresponse().read() == b"ok\n"
+
+
+def test_a_caller_whose_handshake_outlasts_the_shutdown_gets_no_refusal_of_its_request(cluster, tmp_path):
+    context, options = certify(tmp_path), GatewayOptions(cluster.addresses)
+    gateway = Gateway(options, certificate=HttpsCertificate(tmp_path / "crt", tmp_path / "key"))
+    listener = server.listen("127.0.0.1", 0, options, has_https=True)
+
+    def put(connection):
+        body = b'{"currency": "EUR"}'
+        with (
+            contextlib.suppress(ConnectionError, ssl.SSLEOFError),
+            context.wrap_socket(connection, server_hostname="127.0.0.1") as secured,
+        ):
+            secured.sendall(
+                b"PUT /v1/accounts/at-shutdown HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+                b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+            )
+            return secured.recv(4096)
+        return b""
+
+    async def scenario():
+        async with server.serving(gateway, listener, grace_s=5):
+            # Connections are accepted in order, so the reply to the second shows that the first is accepted.
+            late, prompt = (socket.create_connection(listener.getsockname(), timeout=60) for _ in range(2))
+            assert (await asyncio.to_thread(put, prompt)).startswith(b"HTTP/1.1 201")
+        assert await asyncio.to_thread(put, late) == b""
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.long
