@@ -59,5 +59,5 @@ class ServerRaftHost:
         return self._machine.synchronous_term > 0
 
     def request_release(self) -> None:
-        if self._tail is not None:
+        if self._tail is not None and self.needs_release():
             self._tail.ship()

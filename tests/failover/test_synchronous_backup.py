@@ -279,6 +279,22 @@ def test_only_an_admin_ends_the_mode(run_cluster: RunCluster, target: Path) -> N
     run_scenario(scenario)
 
 
+def test_a_leader_does_not_blame_the_target_after_the_mode_has_ended(run_cluster: RunCluster, target: Path, caplog):
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as cluster:
+            await paying(cluster, target)
+            await restart(cluster, synchronous=False)
+            client = await cluster.client(await live_leader(cluster))
+            await client.call("end_synchronous_backup")
+            caplog.clear()
+
+            for number in range(20):
+                assert await is_paid(client, f"after-{number}")
+            assert "payments wait for the backup target" not in caplog.text
+
+    run_scenario(scenario)
+
+
 def test_another_target_counts_only_once_an_operator_says_so(
     run_cluster: RunCluster, target: Path, tmp_path: Path
 ) -> None:
