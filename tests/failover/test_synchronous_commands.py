@@ -38,11 +38,12 @@ def test_a_switch_and_a_promotion_lose_nothing_until_an_admin_ends_the_mode(proc
         west.kill_all()
         assert "nothing is missing" in run(east, "standby promote")
         assert json.loads(run(east, "transfer a b 1.00 --id t2 --json"))["result"] == "exists"
-        assert "Payments resume" in run(east, "backup synchronous --target-lost --yes")
 
         east.stop()
         east.config_path.write_text(east.config_path.read_text().replace("synchronous = true\n", ""))
         east.start()
+        run(east, "transfer a b 1.00 --id after-restart")
+        assert "Payments resume" in run(east, "backup synchronous --target-lost --yes")
         assert "is asynchronous" in run(east, "backup synchronous --end --yes")
         run(east, "transfer a b 1.00 --id t3 --wait-for-backup")
         run(east, "transaction create --leg a b 1.00 --id t4 --wait-for-backup")
