@@ -28,6 +28,6 @@ MUTANTS: Final = (
         "order",
         "a client sends a part of a list again before the one before has its results",
         (ReadAs(SharedRequest, "turn", lambda shared: shared.turn and AtOnce(), within=Batcher._carry),),
-        first=112,
+        first=186,
     ),
 )
