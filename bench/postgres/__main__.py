@@ -7,8 +7,8 @@ The contestants take short turns, so that a drifting machine treats them alike:
   postgres              PostgreSQL without TLS, from pgbench with 64 connections and prepared statements
   …-large, …-before     raftpay with the history of --large (reads only), and with the code of --before
 
-`workers` is balances and transfers from 1 to 64 such processes. `steady` is their latency at 1,000 transfers a second,
-in one long turn. The other shapes are for the other contestants.
+`workers` is balances and transfers from 1 to 64 such processes. `steady` is their latency at --steady-rate, in one
+long turn. Keep that rate well below every contestant's capacity. The other shapes are for the other contestants.
 
 `payer` is one caller's transfers, alone and beside 64 readers of the last 20. `cards` is batches of holds and of their
 captures, against batches of ordinary transfers. `empty` is a route that does nothing. Only on request: `quiet_account`
@@ -70,7 +70,6 @@ GROUPS: Final = {
 }
 ON_REQUEST: Final = ("quiet_account",)
 CONTESTANTS: Final = ("workers", "workers-tls", "psycopg", "python", "python-tls", "http", "http-tls", "postgres")
-STEADY_RATE: Final = 1000
 # Servers that together use less than this share of a core have finished the work that a turn left them.
 QUIET_SHARE: Final = 0.15
 QUIET_EVERY_S: Final = 0.1
@@ -86,13 +85,12 @@ def wait_quiet(pids: Sequence[int], *, seconds_max: float) -> None:
             return
 
 
-def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figures) -> None:
-    """Let a contestant send a shape's requests for some seconds, and add the result to `figures`."""
+def take_turn(contestant: Contestant, shape: str, seconds: float, rate: int, figures: Figures) -> None:
+    """Let a contestant send a shape's requests, and add the result to `figures`. A rate of 0 means no limit."""
     if is_cold := shape.startswith(COLD):
         contestant.evict()
     begin_s = time.time() + contestant.warm_up_s
     with contextlib.ExitStack() as stack:
-        rate = STEADY_RATE if shape == "steady" else 0
         orders = [
             Order(request, callers, begin_s, begin_s + seconds, is_cold, rate) for request, callers in SHAPES[shape]
         ]
@@ -180,14 +178,14 @@ def run(given: argparse.Namespace) -> None:
                 for name, contestant in contestants.items()
                 if takes_part(name, contestant, shape)
             ]
-            seconds = given.steady_seconds if group == "steady" else given.seconds
+            seconds, rate = (given.steady_seconds, given.steady_rate) if group == "steady" else (given.seconds, 0)
             has_reads = group == "payer" or (group in REQUESTS and REQUESTS[group].is_read)
             for number in range(1 if group == "steady" else given.rounds):
                 for deployment in deployments if has_reads else ():
                     deployment.read_index()
                 # Cold turns come last, because they undo `read_index`.
                 for shape, name in sorted(keys[:: -1 if number % 2 else 1], key=lambda key: key[0].startswith(COLD)):
-                    take_turn(contestants[name], shape, seconds, found.setdefault((shape, name), Figures()))
+                    take_turn(contestants[name], shape, seconds, rate, found.setdefault((shape, name), Figures()))
             for key in keys:
                 report.print_figures(key, found[key])
     report.print_ratios(found)
@@ -205,6 +203,7 @@ def main() -> None:
     parser.add_argument("--before", type=Path, metavar="PATH", help="also run the compiled source of another release")
     parser.add_argument("--seconds", type=float, default=1.0, help="of a turn (1)")
     parser.add_argument("--steady-seconds", type=float, default=60.0, help="of the turn at a steady rate (60)")
+    parser.add_argument("--steady-rate", type=int, default=1000, help="transfers a second in that turn (1,000)")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each contestant with each shape (3)")
     parser.add_argument("--folder", type=Path, default=Path("/var/tmp"), help="on the disk to use (/var/tmp)")
     given = parser.parse_args()
@@ -212,11 +211,9 @@ def main() -> None:
     for chosen, known in ((given.shapes, GROUPS), (given.only, CONTESTANTS)):
         if unknown := sorted(set(chosen) - set(known)):
             parser.error(f"found {', '.join(unknown)}, expected some of {', '.join(known)}")
-    if (
-        given.accounts < 2
-        or min(given.transfers, given.rounds, given.seconds, given.steady_seconds, given.large or 1) <= 0
-    ):
-        parser.error("expected at least two accounts, and sizes, seconds and rounds above 0")
+    amounts = (given.transfers, given.rounds, given.seconds, given.steady_seconds, given.steady_rate, given.large or 1)
+    if given.accounts < 2 or min(amounts) <= 0:
+        parser.error("expected at least two accounts, and sizes, seconds, rounds and a rate above 0")
     if given.before and not (given.before / "raftpay").is_dir():
         parser.error(f"--before: {given.before} has no folder raftpay, expected the source of another release")
     # SIGTERM must end the servers too, as Ctrl-C does.
