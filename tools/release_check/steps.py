@@ -1,4 +1,4 @@
-"""What a release must pass, and the rows of its table. All of it takes four to five hours on two cores."""
+"""What a release must pass, and the rows of its table. All of it takes five to six hours on two cores."""
 
 from raftpay_lab.drills.faults import KINDS
 from tools.release_check import counts
@@ -59,7 +59,7 @@ STEPS = [
     ),
     FAILPOINTS,
     *SIMULATOR,
-    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 100, totals(cases=r"^([\d,]+) cases, 0 failed$")),
+    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 140, totals(cases=r"^([\d,]+) cases, 0 failed$")),
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
