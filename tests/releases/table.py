@@ -76,6 +76,7 @@ RELEASES: Final = (
     Release("cfcc2a0", hold="0.5.0", command_version=6),
     Release("c3bd211", hold="0.6.0", command_version=6),
     Release("4015953", hold="0.7.0", command_version=6),
+    Release("cbb8d40", hold="0.8.0", command_version=6),
 )
 
 

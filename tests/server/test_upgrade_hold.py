@@ -20,7 +20,7 @@ def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_perm
         run_scenario(lambda: Node.start(make_config(), "n1"))
 
 
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", __version__])
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0", __version__])
 def test_a_hold_at_a_release_with_the_present_format_holds_nothing_back(run_cluster, monkeypatch, release) -> None:
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", release)
 
