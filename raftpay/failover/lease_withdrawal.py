@@ -4,7 +4,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.backup.catalog import STATES
-from raftpay.backup.environment import REAL_ENVIRONMENT
+from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import StorageError
@@ -16,18 +16,18 @@ from raftpay.storage.marker_files import LEASED_TARGETS_NAME, forget_leased_targ
 _WITHDRAW_INTERVAL_S: Final = 5.0
 
 
-def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
+def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: BackupEnvironment) -> StoreWorker:
     """Withdraw this cluster's lease from a backup target that the cluster file no longer names.
 
     The cluster no longer writes to that target or polls it. A standby that follows it would promote itself unnoticed,
     and both clusters would take payments. To prevent that, the node records `lease-0` ("no lease") there, and retries
     until the target answers. Returns the worker that does this, which must be stopped with the node.
     """
-    worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
+    worker = StoreWorker(replica, environment.threads)
     is_done = False
 
     def withdraw() -> None:
-        store = REAL_ENVIRONMENT.open_store(url)
+        store = environment.open_store(url)
         if not store.list(STATES, limit=1):
             raise StorageError(f"{url} has no backup. Is it mounted?")
         succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftpay.backup.environment import REAL_ENVIRONMENT
+from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
@@ -62,7 +62,8 @@ class NodeRejoin:
     `config` is the cluster file as it was read, and must have a [backup] or [standby] section.
     """
 
-    def __init__(self, replica: Replica, config: ClusterConfig, name: str) -> None:
+    def __init__(self, replica: Replica, config: ClusterConfig, name: str, environment: BackupEnvironment) -> None:
+        self._environment = environment
         self._raft = replica.raft
         self._machine = replica.machine
         self._config = config
@@ -71,7 +72,7 @@ class NodeRejoin:
         self._source = self._target if config.standby is None else config.standby.source
         self._disk = RealDisk(self._node.data)
         self._swap = DirectorySwap(self._node.data)
-        self._worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
+        self._worker = StoreWorker(replica, environment.threads)
         self._running: tuple[Rejoin, asyncio.Task[RejoinState | Exception]] | None = None
         self._has_changed = False
         # The key file with which the waiting data was restored, for a last step that comes without one.
@@ -124,7 +125,7 @@ class NodeRejoin:
 
     def _step(self, asked: Rejoin) -> RejoinState:
         own = self._raft.bootstrap_id
-        live = self._live(open_backups(self._source, None))
+        live = self._live(open_backups(self._source, None, self._environment))
         is_standby = self._machine.epoch.origin_id == live.bootstrap_id
         is_following = is_standby and self._has_source()
         if asked.step != "look" and asked.live != live.bootstrap_id:
@@ -163,7 +164,7 @@ class NodeRejoin:
             known = backups.history(cluster_id, is_whole=False).bootstrap_id
         elif epoch.is_open:
             known = (
-                SuccessorRecord(REAL_ENVIRONMENT.open_store(self._target), cluster_id, own).successor()
+                SuccessorRecord(self._environment.open_store(self._target), cluster_id, own).successor()
                 if self._target
                 else 0
             )
@@ -190,7 +191,7 @@ class NodeRejoin:
         if name not in members:
             raise Rejected(f"members: found {', '.join(members)}, expected {name} among them")
         key = asked.identity or self._noted_key(self._disk)
-        backups = BackupRepository(REAL_ENVIRONMENT.open_store(self._source), self._checked_keys(key))
+        backups = BackupRepository(self._environment.open_store(self._source), self._checked_keys(key))
         with closing(DataDirectory.open_empty(self._swap.begin())) as draft:
             history = backups.history(cluster_id, asked.live, is_whole=False)
             if history.cut_off:

@@ -260,7 +260,7 @@ class Node:
         for url in record_leased_target(self.replica.disk, backup.target if backup and backup.lease_s else ""):
             from raftpay.failover.lease_withdrawal import withdraw_lease  # noqa: PLC0415 - slow to load
 
-            self._leaving.append(withdraw_lease(self.replica, self.config.cluster_id, url))
+            self._leaving.append(withdraw_lease(self.replica, self.config.cluster_id, url, REAL_ENVIRONMENT))
 
     def _log_start(self) -> None:
         journal = self.replica.journal
@@ -356,7 +356,7 @@ def _make_rejoin(replica: Replica, config: ClusterConfig, name: str) -> "NodeRej
         return None
     from raftpay.failover import rejoin  # noqa: PLC0415 - slow to load
 
-    return rejoin.NodeRejoin(replica, config, name)
+    return rejoin.NodeRejoin(replica, config, name, REAL_ENVIRONMENT)
 
 
 def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOptions:

@@ -60,6 +60,17 @@ def test_a_change_that_loses_the_race_sees_the_winner(record):
     assert record.change(changed) == DECIDED
 
 
+def test_a_decision_that_a_listing_leaves_out_is_still_seen(record, monkeypatch):
+    assert record.try_follow(1, DECIDED)
+    monkeypatch.setattr(FolderStore, "list", lambda *_: {})
+
+    assert record.cancel("raftpay restore") == DECIDED
+
+
+def test_a_decision_that_is_sent_twice_is_known_to_be_stored(record):
+    assert [record.try_follow(1, state) for state in (DECIDED, DECIDED, ARMED)] == [True, True, False]
+
+
 def test_a_change_gives_up_if_it_loses_every_race(record):
     def changed(old):
         record.try_follow(record.read()[0], ARMED)

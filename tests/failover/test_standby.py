@@ -57,47 +57,6 @@ def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> 
     run_scenario(scenario)
 
 
-def test_a_promoted_standby_has_the_last_block_though_it_begins_with_an_entry_of_the_one_before(
-    both: Both, target: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Two nodes have shipped, and the second one had looked before the first one was done."""
-    monkeypatch.setattr(following, "_CLOSING_S_MAX", 0.1)
-    backups = BackupRepository(FolderStore(target))
-
-    async def scenario() -> None:
-        async with both() as (old, client, standby):
-            leader, successor = await old.leader(), await standby.leader()
-            await until(lambda: successor.replica.machine.epoch.index >= leader.raft.applied_index)
-            stop_shipping(old)
-            first = leader.raft.applied_index + 1
-            await pay(client, "t1", "t2", "t3")
-            entries = leader.replica.journal.entries(first, leader.raft.applied_index, bytes_max=1 << 20)
-            backups.put_entries("test", leader.raft.bootstrap_id, entries[:1])
-            await until(lambda: has(successor, "t1"))
-            backups.put_entries("test", leader.raft.bootstrap_id, entries)
-
-            await take_over(await standby.client(successor), accepts_loss=True)
-
-            assert has(successor, "t2", "t3")
-
-    run_scenario(scenario)
-
-
-def test_whoever_leads_a_standby_reports_that_nothing_is_backed_up(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with both() as (old, _, standby):
-            stop_shipping(old)
-            first = await standby.leader()
-            await until(lambda: first.service.reporter.following().time)
-            await standby.close_node(first)
-            second = await standby.leader()
-            monkeypatch.setattr(following, "_SILENCE_S_MAX", 0.0)
-
-            await until(lambda: "nothing has been backed up" in second.service.reporter.following().problem)
-
-    run_scenario(scenario)
-
-
 def test_a_ledger_that_is_opened_without_the_cluster_that_it_followed_ends_with_its_last_payment(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (_, client, standby):
@@ -203,26 +162,6 @@ def test_only_a_confirmed_leader_says_whether_the_ledger_is_open(both: Both) -> 
     run_scenario(scenario)
 
 
-def test_after_an_election_a_standby_knows_that_it_was_told_to_take_over(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, _, standby):
-            first = await standby.leader()
-            await until(lambda: first.service.reporter.following().time)
-            leader = await old.leader()
-            assert leader.fence is not None
-            await leader.fence.stop()  # it does not close its ledger
-            assert (await (await standby.client(first)).refusal("take_over"))[0] == "unknown"
-            await standby.close_node(first)
-
-            second = await standby.leader()
-            assert second.standby_follower is not None
-            second.standby_follower._problem = "the backup is out of reach"
-
-            assert (await (await standby.client(second)).refusal("take_over"))[0] == "unknown"
-
-    run_scenario(scenario)
-
-
 def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, standby):
@@ -316,24 +255,6 @@ def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both
 
             assert (await client.refusal("take_over"))[0] == "invalid"
             assert successor.service.reporter.following() is None
-
-    run_scenario(scenario)
-
-
-def test_a_standby_that_cannot_read_on_does_not_end_the_cluster_that_it_follows(
-    both: Both, target: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def scenario() -> None:
-        async with both() as (_, client, standby):
-            successor = await standby.leader()
-            monkeypatch.setattr(following, "is_known", lambda *_: False)
-            await pay(client, "t1")
-            await until(lambda: successor.service.reporter.following().problem)
-
-            code, message = await (await standby.client(successor)).refusal("take_over", True)
-
-            assert (code, "upgrade all nodes of this standby" in message) == ("unavailable", True)
-            assert BackupRepository(FolderStore(target)).history("test").successor == 0
 
     run_scenario(scenario)
 

@@ -1,0 +1,318 @@
+"""Each condition for a standby to promote itself, with the real timers on a simulated clock."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.backup.keys import BackupKeys, make_key_files
+from raftpay.backup.stores.bucket import END_MARKER
+from raftpay.backup.stores.store import part_name
+from raftpay.backup.takeover_records import TrustRecord
+from raftpay.config import StandbyConfig
+from raftpay.errors import ClockError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.failover.auto_promotion import ArmingRecord, ArmingState, AutoPromoter
+from raftpay.failover.standby import StandbyFollower
+from raftpay.ledger import Account, CreateAccounts
+from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay.protocol import ArmStandby
+from raftpay.replica.automatic_steps import pause_event
+from raftpay.replica.epochs import Epoch
+from raftpay_lab.sim.world.object_store import StoreCondition
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, node, unavailable
+from tests.tables import expecting, nothing, table
+
+__all__ = ["node"]
+
+SILENCE_S = 6
+ARMED = ArmingState(standby=OWN, origin=OLD, silence_s=SILENCE_S, by="alice")
+
+
+class Standby:
+    """Follows a primary that has a lease of two seconds, and has just gone silent."""
+
+    def __init__(self, node, *, is_synchronous=True, has_account=True, key=None):
+        self.node = node
+        node.restore(lineage=0)
+        node.put_log(OLD, 1, 10)
+        node.record(OLD).watch(2)
+        if is_synchronous:
+            node.begin_synchronous_backup()
+            node.record(OLD).mark_synchronous(2, URL)
+        if has_account:
+            node.apply(CreateAccounts([Account("alice", "EUR")]))
+        follower = StandbyFollower(node, CLUSTER, StandbyConfig(URL, key), node.environment)
+        self.promoter = AutoPromoter(node, CLUSTER, follower, node.environment)
+        # For each opening: whether it admits payments, and whether nothing was lost.
+        self.openings = []
+        follower.start()
+        self.promoter.start(self._open)
+
+    def _open(self, _evidence, admits, is_complete):
+        self.openings.append((admits, is_complete))
+        self.node.change_epoch(is_open=True)
+
+    def arm(self, silence_s=SILENCE_S, admits=False):
+        self.node.result_of(self.promoter.arm(ArmStandby(silence_s, admits), "alice"))
+
+    def decides_within(self, seconds):
+        self.node.run_s(seconds)
+        return bool(arming(self.node).evidence)
+
+
+def record(node):
+    return ArmingRecord(node.backups.store, CLUSTER)
+
+
+def arming(node):
+    return record(node).read()[1]
+
+
+def pause(node, seconds=3600):
+    record(node).change(lambda old: replace(old, paused_until_ns=node.clock_ns() + seconds * 10**9))
+
+
+def pause_without_a_clock(node):
+    def disagree():
+        raise ClockError("the clocks disagree")
+
+    pause(node, 1)
+    node.raft.time_ns = disagree
+
+
+def fill_target(node):
+    node.route.cuts["n1"] = StoreCondition.FULL
+
+
+def log_entry(node):
+    node.put_log(OLD, 11, 11)
+
+
+def disconnect(node, **fields):
+    vars(node.raft.others["n3"]).update(fields, is_connected=False)
+
+
+def trust(node, primary, own):
+    TrustRecord(node.backups.store, CLUSTER, OLD).note(primary * 64)
+    node.raft.options.tls = SimpleNamespace(cas_fingerprint=own * 64)
+
+
+def failing(start):
+    return lambda node: node.before.update({start: unavailable})
+
+
+def unready(node):
+    node.raft.is_ready = False
+
+
+@table(
+    "is_synchronous, change, silence_s",
+    {
+        "as armed": (True, nothing, SILENCE_S),
+        "twice the longest lease": (True, lambda node: node.record(OLD).watch(5), 10),
+        "longer once the backup is not synchronous": (False, nothing, 20),
+        "a learner is down": (True, lambda node: disconnect(node, is_voter=False), SILENCE_S),
+        "the same CAs": (True, lambda node: trust(node, "1", "1"), SILENCE_S),
+        "no right to delete": (True, failing("delete"), SILENCE_S),
+    },
+)
+def test_a_standby_decides_after_the_silence_and_opens_after_the_lease(node, is_synchronous, change, silence_s):
+    standby = Standby(node, is_synchronous=is_synchronous)
+    record(node).try_follow(0, ARMED)
+    change(node)
+
+    assert not standby.decides_within(silence_s)
+    assert f"parts/{END_MARKER}" in node.objects
+    assert standby.decides_within(1.9)
+    assert (standby.promoter.info.state, standby.openings) == ("promoting", [])
+    node.run_s(6)
+    assert standby.openings == [(False, is_synchronous)]
+
+
+@table(
+    "change, reason",
+    {
+        "a recovery has begun": (lambda node: record(node).cancel("raftpay restore"), "has disarmed it"),
+        "a leader had no lease": (lambda node: node.record(OLD).watch(0), "without a lease"),
+        "no lease is recorded": (lambda node: node.objects.pop("end-pay-1-a/lease-2"), "without a lease"),
+        "the log has a gap": (lambda node: node.put_log(OLD, 12, 12), "is not in the backup"),
+        "a rival has taken over": (lambda node: node.record(OLD).claim(RIVAL), "has replaced"),
+        "other CAs": (lambda node: trust(node, "1", "2"), "other CAs"),
+        "a voter is down": (disconnect, "start n3"),
+        "a pause in the target": (pause, "paused"),
+        "a pause in the log": (lambda node: node.apply(pause_event(node, 60, by="bob", reason="")), "paused"),
+        "nobody can tell whether a pause is over": (pause_without_a_clock, "paused"),
+        "the target is read-only": (failing("put parts"), "cannot use the backup target"),
+        "the target is full": (fill_target, "free some space"),
+    },
+)
+def test_what_holds_a_promotion_back(node, change, reason):
+    standby = Standby(node)
+    standby.arm()
+    change(node)
+
+    assert not standby.decides_within(SILENCE_S + 4)
+    assert reason in standby.promoter.info.held_back
+    assert standby.promoter.info.state == ("paused" if reason == "paused" else "armed")
+
+
+def test_a_ledger_without_accounts_is_silent_although_it_is_alive(node):
+    standby = Standby(node, is_synchronous=False, has_account=False)
+    standby.arm(20)
+
+    assert not standby.decides_within(23)
+
+
+@table(
+    "stored, change",
+    {
+        "another standby is armed": (replace(ARMED, standby=RIVAL), nothing),
+        "another standby has decided": (replace(ARMED, standby=RIVAL, evidence="silent"), nothing),
+        "this leader is not ready": (replace(ARMED, evidence="silent"), unready),
+        "this is a test copy": (ARMED, lambda node: node.change_epoch(is_copy=True)),
+    },
+)
+def test_only_the_ready_leader_of_the_armed_standby_acts(node, stored, change):
+    standby = Standby(node)
+    record(node).try_follow(0, stored)
+    node.route.changes.clear()
+    change(node)
+
+    node.run_s(12)
+
+    assert (node.route.changes, standby.openings, standby.promoter.info) == ([], [], None)
+
+
+@table(
+    "event",
+    {
+        "a log entry": log_entry,
+        "a probe of the primary": lambda node: node.objects.update({part_name(node.clock_ns(), "a"): b""}),
+        "a short pause": lambda node: pause(node, 1),
+        "a new arming": lambda node: record(node).try_follow(1, ARMED),
+        "a failed write": failing("put parts"),
+        "a failed listing": failing("pages log-"),
+        "a moment without leadership": unready,
+    },
+)
+def test_what_restarts_the_silence(node, event):
+    standby = Standby(node)
+    standby.arm()
+    node.run_s(2.5)
+
+    event(node)
+    node.run_s(1)
+    node.before.clear()
+    node.raft.is_ready = True
+
+    assert not standby.decides_within(SILENCE_S - 0.5)
+    assert standby.decides_within(3)
+
+
+@pytest.mark.parametrize(("full_from_s", "full_until_s"), [(0, 5.5), (5.5, 8.5)])
+def test_a_whole_silence_must_follow_the_first_proof_that_a_full_target_has_room(node, full_from_s, full_until_s):
+    standby = Standby(node)
+    standby.arm()
+    node.run_s(full_from_s)
+    fill_target(node)
+    node.run_s(full_until_s - full_from_s)
+    assert "free some space" in standby.promoter.info.held_back
+    node.route.cuts.clear()
+
+    assert not standby.decides_within(SILENCE_S + 3)
+    assert standby.decides_within(5)
+
+
+@pytest.mark.parametrize("event", [log_entry, pause, disconnect, unready])
+def test_what_happens_during_the_last_test_of_the_target_prevents_the_decision(node, event):
+    standby = Standby(node)
+    standby.arm()
+
+    def during_upload():
+        if standby.promoter.info.silent_s >= SILENCE_S:
+            node.before.clear()
+            node.delay_request(1.5)
+            event(node)
+
+    node.before["put parts"] = during_upload
+
+    assert not standby.decides_within(SILENCE_S + 4)
+    assert not node.before
+    assert node.record(OLD).successor() == 0
+
+
+def test_a_leader_without_a_lease_that_starts_after_the_decision_must_close_its_ledger_itself(node):
+    standby = Standby(node)
+    standby.arm(admits=True)
+    node.before["put end-pay-1-a/heir"] = lambda: node.record(OLD).watch(0)
+
+    assert standby.decides_within(SILENCE_S + 5)
+    assert "stop it" in standby.promoter.info.held_back
+    assert standby.openings == []
+    node.change_epoch(origin=Epoch(is_open=False, successor=OWN))
+    node.run_s(1)
+    assert standby.openings == [(True, True)]
+
+
+@table(
+    "silence_s, change, refusal",
+    {
+        "allowed": (20, lambda node: setattr(node.raft, "command_version", SETTINGS_VERSION), None),
+        "too short": (19, nothing, Rejected("at least 20")),
+        "not upgraded": (20, lambda node: setattr(node.raft, "command_version", 3), Rejected("finish its upgrade")),
+        "no lease": (20, lambda node: node.record(OLD).watch(0), Rejected("without a lease")),
+        "not following": (20, lambda node: node.put_log(OLD, 12, 12), Rejected("is not in the backup")),
+        "no listing": (20, failing("pages end-"), NotCommitted("it was not armed")),
+        "no write": (20, failing("put"), OutcomeUnknown("may have stored it")),
+    },
+)
+def test_what_refuses_an_arming(node, silence_s, change, refusal):
+    standby = Standby(node, is_synchronous=False)
+    change(node)
+    node.run_s(0.5)
+
+    with expecting(refusal):
+        standby.arm(silence_s)
+
+    assert arming(node).standby == (0 if refusal else OWN)
+    assert (standby.promoter.info is None) == bool(refusal)
+
+
+OF_RIVAL = replace(ARMED, standby=RIVAL)
+DECIDED = replace(OF_RIVAL, evidence="silent")
+
+
+@table(
+    "before, silence_s, after, refusal",
+    {
+        "it disarms itself": (ARMED, None, ArmingState(), None),
+        "it does not disarm another": (OF_RIVAL, None, OF_RIVAL, None),
+        "it replaces another": (OF_RIVAL, SILENCE_S, ARMED, None),
+        "a pause stays": (ArmingState(paused_until_ns=7), SILENCE_S, replace(ARMED, paused_until_ns=7), None),
+        "a decision stays": (DECIDED, SILENCE_S, DECIDED, Rejected("too late")),
+        "a decision about an earlier primary goes": (replace(DECIDED, origin=1), SILENCE_S, ARMED, None),
+    },
+)
+def test_what_an_arming_replaces(node, before, silence_s, after, refusal):
+    record(node).try_follow(0, before)
+
+    with expecting(refusal):
+        Standby(node).arm(silence_s)
+
+    assert arming(node) == after
+
+
+@pytest.mark.parametrize(
+    "edit", [{}, {"seal": ""}, {"silence_s": 5.0}, {"admits": True}, {"evidence": "silent"}], ids=str
+)
+def test_an_arming_that_was_edited_without_the_key_promotes_nothing(node, tmp_path, edit):
+    make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
+    node.backups.objects.keys = BackupKeys.load(tmp_path / "key")
+    standby = Standby(node, key=tmp_path / "identity")
+    standby.arm()
+    record(node).change(lambda old: replace(old, **edit))
+
+    node.run_s(SILENCE_S + 5)
+
+    assert bool(standby.openings) == (not edit)
+    assert node.record(OLD).successor() == (0 if edit else OWN)

@@ -1,0 +1,27 @@
+"""A node that leaves a backup target tells the standbys there that it has no lease any more."""
+
+import pytest
+
+from raftpay.backup.stores.bucket import END_MARKER
+from raftpay.failover.lease_withdrawal import withdraw_lease
+from raftpay.storage.marker_files import record_leased_target
+from tests.lone_node import CLUSTER, OWN, URL, node
+
+__all__ = ["node"]
+
+
+@pytest.mark.parametrize(("before", "after"), [([30], [0, 30]), ([], [])])
+def test_a_lease_is_withdrawn_once_the_target_shows_a_backup_and_only_then_is_the_target_forgotten(node, before, after):
+    record_leased_target(node.disk, URL)
+    worker = withdraw_lease(node, CLUSTER, URL, node.environment)
+    node.run_s(1)
+    assert "Is it mounted?" in worker.problem
+    assert (node.objects, record_leased_target(node.disk, "")) == ({}, [URL])
+
+    node.put_state(OWN)
+    for lease_s in before:
+        node.record(OWN).watch(lease_s)
+    node.run_s(5)
+
+    assert (node.record(OWN).leases_s(), record_leased_target(node.disk, "")) == (after, [])
+    assert f"{node.record(OWN).folder}/{END_MARKER}" in node.objects

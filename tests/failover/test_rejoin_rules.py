@@ -1,0 +1,236 @@
+"""When a node gives up its data to become a standby, and which key it keeps. test_rejoin.py has whole sites."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftpay.backup.keys import BackupKeys, make_key_files
+from raftpay.config import BackupConfig, StandbyConfig, parse, render_local
+from raftpay.errors import NotCommitted, Rejected
+from raftpay.failover.rejoin import NodeRejoin
+from raftpay.protocol import Rejoin
+from raftpay.raft.configurations import Member, bootstrap_id, encode_members
+from raftpay.raft.log import MEMBERS
+from raftpay.replica.epochs import Epoch
+from raftpay.storage.directory import DirectorySwap, read_identity
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.marker_files import (
+    is_standby_of,
+    read_origin_nodes,
+    save_standby_key,
+    save_standby_source,
+    standby_key_path,
+)
+from tests.failover.disks import opened
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, node
+from tests.tables import expecting, nothing, table
+
+__all__ = ["node"]
+
+NEW_MEMBERS = encode_members({"n1": Member("127.0.0.1:1", "", True, 1, 1)})
+NEW = bootstrap_id(NEW_MEMBERS)
+LIVE = Rejected("has the live ledger")
+
+
+class Host:
+    """A node whose cluster the rival has replaced."""
+
+    def __init__(self, node, folder):
+        self.node = node
+        self.folder = folder
+        nodes = render_local(cluster_id=CLUSTER, ports=[(1, 2), (3, 4), (5, 6)])
+        self.config = replace(parse(nodes, folder / "cluster.toml"), backup=BackupConfig(URL))
+        self.data = self.config.node("n1").data
+        self.data.mkdir()
+        self.disk = RealDisk(self.data)
+        self.rejoining = None
+        node.change_epoch(is_open=False, successor=RIVAL)
+
+    def encrypt(self):
+        make_key_files(CLUSTER, self.folder / "key", self.folder / "identity")
+        self.config = replace(self.config, backup=BackupConfig(URL, self.folder / "key"))
+        self.node.backups.objects.keys = BackupKeys.load(self.folder / "key")
+        return (self.folder / "identity").read_bytes()
+
+    def back_up_rival(self, **fields):
+        self.node.put_log(RIVAL, 1, 3, payload=MEMBERS + encode_members({"w1": Member("west:1", "", True, 1, 1)}))
+        self.node.put_state(RIVAL, index=3, digest=self.node.ledger.state_digest(), **fields)
+
+    def ask(self, step, **fields):
+        self.rejoining = self.rejoining or NodeRejoin(self.node, self.config, "n1", self.node.environment)
+        usual = {"live": RIVAL, "index": 3, "members": NEW_MEMBERS, "founding_id": NEW}
+        return self.node.result_of(self.rejoining.rejoin(Rejoin(step, **(usual | fields))))
+
+
+@pytest.fixture
+def host(node, tmp_path):
+    return Host(node, tmp_path)
+
+
+def restored_from(origin_id, lineage=0):
+    return Epoch().restored(origin_id, lineage=lineage, index=3, time=0)
+
+
+@table(
+    "epoch, successors, refusal",
+    {
+        "closed for its successor": (Epoch(is_open=False, successor=RIVAL), {}, None),
+        "whose successor was replaced too": (Epoch(is_open=False, successor=OLD), {OLD: RIVAL}, None),
+        "open, but replaced in the target": (Epoch(), {OWN: RIVAL}, None),
+        "open": (Epoch(), {}, LIVE),
+        "open, and once restored from the other": (Epoch(origin_id=RIVAL), {}, LIVE),
+        "a standby of the live cluster": (restored_from(RIVAL), {}, None),
+        "a standby of a replaced cluster": (restored_from(OLD), {OLD: RIVAL}, None),
+        "a standby that is taking over": (restored_from(RIVAL), {RIVAL: OWN}, LIVE),
+        "restored": (restored_from(RIVAL, OWN), {}, Rejected("waits for `raftpay open`")),
+        "restored, but a rival was faster": (restored_from(OLD, OWN), {OLD: RIVAL}, None),
+        "a test copy": (Epoch(is_copy=True), {OWN: RIVAL}, Rejected("test copy")),
+        "a successor without a backup": (Epoch(), {OWN: OLD}, NotCommitted("has no backup")),
+    },
+)
+def test_only_a_ledger_that_cannot_be_the_live_one_rejoins(node, host, epoch, successors, refusal):
+    host.back_up_rival(peers={"n1": host.config.node("n1").peer})
+    node.machine.epoch = epoch
+    for earlier, later in successors.items():
+        node.record(earlier).claim(later)
+
+    with expecting(refusal):
+        assert host.ask("look", live=0).live == RIVAL
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+def test_an_empty_node_rejoins_unless_the_live_cluster_has_its_address(node, host, is_member):
+    host.back_up_rival(peers={"n1": host.config.node("n1").peer if is_member else "west:1"})
+    node.machine.epoch = Epoch()
+    node.raft.last_index = 1
+    node.raft.bootstrap_id = 0
+
+    with expecting(LIVE if is_member else None):
+        host.ask("commit")
+
+    assert is_standby_of(host.disk, URL) == host.rejoining.restart.done() == (not is_member)
+
+
+def test_the_backup_of_a_successor_that_never_opened_is_not_followed(host):
+    host.back_up_rival(is_unopened=True)
+
+    with pytest.raises(NotCommitted, match="Is it open"):
+        host.ask("prepare")
+
+
+def become_standby(node):
+    node.machine.epoch = restored_from(RIVAL)
+
+
+@table(
+    "step, fields, change, refusal",
+    {
+        "a held upgrade": ("prepare", {}, lambda node: setattr(node.raft, "upgrade_holders", ["n2"]), "is held"),
+        "another cluster is live by now": ("prepare", {"live": OLD}, nothing, "taken over meanwhile"),
+        "or by the last step": ("commit", {"live": OLD}, nothing, "taken over meanwhile"),
+        "a working standby": ("prepare_lazily", {}, become_standby, "standby of the live ledger already"),
+        "a working standby, at the last step": ("commit", {}, become_standby, "standby of the live ledger already"),
+        "not a member": ("prepare", {"members": encode_members({})}, nothing, "expected n1 among them"),
+        "a gap in the backup": ("prepare", {}, lambda node: node.put_log(RIVAL, 5, 5), "entry 4 is missing"),
+        "nothing prepared": ("commit", {}, nothing, "rejoined without it"),
+        "nothing prepared or named": ("commit", {"founding_id": 0}, nothing, "rejoined without it"),
+        "a needless key": ("prepare", {"identity": b"key"}, nothing, "is not encrypted"),
+    },
+)
+def test_a_refused_step_leaves_the_data_alone(node, host, step, fields, change, refusal):
+    host.back_up_rival()
+    change(node)
+
+    with pytest.raises(Rejected, match=refusal):
+        host.ask(step, **fields)
+
+    assert host.ask("look").ready == 0
+    assert not host.rejoining.restart.done()
+
+
+@pytest.mark.parametrize("is_leaderless_standby", [False, True])
+def test_a_node_switches_only_to_the_data_that_all_have_prepared_and_keeps_the_old(node, host, is_leaderless_standby):
+    host.back_up_rival()
+    (host.data / "payments").write_text("old")
+    if is_leaderless_standby:
+        become_standby(node)
+        node.raft.leader = None
+        host.config = replace(host.config, backup=None, standby=StandbyConfig(URL))
+
+    assert host.ask("prepare").ready == NEW
+    with pytest.raises(Rejected, match="rejoined without it"):
+        host.ask("commit", founding_id=NEW + 1)
+    assert not host.rejoining.restart.done()
+    host.ask("commit")
+    assert host.rejoining.restart.done()
+    assert host.ask("prepare") is None
+    DirectorySwap(host.data).finish()
+
+    with opened(host.data) as replica:
+        assert (replica.hard_state.bootstrap_id, replica.machine.epoch) == (NEW, restored_from(RIVAL))
+    assert (read_identity(host.data), read_origin_nodes(host.disk)) == ((CLUSTER, "n1"), {"w1": "west:1"})
+    assert is_standby_of(host.disk, URL) == (not is_leaderless_standby)
+    host.rejoining = None
+    assert (host.data / host.ask("look").aside / "payments").read_text() == "old"
+
+
+@pytest.mark.parametrize("knows_source", [False, True])
+def test_a_node_that_has_got_the_new_data_from_its_peers_never_goes_back_to_what_it_had_prepared(
+    node, host, knows_source
+):
+    key = host.encrypt()
+    host.back_up_rival()
+    host.ask("prepare", identity=key)
+    become_standby(node)
+    node.raft.bootstrap_id = NEW
+    if knows_source:
+        save_standby_source(host.disk, URL)
+
+    assert host.ask("commit", identity=key).follows == knows_source
+    DirectorySwap(host.data).finish()
+
+    assert host.rejoining.restart.done() == (not knows_source)
+    assert is_standby_of(host.disk, URL)
+    assert not (host.data / "snapshots").exists()
+
+
+@table(
+    "given, noted_for, refusal",
+    {
+        "given": ("identity", None, None),
+        "kept from an earlier rejoin": (None, URL, None),
+        "kept for another target": (None, "s3://other", Rejected("Add --identity")),
+        "missing": (None, None, Rejected("Add --identity")),
+        "of another cluster": ("other-identity", None, Rejected("does not belong")),
+    },
+)
+def test_the_key_must_fit_the_backup_and_is_saved_only_in_the_last_step(host, tmp_path, given, noted_for, refusal):
+    key = host.encrypt()
+    make_key_files(CLUSTER, tmp_path / "other-key", tmp_path / "other-identity")
+    host.back_up_rival()
+    if noted_for:
+        save_standby_source(host.disk, noted_for)
+        save_standby_key(host.disk, key)
+
+    with expecting(refusal):
+        host.ask("prepare", identity=(tmp_path / given).read_bytes() if given else b"")
+
+    assert list(host.data.glob("*/*.identity")) == []
+    if refusal is None:
+        host.ask("commit")
+        DirectorySwap(host.data).finish()
+        assert standby_key_path(host.disk).read_bytes() == key
+
+
+def test_a_slow_step_goes_on_and_is_not_taken_for_the_answer_to_another(node, host):
+    host.back_up_rival()
+
+    def slow():
+        node.before.clear()
+        node.delay_request(3)
+
+    node.before[""] = slow
+
+    assert host.ask("look") is None
+    assert host.ask("prepare") is None
+    assert host.ask("prepare").ready == NEW

@@ -1,0 +1,95 @@
+"""When a node tells its peers and an armed standby that it could take payments."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.config import BackupConfig
+from raftpay.failover.target_probe import TargetProbe, recent_probes
+from raftpay.raft.messages import TargetAccess
+from tests.lone_node import OWN, RIVAL, URL, node, unavailable
+from tests.tables import nothing, table
+
+__all__ = ["node"]
+
+
+def start(node, *, lease_s=30, is_awaited=True, **trouble):
+    node.backup_config = BackupConfig(URL, lease_s=lease_s)
+    shipper = SimpleNamespace(fork=trouble.get("fork"), is_broken="broken_shipper" in trouble)
+    tail = SimpleNamespace(has_failed_to_store="failed_upload" in trouble)
+    fence = SimpleNamespace(is_broken="broken_fence" in trouble, has_seen_target="unseen" not in trouble)
+    probe = TargetProbe(node.target, shipper, tail, fence)
+    probe.start(lambda: is_awaited)
+    return probe
+
+
+def follow(node, is_awaited):
+    node.raft.step_down()
+    node.raft.health.peers["n2"] = SimpleNamespace(target=TargetAccess(is_awaited, False, 0))
+
+
+def synchronous(node, url=URL):
+    node.begin_synchronous_backup()
+    node.record(OWN).mark_synchronous(2, url)
+
+
+@table(
+    "options, change, passed_count, is_in_doubt, stored",
+    {
+        "payments wait here": ({}, nothing, 3, False, 3),
+        "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, True), 3, False, 3),
+        "none wait": ({"is_awaited": False}, lambda node: follow(node, False), 0, False, 0),
+        "a test copy": ({}, lambda node: node.change_epoch(is_copy=True), 0, False, 0),
+        "a closed ledger": ({}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, False, 0),
+        "a successor": ({}, lambda node: node.record(OWN).claim(RIVAL), 0, True, 0),
+        "a fork": ({"fork": "forked"}, nothing, 0, True, 0),
+        "a broken shipper": ({"broken_shipper": True}, nothing, 0, True, 0),
+        "a broken fence": ({"broken_fence": True}, nothing, 0, True, 0),
+        "a read-only target": ({}, lambda node: node.before.update({"put parts": unavailable}), 0, True, 0),
+        "no lease": ({"lease_s": None}, nothing, 3, False, 0),
+        "no lease, and the target was never seen": ({"lease_s": None, "unseen": True}, nothing, 0, True, 0),
+        "a synchronous backup": ({"lease_s": None}, synchronous, 3, False, 3),
+        "synchronous in another target": ({}, lambda node: synchronous(node, "s3://other"), 0, True, 0),
+    },
+)
+def test_only_a_node_that_could_pay_shows_a_sign_of_life(node, options, change, passed_count, is_in_doubt, stored):
+    probe = start(node, **options)
+    change(node)
+
+    node.run_s(2.5)
+
+    assert probe.access == TargetAccess(options.get("is_awaited", True), is_in_doubt, passed_count)
+    assert len(recent_probes(node.backups.store, OWN, node.clock_ns())) == stored
+    assert 0 not in node.record(OWN).leases_s()
+
+
+def test_after_a_failure_a_node_probes_until_it_is_fit_again(node):
+    probe = start(node, is_awaited=False)
+    follow(node, True)
+    node.run_s(1.5)
+    node.before[""] = unavailable
+    node.run_s(1)
+    follow(node, False)
+    node.run_s(2)
+    assert probe.access == TargetAccess(False, True, 0)
+
+    node.before.clear()
+    node.run_s(2)
+    assert probe.access == TargetAccess(False, False, 0)
+
+
+@pytest.mark.parametrize("trouble", [{}, {"failed_upload": True}], ids=str)
+def test_a_leader_whose_blocks_fail_distrusts_its_probes_for_two_minutes(node, trouble):
+    probe = start(node, **trouble)
+
+    for seconds, is_distrusted in [(7.5, False), (1, True), (118, True), (4, False)]:
+        node.run_s(seconds)
+        assert probe.access.is_in_doubt == (is_distrusted and bool(trouble))
+
+
+def test_no_probe_passes_while_a_real_call_hangs(node):
+    probe = start(node)
+
+    with node.target.payment_calls.timed():
+        node.run_s(11.7)
+        assert probe.access == TargetAccess(True, True, 0)
