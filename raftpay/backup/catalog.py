@@ -476,6 +476,11 @@ class BackupHistory:
         return max([self.reach(newest).index, *(state.index for state in self.states)])
 
     @property
+    def last_index(self) -> int:
+        """Return the index of the last log entry that the backup shows to be committed, even beyond a gap."""
+        return max([self.end, *(block.last for block in self.blocks)])
+
+    @property
     def cut_off(self) -> str:
         """Return a message if a gap in the log makes later entries impossible to restore. Otherwise return ""."""
         end = self.end

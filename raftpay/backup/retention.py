@@ -144,8 +144,7 @@ def _cluster_steps(
     # This is never true of a cluster from whose own last backup the period counts.
     is_over = history.last_ns < oldest_ns
     # An interrupted run may have left gaps in the log, so the blocks beyond a gap count too.
-    end = max([history.end, *(block.last for block in history.blocks)])
-    base = end + 1 if is_over else _base(history, oldest_ns)
+    base = history.last_index + 1 if is_over else _base(history, oldest_ns)
     states = [(state.name, state_bytes(state)) for state in history.states if state.start < base]
     earlier_failures = len(unlisted)
     yield _as_far_as_listed(_old_tail(backups, newest, newest_ns, is_over=is_over), unlisted)

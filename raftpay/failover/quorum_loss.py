@@ -452,9 +452,9 @@ def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_in
             history = backups.history(found.cluster_id, found.founding_id, is_whole=False)
         except Rejected:
             return BackupCheck(target, BackupReach.ABSENT, "it has no backup of this cluster")
-        if to_index is not None and history.end > to_index and not history.successor:
+        if to_index is not None and history.last_index > to_index and not history.successor:
             return BackupCheck(
-                target, BackupReach.FURTHER, f"it reaches log entry {history.end:,}, this plan only {to_index:,}"
+                target, BackupReach.FURTHER, f"it reaches log entry {history.last_index:,}, this plan only {to_index:,}"
             )
         return BackupCheck(target, *_reach(found, backups, history))
     except (ConfigError, StorageError, Rejected) as error:
@@ -503,9 +503,9 @@ def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory)
 
 def lacks_end_of(history: BackupHistory, journal: Journal) -> bool:
     """Return whether the backup's log is longer than the journal, or ends with another entry. It needs no key."""
-    last = max((block.last for block in history.blocks), default=0)
-    if max(last, history.end) > journal.last_index:
+    if history.last_index > journal.last_index:
         return True
+    last = max((block.last for block in history.blocks), default=0)
     return any(not links_agree(block.after, link_at(journal, last)) for block in history.blocks if block.last == last)
 
 

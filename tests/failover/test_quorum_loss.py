@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from msgspec.structs import replace
 
 from raftpay.backup.keys import make_key_files
 from raftpay.backup.repository import open_backups
@@ -16,17 +15,15 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.client import Client
 from raftpay.config import parse, render_local
-from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected
-from raftpay.failover.quorum_loss import execute_plan, make_plan, read_plan, survey_disks, surviving_ledger
+from raftpay.errors import Rejected
+from raftpay.failover.quorum_loss import execute_plan, make_plan, survey_disks, surviving_ledger
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.log import NO_OP
-from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.hard_state import HardStateFile
-from raftpay.storage.journal import Entry, Journal
+from raftpay.storage.journal import Journal
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_lab.drills.load import Payers
@@ -120,114 +117,9 @@ def check(directory: Path, plan: dict[str, Any], payers: Payers, opening: str) -
     assert [outcome.result for outcome in outcomes] == [CreateTransferResult.EXISTS, CreateTransferResult.CREATED]
 
 
-Log = tuple[str, int]
-
-
-def directory(path: Path, log: Log) -> Path:
-    """A data directory whose log has an entry of each of these terms, of which the first ones are known to be
-    committed.
-    """
-    terms, committed_index = log
-    held = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
-    HardStateFile.open(held.disk, CLUSTER).save(4, None)
-    journal = Journal.open(held.disk, OPTIONS)
-    for index, term in enumerate(map(int, terms), 1):
-        journal.append(index, term, NO_OP)
-    journal.committed_index = committed_index
-    journal.sync()
-    journal.close()
-    held.close()
-    return path
-
-
-@pytest.mark.parametrize(
-    ("logs", "best", "committed_index"),
-    [
-        ([("11111", 3), ("111", 3)], 0, 3),
-        ([("11111", 1), ("1122", 2)], 1, 2),
-        # Raft paper 5.4.2: entry 2 of term 2 was committed by the leader of term 4, of which no entry is left. The last
-        # entry of the other log has a higher term, and its leader did not have that entry.
-        ([("12", 2), ("133", 1)], 0, 2),
-    ],
-)
-def test_the_best_disk_has_every_entry_that_any_knows_to_be_committed(
-    tmp_path: Path, logs: list[Log], best: int, committed_index: int
-) -> None:
-    paths = [directory(tmp_path / f"n{number}", log) for number, log in enumerate(logs)]
-
-    found = survey_disks(paths)
-
-    assert (found.best.node, found.committed_index) == (f"n{best}", committed_index)
-
-
-def test_a_plan_is_not_carried_out_on_disks_that_have_changed(tmp_path: Path) -> None:
-    path = node(tmp_path / "n1")
-    plan = make_plan([path], SIZES)
-    config = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), tmp_path / "new" / "cluster.toml")
-    journal = Journal.open(RealDisk(path), OPTIONS)
-    journal.append(journal.last_index + 1, 2, NO_OP)
-    journal.sync()
-    journal.close()
-
-    with pytest.raises(Rejected, match="not as the plan has seen them"):
-        execute_plan(plan, config, 0, sizes=SIZES)
-
-    assert [file.name for file in config.path.parent.rglob("*") if file.is_file()] == ["lock"] * 3
-    assert execute_plan(make_plan([path], SIZES), config, 0, sizes=SIZES).index == LAST + 1
-
-
-def test_a_plan_is_not_carried_out_if_the_disks_give_another_ledger(tmp_path: Path) -> None:
-    plan = replace(make_plan([node(tmp_path / "n1")], SIZES), digest="another")
-    config = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), tmp_path / "new" / "cluster.toml")
-
-    with pytest.raises(Rejected, match="not as the plan has seen them"):
-        execute_plan(plan, config, 0, sizes=SIZES)
-
-
-@pytest.mark.parametrize("text", [None, b"", b"{}", b'{"digest": "\xff"}'])
-def test_a_file_that_is_no_plan_is_named(tmp_path: Path, text: bytes | None) -> None:
-    if text is not None:
-        (tmp_path / "plan.json").write_bytes(text)
-
-    with pytest.raises(ConfigError, match=r"plan\.json is not a plan"):
-        read_plan(tmp_path / "plan.json")
-
-
 def test_a_plan_does_not_end_before_entries_that_are_sealed(tmp_path: Path) -> None:
     with pytest.raises(Rejected, match="choose a later --to-index"):
         make_plan([node(tmp_path / "n1")], SIZES, to_index=SNAPSHOT_AT + 1)
-
-
-def test_a_damaged_survivor_is_named_and_must_be_kept(tmp_path: Path) -> None:
-    whole, damaged = directory(tmp_path / "n1", ("1", 0)), directory(tmp_path / "n2", ("1", 0))
-    for file in damaged.glob("hard*state*"):
-        file.write_bytes(b"\xff" * file.stat().st_size)
-
-    with pytest.raises(CorruptionError, match=r"n2: .*Keep this directory as it is, and try without it") as caught:
-        survey_disks([whole, damaged])
-    assert "rebuild" not in str(caught.value)
-
-
-def test_a_survivor_without_its_journal_does_not_count(tmp_path: Path) -> None:
-    whole, emptied = directory(tmp_path / "n1", ("1", 0)), directory(tmp_path / "n2", ("1", 0))
-    HardStateFile.open(RealDisk(emptied), CLUSTER).save(9, None)
-    shutil.rmtree(emptied / "journal")
-    (emptied / "journal-marks").unlink()
-
-    with pytest.raises(CorruptionError, match=r"n2: .*had a journal.*try without it"):
-        survey_disks([whole, emptied])
-
-
-def test_directories_that_do_not_belong_together_and_those_in_use_are_refused(tmp_path: Path) -> None:
-    one, other = directory(tmp_path / "n1", ("1", 0)), directory(tmp_path / "n2", ("1", 0))
-    held = DataDirectory.open(other, cluster_id=CLUSTER, node_name="n2")
-    HardStateFile.open(held.disk, CLUSTER).join(5)
-
-    with pytest.raises(DataDirectoryError, match="n2 is in use"):
-        survey_disks([one, other])
-    held.close()
-    with pytest.raises(Rejected, match="not from one cluster"):
-        survey_disks([one, other])
 
 
 def backed_up(tmp_path: Path, *, lacking: int = 0, then: int = 0, is_encrypted: bool = False) -> list[str]:
@@ -309,16 +201,6 @@ def test_a_target_that_is_away_is_not_taken_for_an_empty_one(tmp_path: Path, is_
     _, refused = plan_and_apply(tmp_path, *config)
 
     assert (refused.exit_code, "--ignore-backup" in refused.stderr) == (ExitCode.REFUSED, True)
-
-
-def test_a_backup_that_goes_on_behind_a_gap_is_not_taken_for_one_that_the_disks_cover(tmp_path: Path) -> None:
-    config = backed_up(tmp_path)
-    bootstrap_id = survey_disks([tmp_path / "left"]).founding_id
-    open_backups((tmp_path / "backup").as_uri(), None).put_entries(CLUSTER, bootstrap_id, [Entry(LAST + 2, 1, NO_OP)])
-
-    _, refused = plan_and_apply(tmp_path, *config)
-
-    assert (refused.exit_code, "is missing from the backup" in refused.stderr) == (ExitCode.REFUSED, True)
 
 
 def test_a_cluster_with_a_successor_is_not_recovered_even_with_another_target(tmp_path: Path) -> None:

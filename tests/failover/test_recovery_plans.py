@@ -1,0 +1,328 @@
+"""Which disks and backups `raftpay recover` trusts, and what it refuses. disks.py explains how a log is written."""
+
+import shutil
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.errors import (
+    ConfigError,
+    CorruptionError,
+    DataDirectoryError,
+    DivergedLedgerError,
+    EntryFailedError,
+    Rejected,
+)
+from raftpay.failover.quorum_loss import (
+    BackupCheck,
+    BackupReach,
+    check_backup,
+    check_backups,
+    execute_plan,
+    make_plan,
+    obstacles,
+    read_plan,
+    survey_disks,
+    survey_sides,
+)
+from raftpay.raft.log import NO_OP, REGULAR
+from raftpay.reconcile.rollback_plan import make_rollback_plan
+from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
+from raftpay.replica.failed_entries import record_failure
+from raftpay.storage.directory import DataDirectory
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.marker_files import mark_if_diverged, may_be_standby, read_restore_point
+from tests.failover.disks import (
+    BOOTSTRAP_ID,
+    SIZES,
+    entries_of,
+    new_cluster,
+    opened,
+    time_of,
+    write_backup,
+    write_disk,
+    write_disks,
+)
+from tests.lone_node import CLUSTER, command
+from tests.tables import expecting, says, table
+
+COVERED, ABSENT, FURTHER, SOURCE, REPLACED, UNKNOWN = BackupReach
+MAJORITY = Rejected("a majority of the voters. If any is an older copy")
+
+# ---- the disks
+
+
+@table(
+    "logs, sides",
+    {
+        "the longer": (["111|", "111|11"], [("n2", 3)]),
+        "the later term": (["1|1111", "11|22"], [("n2", 2)]),
+        "another knows more to be committed": (["11|111", "1111|"], [("n1", 4)]),
+        # Raft paper 5.4.2: a later leader has committed the entry of term 2, and none of its own entries is left.
+        "the later term lacks a committed entry": (["11|33", "112|"], [("n2", 3)]),
+        "both have committed another entry": (["112|", "1133|", "113|"], [("n2", 4), ("n1", 3)]),
+    },
+)
+def test_the_best_disk_of_each_side_has_every_entry_that_any_knows_to_be_committed(tmp_path, logs, sides):
+    paths = write_disks(tmp_path, logs)
+
+    assert [(side.best.node, side.committed_index) for side in survey_sides(paths)] == sides
+    with expecting(Rejected("the log has forked") if len(sides) > 1 else None):
+        survey_disks(paths)
+
+
+@table(
+    "disks, to_index, refusal",
+    {
+        "one voter": ({"n1": 1}, None, None),
+        "two voters": ({"n1": 1, "n2": 2}, None, MAJORITY),
+        "two voters, to their last entry": ({"n1": 1, "n2": 2}, 4, MAJORITY),
+        "two voters, to an earlier entry": ({"n1": 1, "n2": 2}, 3, None),
+        "a voter and a learner": ({"n1": 1, "n4": 4}, None, None),
+        "a voter and a replaced disk": ({"n1": 1, "n2": 77}, None, None),
+        "two copies of one disk": ({"n1": 1, "copy/n1": 1}, None, None),
+        "beyond the log": ({"n1": 1}, 5, Rejected("found 5, expected 0 to 4")),
+    },
+)
+def test_disks_that_could_elect_a_leader_are_not_recovered(tmp_path, disks, to_index, refusal):
+    paths = [write_disk(tmp_path / name, "1111|", incarnation=incarnation) for name, incarnation in disks.items()]
+
+    with expecting(refusal):
+        assert make_plan(paths, SIZES, to_index=to_index).to_index == to_index
+
+
+def test_a_majority_that_stops_at_an_entry_is_told_how_to_leave_it_out(tmp_path):
+    paths = [write_disk(tmp_path / name, "1111|", last_payload=REGULAR + b"\x06?") for name in ("n1", "n2")]
+    record_failure(RealDisk(paths[1]), EntryFailedError(4, NO_OP, KeyError()))
+
+    with pytest.raises(Rejected, match="--to-index 3"):
+        make_plan(paths, SIZES)
+    assert make_plan(paths, SIZES, to_index=3).caution == ""
+
+
+def damage_hard_state(path):
+    for file in path.glob("hard*state*"):
+        file.write_bytes(b"\xff" * file.stat().st_size)
+
+
+def remove_journal(path):
+    shutil.rmtree(path / "journal")
+    (path / "journal-marks").unlink()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [damage_hard_state, remove_journal, lambda path: mark_if_diverged(RealDisk(path), DivergedLedgerError("wrong"))],
+)
+def test_a_damaged_disk_does_not_count_and_must_be_kept(tmp_path, damage):
+    paths = write_disks(tmp_path, ["11|", "111|"])
+    damage(paths[1])
+
+    with pytest.raises(CorruptionError, match=r"n2: .*Keep this directory as it is, and try without it") as caught:
+        survey_disks(paths)
+    assert "rebuild" not in str(caught.value)
+
+
+def test_a_disk_in_use_or_of_another_cluster_is_refused(tmp_path):
+    paths = [write_disk(tmp_path / "n1", "11|"), tmp_path / "n2"]
+    with closing(DataDirectory.open(paths[1], cluster_id=CLUSTER, node_name="n2")) as held:
+        HardStateFile.open(held.disk, CLUSTER)
+        with pytest.raises(DataDirectoryError, match="n2 is in use"):
+            survey_disks(paths)
+
+    with pytest.raises(Rejected, match="not from one cluster"):
+        survey_disks(paths)
+
+
+@pytest.mark.parametrize(
+    ("log", "to_index", "certain", "doubtful", "left_out"),
+    [
+        ("11111|", None, 5, [], []),
+        ("111|11", None, 3, ["4.1", "5.1"], []),
+        ("111|11", 4, 3, ["4.1"], ["5.1"]),
+        ("11111|", 3, 3, [], ["4.1", "5.1"]),
+    ],
+)
+def test_a_plan_says_what_is_certain_in_doubt_and_left_out(tmp_path, log, to_index, certain, doubtful, left_out):
+    plan = make_plan(write_disks(tmp_path, [log]), SIZES, to_index=to_index)
+
+    assert plan.complete_until == time_of(certain)
+    assert [record.id for record in plan.doubtful] == doubtful
+    assert [event.id for event in plan.unapplied] == left_out
+    assert says(plan.caution, "may have been acknowledged" if left_out else "")
+
+
+@table(
+    "epoch, caution",
+    {
+        "replaced": (Epoch(is_open=False, successor=0xABC), "taken over (bootstrap id abc)"),
+        "never opened": (Epoch(is_open=False), "never opened"),
+        "a test copy": (Epoch(is_open=False, is_copy=True), ""),
+    },
+)
+def test_a_plan_warns_of_disks_that_do_not_have_the_live_ledger(tmp_path, epoch, caution):
+    change = REGULAR + encode_epoch_change(EpochChange(Epoch(), epoch, command(9000)[1:]))
+
+    assert says(make_plan([write_disk(tmp_path / "n1", "111|", last_payload=change)], SIZES).caution, caution)
+
+
+# ---- the backup
+
+
+@table(
+    "disk, backup, without, to_index, reach",
+    {
+        "the same": ("1111|", "1111", None, None, COVERED),
+        "shorter": ("1111|", "111", None, None, COVERED),
+        "it confirms entries in doubt": ("11|12", "1112", None, None, COVERED),
+        "longer": ("1111|", "11111", None, None, FURTHER),
+        "the disk is a deposed leader's": ("111|111", "1112", None, None, FURTHER),
+        "the disk has forked": ("11133|", "1112", None, None, FURTHER),
+        "up to the chosen entry": ("11111|", "1111", None, 4, COVERED),
+        "beyond the chosen entry": ("11111|", "1111", None, 3, FURTHER),
+        "a gap before committed entries": ("11111|", "11111", 4, None, COVERED),
+        "a gap before entries in doubt": ("1111|1", "11111", 4, None, UNKNOWN),
+        "a gap before other entries": ("11111|", "11112", 4, None, UNKNOWN),
+        "a gap before later entries": ("111|", "11111", 4, None, UNKNOWN),
+        "a gap before entries that the plan leaves out": ("11111|", "11111", 4, 3, FURTHER),
+    },
+)
+def test_how_far_a_backup_reaches_beyond_the_disks(tmp_path, disk, backup, without, to_index, reach):
+    found = survey_disks(write_disks(tmp_path, [disk]))
+    write_backup(tmp_path / "backup", backup, without=without)
+
+    assert check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index).reach is reach
+
+
+def claim(folder, backups):
+    SuccessorRecord(backups.store, CLUSTER, BOOTSTRAP_ID).claim(0xABC)
+
+
+@table(
+    "change, to_index, reach",
+    {
+        "a successor": (claim, None, REPLACED),
+        "a successor, and later entries": (claim, 2, REPLACED),
+        "a damaged state": (lambda folder, _: next(folder.glob("states/*")).write_bytes(b"?"), None, UNKNOWN),
+        "no state": (lambda folder, _: shutil.rmtree(folder / "states"), None, ABSENT),
+        "no folder": (lambda folder, _: shutil.rmtree(folder), None, UNKNOWN),
+    },
+)
+def test_a_backup_whose_log_the_disks_have_may_still_stand_in_the_way(tmp_path, change, to_index, reach):
+    found = survey_disks(write_disks(tmp_path, ["111|"]))
+    change(tmp_path / "backup", write_backup(tmp_path / "backup", "111"))
+
+    assert check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index).reach is reach
+
+
+@pytest.mark.parametrize(
+    ("reaches", "in_the_way"),
+    [
+        ([COVERED, SOURCE, ABSENT], []),
+        ([ABSENT], [ABSENT]),
+        ([ABSENT, UNKNOWN], [ABSENT, UNKNOWN]),
+        ([COVERED, FURTHER, REPLACED, UNKNOWN], [FURTHER, REPLACED, UNKNOWN]),
+    ],
+)
+def test_an_empty_target_is_harmless_only_if_another_has_the_backup(reaches, in_the_way):
+    assert [check.reach for check in obstacles([BackupCheck("", reach, "") for reach in reaches])] == in_the_way
+
+
+# ---- older copies
+
+
+def plan_rollback(tmp_path, logs, backup, without=None):
+    backups = write_backup(tmp_path / "backup", backup, without=without)
+    urls = [(tmp_path / "backup").as_uri()]
+    return make_rollback_plan(write_disks(tmp_path, logs), SIZES, identity=None, backup_urls=urls), backups
+
+
+def recover(tmp_path, plan, **options):
+    """Carry the plan out, and return the new ledger's epoch."""
+    config = new_cluster(tmp_path)
+    execute_plan(plan, config, 0, sizes=SIZES, **options)
+    with opened(config.node("n1").data) as replica:
+        assert replica.ledger.state_digest() == plan.digest
+        return replica.machine.epoch
+
+
+@table(
+    "logs, backup, without, reach, last, shared, others",
+    {
+        "the disks have all": (["1111|", "111|"], "111", None, COVERED, 4, 4, 0),
+        "the backup has more": (["111|", "111|"], "11111", None, SOURCE, 5, 5, 1),
+        "the backup has another log": (["111222|"], "1111", None, SOURCE, 4, 3, 1),
+        "the backup has more, but a gap": (["111|"], "111111", 5, FURTHER, 3, 3, 0),
+        "the longest side": (["1112|", "11113|", "111144|"], "111", None, COVERED, 6, 3, 2),
+        "the side that has the backup": (["1112|", "11133|"], "1112", None, COVERED, 4, 3, 1),
+    },
+)
+def test_after_a_rollback_the_ledger_has_all_of_the_backup_and_readers_rewind_to_what_all_copies_share(
+    tmp_path, logs, backup, without, reach, last, shared, others
+):
+    plan, _ = plan_rollback(tmp_path, logs, backup, without)
+
+    epoch = recover(tmp_path, plan)
+
+    assert [check.reach for check in check_backups(plan, [(tmp_path / "backup").as_uri()], None)] == [reach]
+    # The two accounts are events too, so there are as many events as entries.
+    assert (epoch.index, sum(epoch.fork), len(plan.others)) == (last, shared, others)
+    assert time_of(shared) - 1 <= epoch.time <= time_of(shared)
+    assert read_restore_point(RealDisk(tmp_path / "new/n1")) == "--rolled-back"
+
+
+def test_a_backup_that_was_replaced_after_the_plan_is_no_source_any_more(tmp_path):
+    plan, backups = plan_rollback(tmp_path, ["111|"], "1111")
+    claim(tmp_path, backups)
+
+    assert [check.reach for check in check_backups(plan, [plan.backup_source], None)] == [REPLACED]
+
+
+# ---- carrying a plan out
+
+
+@pytest.mark.parametrize("text", [None, b"", b"{}", b'{"digest": "\xff"}'])
+def test_a_file_that_is_no_plan_is_named(tmp_path, text):
+    if text is not None:
+        (tmp_path / "plan.json").write_bytes(text)
+
+    with pytest.raises(ConfigError, match=r"plan\.json is not a plan"):
+        read_plan(tmp_path / "plan.json")
+
+
+@table(
+    "forked_from, to_index, has_backup_more, point, shared",
+    {
+        "plain": ((), None, False, "", 3),
+        "the backup is ignored": ((), None, True, "--ignore-backup", 3),
+        "to an entry": ((), 4, True, "--to-index 4", 3),
+        "the other side of a fork is gone": (["n2"], None, False, "", 0),
+    },
+)
+def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index, has_backup_more, point, shared):
+    plan = make_plan([write_disk(tmp_path / "n1", "111|11", forked_from=forked_from)], SIZES, to_index=to_index)
+
+    epoch = recover(tmp_path, plan, has_backup_more=has_backup_more)
+
+    disk = RealDisk(tmp_path / "new/n1")
+    assert (epoch.is_open, epoch.time, sum(epoch.fork)) == (False, time_of(3), shared)
+    assert (read_restore_point(disk), may_be_standby(disk)) == (point, False)
+
+
+@pytest.mark.parametrize("changed", ["n1", "n2", "the backup", "the digest"])
+def test_nothing_is_written_if_anything_has_changed_since_the_plan(tmp_path, changed):
+    plan, backups = plan_rollback(tmp_path, ["1112|", "1113|"], "1111")
+    if changed == "the backup":
+        backups.put_entries(CLUSTER, BOOTSTRAP_ID, entries_of("11111"))
+    elif changed == "the digest":
+        plan = replace(plan, digest="another")
+    else:
+        HardStateFile.open(RealDisk(tmp_path / changed), CLUSTER).save(10, None)
+
+    with pytest.raises(Rejected, match="not as the plan has seen them"):
+        recover(tmp_path, plan)
+
+    assert {file.name for file in (tmp_path / "new").glob("*/*")} == {"lock"}
