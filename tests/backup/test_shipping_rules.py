@@ -1,0 +1,392 @@
+"""When a node adds to the backup, what it counts as backed up, and what it repairs there.
+
+test_log_shipper.py and test_snapshot_shipper.py have whole clusters.
+"""
+
+from contextlib import closing
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.backup.log_shipper import LogShipper
+from raftpay.backup.rebuild import fetch_state
+from raftpay.backup.repository import KEY, BackupRepository
+from raftpay.backup.stores.bucket import END_MARKER
+from raftpay.backup.takeover_records import TrustRecord
+from raftpay.config import BackupConfig
+from raftpay.errors import NotLeaderError
+from raftpay.history.missing import mark_partial
+from raftpay.replica.replay import apply_entry
+from raftpay.replica.stored import StoredReplica
+from raftpay.storage.atomic_files import run_steps
+from raftpay_lab.sim.world.disk import SimDisk
+from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, URL, command, node, unavailable
+from tests.tables import nothing, says, table
+
+__all__ = ["node"]
+
+DAY_S = 86_400
+
+
+def start(node, *, leads=False, name="n1", **config):
+    """By default the node is the follower whose turn it is to ship."""
+    if not leads:
+        node.raft.step_down()
+    node.backup_config = BackupConfig(URL, **config)
+    shipper = LogShipper(node.target, name)
+    shipper.start()
+    return shipper
+
+
+def shipped_end(node):
+    return max((block.last for block in node.backups.log(CLUSTER, OWN).chained(0)), default=0)
+
+
+def stored(node, folder):
+    return sorted(name for name in node.objects if name.startswith(folder) and not name.endswith(END_MARKER))
+
+
+def assert_restorable(node, shipper):
+    assert (shipper.shipped_index, shipper.info.problem) == (node.raft.applied_index, "")
+    backups = BackupRepository(node.backups.store)
+    recipe = backups.history(CLUSTER, OWN, is_whole=False).recipe(node.raft.applied_index)
+    disk = SimDisk()
+    if recipe.snapshot is not None:
+        fetch_state(disk, CLUSTER, recipe.snapshot, partial(backups.file, recipe))
+    with closing(StoredReplica.open(disk, node.options, PARTS)) as replica:
+        for entry in backups.entries(recipe):
+            apply_entry(entry, replica.machine)
+        assert replica.ledger.state_digest() == node.ledger.state_digest()
+
+
+# ---- who ships
+
+
+@table(
+    "epoch, raft, ships",
+    {
+        "an open ledger": ({}, {}, True),
+        "a ledger that was closed for a successor": ({"is_open": False, "successor": RIVAL}, {}, True),
+        "a spare": ({}, {"is_voter": False, "is_spare": True}, True),
+        "a ledger that was never opened": ({"is_open": False}, {}, False),
+        "a test copy": ({"is_copy": True}, {}, False),
+        "a learner": ({}, {"is_voter": False}, False),
+        "a node without data": ({}, {"applied_index": 1}, False),
+    },
+)
+def test_only_a_member_of_a_ledger_that_took_payments_writes_to_the_target(node, epoch, raft, ships):
+    node.change_epoch(**epoch)
+    vars(node.raft).update(raft)
+    shipper = start(node)
+
+    node.run_s(10)
+
+    assert bool(node.objects) == shipper.info.is_shipping == ships
+
+
+@pytest.mark.parametrize(
+    ("options", "wait_s"), [({"leads": True}, 3), ({"name": "n4"}, 6), ({"name": "n4", "lease_s": 3}, 2)], ids=str
+)
+def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_else_ship(node, options, wait_s):
+    shipper = start(node, **options)
+
+    node.run_s(wait_s - 0.1)
+    assert shipped_end(node) == 0
+    node.run_s(0.8)
+    assert shipped_end(node) == 2
+    node.ship(3, node.pay())
+    node.run_s(1)
+    assert not shipper.info.is_shipping
+
+
+def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is_applied(node):
+    node.raft.options.tls = SimpleNamespace(cas_fingerprint="1" * 64)
+    node.pay(2)
+    node.pay(is_applied=False)
+    node.machine.samples.extend([(1, 11), (4, 44), (5, 55)])
+    shipper = start(node, lease_s=30)
+
+    node.run_s(4)
+
+    history = node.backups.history(CLUSTER)
+    (state,), (block,) = history.states, history.blocks
+    assert (state.index, state.link, state.digest) == (4, block.after, node.ledger.state_digest())
+    assert (state.lease_s, state.peers["n3"]) == (30, "new3:1")
+    assert node.backups.read(block)[1] == [(1, 11), (4, 44)]
+    assert TrustRecord(node.backups.store, CLUSTER, OWN).differs_from("2" * 64)
+    assert f"states/{END_MARKER}" in node.objects
+    assert_restorable(node, shipper)
+
+
+# ---- another log in the target
+
+
+@pytest.mark.parametrize("is_after_election", [False, True])
+@table(
+    "last, leads, error, fork",
+    {
+        "another entry than a follower has": (4, False, None, "log entry 4"),
+        "an entry that a follower may yet get": (6, False, None, ""),
+        "an entry that a leader has yet to apply": (5, True, None, ""),
+        "an entry that a leader lacks": (6, True, None, "log entry 6"),
+        "an entry that a deposed leader lacks": (6, True, NotLeaderError("n2"), ""),
+    },
+)
+def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_election, last, leads, error, fork):
+    shipper = start(node, leads=leads, lease_s=30)
+    if is_after_election:
+        node.run_s(0.8)
+        node.raft.term += 1
+    node.pay(2)
+    node.pay(is_applied=False)
+    node.raft.error = error
+    node.put_log(OWN, last, last, payload=command(1))
+    blocks = stored(node, "log-")
+
+    node.run_s(4)
+
+    assert says(shipper.fork, fork)
+    assert says(shipper.problem, fork)
+    assert shipper.is_confirmed == (is_after_election and not fork)
+    assert stored(node, "log-") == blocks
+
+
+def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
+    requests = []
+    node.raft.snapshots = SimpleNamespace(index=0, request=requests.append)
+    shipper = start(node)
+    for _ in range(2):
+        node.pay()
+        node.run_s(1)
+    node.put_log(OWN, 3, 3, payload=command(1))
+
+    node.run_s(10)
+    assert "another cluster writes its log" in shipper.info.problem
+    assert requests
+    assert shipper.shipped_index == 0
+
+    node.take_snapshot()
+    node.run_s(2)
+    assert_restorable(node, shipper)
+
+
+# ---- what counts as backed up
+
+
+@pytest.mark.parametrize("lease_s", [None, 30])
+@table(
+    "blocks, is_covered",
+    {"whole": ([(1, 3), (4, 5)], True), "a gap": ([(1, 3), (5, 5)], False), "too short": ([(1, 4)], False)},
+)
+def test_only_a_log_without_gaps_ends_a_wait_or_renews_a_lease(node, lease_s, blocks, is_covered):
+    node.pay(3)
+    node.put_state(OWN, index=3)
+    for block in blocks:
+        node.ship(*block)
+    node.before["put"] = unavailable
+    shipper = start(node, leads=True, lease_s=lease_s)
+    node.run_s(0.2)
+
+    waiting = node.loop.create_task(shipper.wait_covered(5))
+    node.run_s(1)
+
+    assert waiting.done() == is_covered
+    if lease_s:
+        assert (shipper.backed_up_at is not None) == is_covered
+
+
+def test_a_block_that_this_node_ships_beyond_a_gap_covers_nothing(node):
+    node.pay(3)
+    node.put_state(OWN, index=3)
+    node.ship(5, 5)
+    node.pay()
+    shipper = start(node, leads=True, lease_s=30)
+
+    node.run_s(1)
+
+    assert (shipped_end(node), shipper.backed_up_at) == (6, None)
+
+
+@pytest.mark.parametrize(("is_own", "age_s"), [(True, 0), (False, 2)])
+def test_a_block_of_another_log_renews_no_lease(node, is_own, age_s):
+    shipper = start(node, leads=True, lease_s=30)
+    node.run_s(0.2)
+    node.before["put"] = unavailable
+    node.pay()
+    if is_own:
+        node.ship(3, 3)
+    else:
+        node.put_log(OWN, 3, 3, payload=command(1))
+
+    node.run_s(2)
+
+    assert int(node.target.clocks.age_s(shipper.backed_up_at)) == age_s
+
+
+def test_what_a_follower_has_shipped_proves_nothing_about_what_was_acknowledged(node):
+    node.raft.gate.passed_index = 2
+    shipper = start(node, lease_s=30)
+
+    node.run_s(1.5)
+
+    assert (shipper.shipped_index, shipper.backed_up_at) == (2, None)
+
+
+@pytest.mark.parametrize("folder", ["log-", "snapshots-", "tables-", "history/"])
+def test_a_state_is_saved_only_after_all_that_it_needs(node, folder):
+    node.pay(40)
+    node.take_snapshot()
+    node.pay()
+    node.backups.mark_ends(CLUSTER, OWN)
+    node.before[f"put {folder}"] = unavailable
+    shipper = start(node)
+
+    node.run_s(2)
+    assert (stored(node, "states"), shipper.shipped_index) == ([], 0)
+    assert "SlowDown" in shipper.info.problem
+
+    node.before.clear()
+    node.run_s(3)
+    assert_restorable(node, shipper)
+
+
+@pytest.mark.parametrize("is_shipped", [False, True], ids=["never shipped", "shipped and lost"])
+def test_a_snapshot_makes_up_for_entries_that_the_journal_has_dropped(node, is_shipped):
+    shipper = start(node)
+    node.run_s(1)
+    node.pay(30)
+    if is_shipped:
+        node.run_s(1)
+        del node.objects[stored(node, "log-")[-1]]
+    node.take_snapshot(compacts=True)
+    assert node.journal.first_index > 3
+
+    node.run_s(11 if is_shipped else 2)
+
+    assert_restorable(node, shipper)
+
+
+# ---- repairs
+
+
+@pytest.fixture
+def shipper(node):
+    """It has backed up a snapshot with history and table files, and two blocks of one entry each."""
+    node.pay(40)
+    node.take_snapshot()
+    started = start(node)
+    for _ in range(2):
+        node.run_s(0.6)
+        node.pay()
+    node.run_s(0.6)
+    return started
+
+
+def rot(node, name):
+    node.objects[name] = node.objects[name][:-1] + bytes([node.objects[name][-1] ^ 1])
+
+
+@pytest.mark.parametrize("harm", [rot, lambda node, name: node.objects.pop(name)], ids=["damaged", "lost"])
+@pytest.mark.parametrize(
+    ("folder", "place"),
+    [("log-", -1), ("log-", -2), ("states", 0), ("snapshots-", 0), ("history", 0), ("tables-", 0), ("tables-", -1)],
+)
+def test_whatever_a_restore_needs_is_shipped_again(node, shipper, harm, folder, place):
+    harm(node, stored(node, folder)[place])
+
+    node.run_s(11)
+
+    assert_restorable(node, shipper)
+
+
+def lack_history(node):
+    run_steps(mark_partial(node.disk, node.archive.files))
+    for file in node.archive.files:
+        node.disk.remove(file.name)
+
+
+@table(
+    "change, advice",
+    {
+        "the node has not fetched it yet": (lack_history, "This node has no copy yet"),
+        "the node may not delete": (lambda node: node.before.update(delete=unavailable), "Remove it"),
+    },
+)
+def test_a_damaged_object_that_cannot_be_replaced_stays_and_is_reported(node, shipper, change, advice):
+    name = f"history/{node.archive.files[0].digest.hex()}"
+    rot(node, name)
+    change(node)
+
+    node.run_s(11)
+
+    assert advice in shipper.info.damage
+    assert shipper.shipped_index == 0
+    assert name in node.objects
+
+
+@table(
+    "change, problem",
+    {
+        "damaged": (lambda node: node.disk.flip_bit(node.archive.files[0].name, 20), "was not backed up"),
+        "missing": (lambda node: node.disk.remove(node.archive.files[0].name), "cannot be backed up without it"),
+        "not fetched yet": (lack_history, "has not fetched yet"),
+    },
+)
+def test_no_state_names_a_file_that_the_node_cannot_give(node, change, problem):
+    checked = set()
+
+    async def check_now(name):
+        checked.add(name)
+
+    node.scrubber = SimpleNamespace(check_now=check_now)
+    node.pay(40)
+    node.take_snapshot()
+    change(node)
+    shipper = start(node)
+
+    node.run_s(2)
+
+    assert problem in shipper.info.problem
+    assert stored(node, "states") == []
+    assert checked == (set() if change is lack_history else {node.archive.files[0].name})
+
+
+def test_a_target_with_another_key_gets_nothing(node):
+    node.objects[KEY] = b"age1" + b"q" * 58
+    shipper = start(node)
+
+    node.run_s(2)
+
+    assert "are encrypted for age1" in shipper.info.problem
+    assert stored(node, ("log-", "states")) == []
+
+
+# ---- expiry
+
+
+@table(
+    "keep_days, change, is_kept",
+    {
+        "too old": (7, nothing, False),
+        "young enough": (11, nothing, True),
+        "no limit": (None, nothing, True),
+        "its loss is open": (7, lambda node: node.change_epoch(tracks_loss=True), True),
+        "this backup is not proven": (7, lambda node: node.before.update({"put states/v": unavailable}), True),
+    },
+)
+def test_when_a_node_removes_the_backup_of_its_predecessor(node, keep_days, change, is_kept):
+    old = node.put_state(OLD, age_s=10 * DAY_S)
+    node.record(OLD).claim(OWN)
+    node.put_state(OWN, index=2)
+    node.restore(lineage=OWN)
+    node.change_epoch(is_open=True)
+    change(node)
+    start(node, keep_days=keep_days)
+
+    # The ledger has no time before its first write, so until then nothing can count as old.
+    node.run_s(4)
+    node.pay()
+    node.run_s(3)
+
+    assert (old.name in node.objects) == is_kept

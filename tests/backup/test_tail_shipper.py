@@ -1,0 +1,155 @@
+"""With a synchronous backup, an entry is applied only once every possible successor will find it."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.backup.tail_shipper import TailShipper
+from raftpay.config import BackupConfig
+from raftpay.errors import StorageError
+from raftpay.replica.backup_mode import end_event
+from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, node, unavailable
+from tests.tables import nothing, says, table
+
+__all__ = ["node"]
+
+UPLOAD = "put log-pay-1-b.tail/0"
+
+
+@pytest.fixture
+def tail(node):
+    """Entry 3 is applied and backed up, and entries 4 and 5 wait."""
+    node.backup_config = BackupConfig(URL, lease_s=2, synchronous=True)
+    node.begin_synchronous_backup()
+    node.ship(1, node.pay())
+    node.put_state(OWN, index=3)
+    node.pay(2, is_applied=False)
+    node.raft.gate.note_applied_elsewhere = node.raft.release
+    node.wants_snapshot = False
+    shipper = TailShipper(node.target, SimpleNamespace(request_snapshot=lambda: setattr(node, "wants_snapshot", True)))
+    node.result_of(shipper.mark_target(2))
+    yield shipper
+    assert node.raft.failures == []
+
+
+def ship(node, tail, seconds=0.3):
+    tail.ship()
+    node.run_s(seconds)
+    return node.raft.applied_index
+
+
+def lose(node, start):
+    for name in [name for name in node.objects if name.startswith(start)]:
+        del node.objects[name]
+
+
+def next_term(node):
+    node.raft.term += 1
+
+
+def compact(node):
+    node.journal.compact_to(node.pay(30, is_applied=False))
+
+
+def foreign(index, **options):
+    return lambda node: node.put_log(OWN, index, index, payload=command(1), **options)
+
+
+@table(
+    "change, applied, problem",
+    {
+        "all is well": (nothing, 5, ""),
+        "an earlier leader has stored some": (lambda node: node.ship(4, 4, is_tail=True), 5, ""),
+        "an earlier leader has stored all": (lambda node: node.ship(4, 5, is_tail=True), 5, ""),
+        "an earlier leader has left a gap": (lambda node: node.ship(5, 5, is_tail=True), 5, ""),
+        "a follower": (lambda node: node.raft.step_down(), 3, ""),
+        "nothing of this term is committed": (next_term, 3, ""),
+        "a successor": (lambda node: node.record(OWN).claim(RIVAL), 3, ""),
+        "another target": (lambda node: lose(node, "end-"), 3, "lacks its marker"),
+        "no state": (lambda node: lose(node, "states/"), 3, "no snapshot"),
+        "the journal has dropped what the target lacks": (compact, 3, "no snapshot"),
+        "another entry in the log": (foreign(4), 3, "this cluster lacks"),
+        "another entry in the tail": (foreign(4, is_tail=True), 3, "this cluster lacks"),
+        "a later entry": (foreign(6), 3, "this cluster lacks"),
+        "a later state": (lambda node: node.put_state(OWN, index=6), 3, "this cluster lacks"),
+        "no upload": (lambda node: node.before.update({UPLOAD: unavailable}), 3, "writing"),
+        "no listing": (lambda node: node.before.update({"pages end-": unavailable}), 3, "listing"),
+    },
+)
+def test_what_a_new_leader_releases(node, tail, change, applied, problem):
+    change(node)
+
+    assert ship(node, tail) == applied
+
+    assert says(tail.problem, problem)
+    assert tail.has_found_fork == (problem == "this cluster lacks")
+    assert tail.has_failed_to_store == (problem == "writing")
+    assert node.wants_snapshot == (problem == "no snapshot")
+    if applied == 5:
+        assert node.backups.history(CLUSTER).end == 5
+
+
+@pytest.mark.parametrize("request_", ["pages states", UPLOAD, "pages end-"])
+@table(
+    "event",
+    {
+        "a successor": lambda node: node.record(OWN).claim(RIVAL),
+        "a new term": next_term,
+        "no longer the leader": lambda node: node.raft.step_down(),
+        "the mode ends": lambda node: node.apply(end_event("admin")),
+    },
+)
+def test_what_happens_before_the_last_answer_prevents_the_release(node, tail, request_, event):
+    node.before[request_] = lambda: event(node)
+
+    assert ship(node, tail) == 3
+
+
+@pytest.mark.parametrize(("is_tail", "has_state", "applied"), [(True, True, 3), (False, True, 5), (False, False, 5)])
+def test_after_a_takeover_only_what_another_node_has_applied_is_released(node, tail, is_tail, has_state, applied):
+    node.ship(4, 5, is_tail=is_tail)
+    node.record(OWN).claim(RIVAL)
+    if not has_state:
+        lose(node, "states/")
+
+    assert ship(node, tail) == applied
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_block_that_overtakes_another_waits_for_it(node, tail, fails):
+    def slow():
+        node.before.clear()
+        node.delay_request(1)
+        if fails:
+            unavailable()
+
+    node.before[UPLOAD] = slow
+    ship(node, tail)
+    node.pay(is_applied=False)
+
+    assert ship(node, tail) == 3
+    assert [block.last for block in node.backups.log(CLUSTER, OWN).tail(6)] == [6]
+    node.run_s(1)
+    assert node.raft.applied_index == (3 if fails else 6)
+    assert ship(node, tail) == node.backups.history(CLUSTER).end == 6
+    assert (tail.problem, tail.has_failed_to_store) == ("", False)
+
+
+@pytest.mark.parametrize(("recorded_s", "renews"), [(2, True), (1, False)])
+def test_a_listing_renews_the_lease_from_its_start_and_only_if_it_shows_that_lease(node, tail, recorded_s, renews):
+    node.record(OWN).watch(recorded_s)
+    node.before["pages end-"] = lambda: node.delay_request(1)
+    began_at = node.target.clocks.lease_now()
+
+    assert ship(node, tail, 1.5) == 5
+
+    assert tail.listed_at == (pytest.approx(began_at, abs=0.1) if renews else None)
+
+
+def test_a_target_without_a_backup_is_not_marked(node, tail):
+    node.objects.clear()
+
+    with pytest.raises(StorageError, match="no snapshot"):
+        node.result_of(tail.mark_target(3))
+
+    assert node.objects == {}

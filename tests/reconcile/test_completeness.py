@@ -1,0 +1,191 @@
+"""Which data `raftpay reconcile` takes for the old ledger, what it warns of, and when it closes the loss."""
+
+import re
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.backup.rebuild import RebuiltLedger
+from raftpay.errors import ConfigError
+from raftpay.protocol import LossInfo
+from raftpay.reconcile.loss_record import ComparedLoss
+from raftpay.reconcile.old_ledger import Ancestry, check_old_ledger, old_ledger_in, unchecked, uncompared_backups
+from raftpay.replica.epochs import Epoch
+from tests.failover.disks import BOOTSTRAP_ID, time_of, write_backup, write_disk
+from tests.lone_node import CLUSTER
+from tests.tables import expecting, says, table
+
+# Bootstrap ids. The ledger went from the first cluster to the old one, and with a loss to the new one.
+FIRST, OLD, NEW, RIVAL = 1, 2, 3, 4
+LOSS = LossInfo(OLD, 10, 100, 0, "open")
+EARLIER_LOSS = LossInfo(FIRST, 5, 50, 0, "open")
+NEW_EPOCH = Epoch(lineage=NEW, origin_id=OLD)
+
+
+def old_ledger(*, epoch=None, time=100, cluster_id=CLUSTER, bootstrap_id=OLD, is_of_majority=True, **fields):
+    replica = SimpleNamespace(machine=SimpleNamespace(epoch=epoch or Epoch()), ledger=SimpleNamespace(time=time))
+    return RebuiltLedger(cluster_id, bootstrap_id, 10, 1, time, replica, is_of_majority=is_of_majority, **fields)
+
+
+def new_ledger(*, epoch=NEW_EPOCH, losses=(LOSS,), ancestors=(FIRST, OLD), **fields):
+    return Ancestry(CLUSTER, NEW, ancestors, epoch, losses, **fields)
+
+
+def closed_for(successor):
+    return Epoch(is_open=False, successor=successor)
+
+
+@table(
+    "old, new, refusal",
+    {
+        "the old ledger": ({}, {}, None),
+        "closed for its successor": ({"epoch": closed_for(NEW)}, {}, None),
+        "another cluster id": ({"cluster_id": "pay-2"}, {}, ConfigError("belongs to cluster pay-2")),
+        "the new ledger": ({"bootstrap_id": NEW}, {}, ConfigError("the new ledger itself")),
+        "a test copy": ({"epoch": Epoch(is_copy=True)}, {}, ConfigError("a test copy")),
+        "a drill with two test copies": ({"epoch": Epoch(is_copy=True)}, {"epoch": Epoch(is_copy=True)}, None),
+        "a standby": ({"epoch": Epoch(is_open=False)}, {}, ConfigError("never took payments")),
+        "an empty stranger": ({"time": 0, "bootstrap_id": RIVAL}, {}, ConfigError("an empty ledger")),
+        "a stranger with payments": ({"bootstrap_id": RIVAL}, {}, None),
+        "an empty ancestor": ({"time": 0}, {}, None),
+    },
+)
+def test_data_that_cannot_have_the_loss_is_refused(old, new, refusal):
+    with expecting(refusal):
+        check_old_ledger(old_ledger(**old), new_ledger(**new))
+
+
+@table(
+    "old, new, is_complete, warning, still_open",
+    {
+        "a majority": ({}, {}, True, "", []),
+        "a minority": ({"is_of_majority": False}, {}, False, "not a majority", []),
+        "a minority with the closing entry": ({"is_of_majority": False, "epoch": closed_for(NEW)}, {}, True, "", []),
+        "up to an entry": ({"unapplied": ("a request",)}, {}, False, "after --to-index", []),
+        "one side of a fork": ({"is_forked": True}, {}, False, "rolled back", []),
+        "rolled back": ({}, {"is_rolled_back": True}, False, "rolled back", []),
+        "it ends before the loss": ({"time": 99}, {}, False, "", []),
+        "no loss is recorded": ({}, {"losses": []}, False, "", []),
+        "closed for a rival": ({"epoch": closed_for(RIVAL)}, {}, False, "id 4 took over", [OLD]),
+        "the loss names a rival": ({}, {"losses": [replace(LOSS, bypassed_id=RIVAL)]}, False, "--waive 2", [OLD]),
+        "an earlier loss is open": ({}, {"losses": [EARLIER_LOSS, LOSS]}, True, "id 1 is still open", [FIRST]),
+        "an earlier loss is waived": ({}, {"losses": [replace(EARLIER_LOSS, state="waived"), LOSS]}, True, "", []),
+        "a later loss is open, after a rollback": (
+            {"bootstrap_id": FIRST},
+            {"losses": [EARLIER_LOSS, LOSS], "is_rolled_back": True},
+            True,
+            "id 2 is still open",
+            [],
+        ),
+    },
+)
+def test_only_data_that_has_all_that_can_have_been_acknowledged_is_complete(old, new, is_complete, warning, still_open):
+    ledgers = old_ledger(**old), new_ledger(**new)
+
+    compared = ComparedLoss.of(*ledgers, covers_backup=True)
+
+    assert compared.is_complete == is_complete
+    assert [loss.bootstrap_id for loss in compared.open_elsewhere] == still_open
+    assert says("".join(unchecked(*ledgers, is_backup=False)), warning)
+    assert not ComparedLoss.of(*ledgers, covers_backup=False).is_complete
+
+
+@table(
+    "old, new, named",
+    {
+        "the last loss": ({}, {}, []),
+        "the old ledger had a loss itself": ({"epoch": Epoch(lineage=OLD, origin=Epoch(), origin_id=FIRST)}, {}, [1]),
+        "clusters in between": ({"bootstrap_id": FIRST}, {"ancestors": [FIRST, RIVAL, OLD]}, [4, 2]),
+        "a switchover after the loss": ({}, {"epoch": replace(NEW_EPOCH, lineage=OLD)}, [1]),
+        "the old cluster is no known ancestor": ({"bootstrap_id": RIVAL}, {}, [2]),
+        "the lost one is no known ancestor": ({}, {"epoch": Epoch(is_open=False, origin_id=RIVAL)}, [4]),
+        "not opened yet": ({"bootstrap_id": FIRST}, {"epoch": replace(NEW_EPOCH, is_open=False), "losses": []}, [2]),
+        "a test copy": ({"bootstrap_id": FIRST}, {"epoch": replace(NEW_EPOCH, is_copy=True), "losses": []}, [2]),
+    },
+)
+def test_without_a_record_of_losses_every_other_recovery_is_named(old, new, named):
+    warnings = unchecked(old_ledger(**old), new_ledger(**({"losses": None} | new)), is_backup=False)
+
+    assert [int(re.search(r"id (\d)", warning)[1]) for warning in warnings] == named
+
+
+@table(
+    "loss, is_complete, is_reconciled, skipped, remembers, calls",
+    {
+        "all is back": (LOSS, True, True, [], False, ["close"]),
+        "something is left": (LOSS, True, False, [], False, []),
+        "the data is incomplete": (LOSS, False, True, [], False, []),
+        "something is skipped for now": (LOSS, True, True, ["t1"], False, []),
+        "something is skipped for good": (LOSS, True, True, ["t1"], True, [["t1"], "close"]),
+        "an earlier run has skipped it for good": (
+            replace(LOSS, skipped=("t1",)),
+            True,
+            True,
+            ["t1"],
+            False,
+            ["close"],
+        ),
+        "it was waived": (replace(LOSS, state="waived"), True, True, [], False, ["close"]),
+        "it is reconciled already": (replace(LOSS, state="reconciled"), True, True, [], False, []),
+        "no loss is recorded": (None, True, True, ["t1"], True, []),
+    },
+)
+def test_a_loss_is_closed_only_if_a_later_run_would_find_nothing(
+    loss, is_complete, is_reconciled, skipped, remembers, calls
+):
+    made = []
+    client = SimpleNamespace(skip_lost=lambda _, ids: made.append(ids), close_loss=lambda _: made.append("close"))
+
+    closes = ComparedLoss(loss, is_complete, []).record(
+        client, skipped, remembers=remembers, is_reconciled=is_reconciled
+    )
+
+    assert (made, closes) == (calls, "close" in calls)
+
+
+def recovered_from_disks(index, **fields):
+    epoch = Epoch(lineage=NEW, origin_id=BOOTSTRAP_ID, time=time_of(index))
+    return new_ledger(epoch=epoch, ancestors=[BOOTSTRAP_ID], **fields)
+
+
+@table(
+    "folder, new, to_index, refusal",
+    {
+        "up to the recovery": ("n1", recovered_from_disks(4), None, None),
+        "set aside by a rejoin": ("n1/aside-1", recovered_from_disks(4), None, None),
+        "before the recovery": ("n1", recovered_from_disks(5), None, ConfigError("ends before the point")),
+        "before it on request": ("n1", recovered_from_disks(5), 4, None),
+        "before it after a rollback": ("n1", recovered_from_disks(5, is_rolled_back=True), None, None),
+        "the new ledger": ("n1", Ancestry(CLUSTER, BOOTSTRAP_ID, [], NEW_EPOCH, []), None, ConfigError("itself")),
+    },
+)
+def test_which_disks_are_read(tmp_path, folder, new, to_index, refusal):
+    write_disk(tmp_path / folder, "1111|", incarnation=1)
+
+    with expecting(refusal), old_ledger_in([tmp_path / "n1"], new, to_index=to_index, say=print) as old:
+        assert old.index == 4
+
+
+@table(
+    "backup, new, warning",
+    {
+        "the same": ("1111", {"has_backup_more": True}, ""),
+        "longer": ("11111", {}, "entries that these disks lack"),
+        "another log": ("1112", {}, "entries that these disks lack"),
+        "the recovery has compared it": ("11111", {"is_rolled_back": True}, ""),
+        "not mounted": (None, {"has_backup_more": True}, "once it can be read"),
+        "a new target": ("", {}, ""),
+        "a new target in place of one that had more": ("", {"has_backup_more": True}, "ignored a backup"),
+    },
+)
+def test_a_backup_that_may_have_more_than_the_disks_is_named(tmp_path, backup, new, warning):
+    target = tmp_path / "backup"
+    if backup:
+        write_backup(target, backup)
+    elif backup is not None:
+        target.mkdir()
+    ancestry = recovered_from_disks(4, **new)
+
+    with old_ledger_in([write_disk(tmp_path / "n1", "1111|")], ancestry, to_index=None, say=pytest.fail) as old:
+        assert says("".join(uncompared_backups(old, ancestry, [target.as_uri()], None)), warning)

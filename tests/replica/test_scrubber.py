@@ -1,0 +1,176 @@
+"""Which copy a running node takes for a damaged file, and what it does without one."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.config import ScrubConfig
+from raftpay.history.chain import lookup_of
+from raftpay.raft.io.file_transfer import entry_name
+from raftpay.replica.scrubber import Scrubber, ScrubParts
+from raftpay.storage.journal import Journal
+from tests.lone_node import JOURNAL, node
+from tests.replica.peer_files import PeerFiles
+from tests.tables import says, table
+
+__all__ = ["node"]
+
+
+@pytest.fixture
+def scrubber(node):
+    """The node has a snapshot, sealed history, and a journal of which no entry is in memory."""
+    node.pay(40)
+    info = node.take_snapshot()
+    node.journal.close()
+    node.journal = Journal.open(node.disk, JOURNAL)
+    entries = node.journal.entries(1, node.journal.last_index, bytes_max=1 << 20)
+    node.raft.files = PeerFiles(node.disk.files() | {entry_name(one.index, one.term): one.payload for one in entries})
+    # What Raft was asked to do without.
+    node.given_up = []
+    node.raft.snapshots = SimpleNamespace(
+        store=node.snapshots,
+        is_wanted=True,
+        table_files=lambda: {file.name: file for file in info.header.table_files},
+        compact_past=node.given_up.append,
+        lose=lambda info, _error: node.given_up.append(info.name),
+        lose_table_file=lambda file, _error: node.given_up.append(file.name),
+    )
+    parts = ScrubParts(node.journal, node.raft, node.archive, node.background)
+    return Scrubber(ScrubConfig(interval_s=10), parts, node.clock_ns)
+
+
+def run_with_syncs(node, seconds):
+    for _ in range(2 * seconds):
+        node.run_s(0.5)
+        node.journal.sync()
+
+
+def one_pass(node, scrubber):
+    scrubber.start()
+    run_with_syncs(node, 15)
+    scrubber.stop()
+
+
+def rot(node, name, offset=20):
+    node.disk.flip_bit(name, offset)
+    return name
+
+
+def rot_entries(node, *indexes):
+    segment = node.journal._segment_of(indexes[0])
+    for index in indexes:
+        rot(node, segment.file.name, segment.offset_of(index) + 60)
+    return segment.file.name
+
+
+def lose(node, name):
+    node.disk.remove(name)
+    return name
+
+
+def table_file(node, *, is_in_use):
+    names = [file.name for file in node.snapshots.newest.header.table_files]
+    return next(name for name in names if (name in node.snapshots.tables.in_use) == is_in_use)
+
+
+@pytest.mark.parametrize("copies", [["wrong", "intact"], ["wrong", "none"]], ids=" and ".join)
+@table(
+    "harm, without_copy",
+    {
+        "entries": (lambda node: rot_entries(node, 4, 5, 7), "will be compacted past it"),
+        "history": (lambda node: rot(node, node.archive.files[0].name), "no peer has an intact copy"),
+        "lost history": (lambda node: lose(node, node.archive.files[-1].name), "no peer has an intact copy"),
+        "a table that is only on disk": (lambda node: rot(node, table_file(node, is_in_use=True)), "no peer has"),
+        "a table that is in memory": (lambda node: rot(node, table_file(node, is_in_use=False)), "a new snapshot"),
+    },
+)
+def test_only_an_intact_copy_repairs_a_file(node, scrubber, copies, harm, without_copy):
+    names = set(node.disk.files())
+    name = harm(node)
+    node.raft.files.copies = copies
+
+    one_pass(node, scrubber)
+
+    is_repaired = "intact" in copies
+    assert (scrubber.report.found, scrubber.report.repaired, node.raft.failures) == (1, is_repaired, [])
+    assert says("".join(scrubber.damaged), "" if is_repaired else without_copy)
+    assert set(node.disk.files()) <= names
+    if is_repaired:
+        assert not node.disk.is_damaged(name)
+    elif "compacted" in without_copy:
+        assert node.given_up == [node.journal.segments[0].last_index]
+    else:
+        assert node.given_up == ([name] if "snapshot" in without_copy else [])
+        assert (name in node.snapshots.tables.damaged) == (name in scrubber.table_files)
+
+
+@table(
+    "harm, pending, failure",
+    {
+        "an entry that is in memory": (lambda node: rot_entries(node, node.pay()), "", ""),
+        "a journal file's header": (lambda node: rot(node, node.journal.segments[0].file.name), "", ""),
+        "the end of a journal file": (lambda node: rot(node, node.journal.segments[0].file.name, 4095), "", ""),
+        "a lookup file": (lambda node: rot(node, lookup_of(node.archive.files[-1].name)), "", ""),
+        "a snapshot": (lambda node: rot(node, node.snapshots.newest.name), "another one is being taken", ""),
+        "an old journal file is lost": (lambda node: lose(node, node.journal.segments[0].file.name), "compacted", ""),
+        "the last one is lost": (lambda node: lose(node, node.journal.segments[-1].file.name), "", "writes to it"),
+        "the last committed entry": (lambda node: rot_entries(node, 41), "compacted", ""),
+        "an entry that may not be committed": (lambda node: rot_entries(node, 42), "", "cannot be repaired"),
+    },
+)
+@pytest.mark.parametrize("is_reported", [False, True], ids=["in a pass", "by a reader"])
+def test_what_a_node_does_about_damage_without_its_peers(node, scrubber, harm, pending, failure, is_reported):
+    name = harm(node)
+    node.raft.commit_index = 41
+
+    if is_reported:
+        scrubber.check_soon(name)
+        run_with_syncs(node, 1)
+    else:
+        one_pass(node, scrubber)
+
+    assert says("".join(scrubber.damaged), pending)
+    assert says("".join(map(str, node.raft.failures)), failure)
+    assert bool(node.given_up) == bool(pending)
+    assert scrubber.report.repaired == (not pending and not failure)
+
+
+def test_an_entry_counts_as_repaired_only_after_an_fsync(node, scrubber):
+    scrubber.check_soon(rot_entries(node, node.pay()))
+
+    node.run_s(1)
+    assert scrubber.report.repaired == 0
+    run_with_syncs(node, 1)
+    assert scrubber.report.repaired == 1
+
+
+@pytest.mark.parametrize("event", ["compacted", "cut off", "replaced"])
+def test_a_copy_is_not_written_if_its_entry_has_gone_while_it_was_fetched(node, scrubber, event):
+    def meanwhile():
+        if event == "compacted":
+            node.journal.compact_to(30)
+        else:
+            node.journal.truncate_from(5)
+        if event == "replaced":
+            node.journal.append(5, 4, bytes(size))
+
+    size = len(node.journal.entry(5).payload)
+    node.raft.files.copies = ["intact"]
+    node.raft.files.meanwhile = meanwhile
+    node.journal.rewrite = pytest.fail
+    rot_entries(node, 5)
+
+    one_pass(node, scrubber)
+
+    assert (scrubber.report.found, node.raft.failures, node.given_up) == (1, [], [])
+
+
+def test_damage_is_counted_once_and_repaired_when_a_peer_is_back(node, scrubber):
+    rot(node, node.archive.files[0].name)
+
+    for copies in ([], [], ["intact"]):
+        node.raft.files.copies = copies
+        one_pass(node, scrubber)
+        assert bool(scrubber.damaged) == (not copies)
+
+    assert (scrubber.report.passes, scrubber.report.found, scrubber.report.repaired) == (3, 1, 1)
