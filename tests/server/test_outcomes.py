@@ -1,0 +1,278 @@
+"""What a caller is told if something happens while its request waits. Only "unknown" may hide a write in the log."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.config import BackupConfig
+from raftpay.errors import HistoryMissingError, LeadershipLostError, NotLeaderError, StorageError
+from raftpay.ledger import Transfer
+from raftpay.server.writes.quotas import Quotas
+from raftpay.server.writes.read_ahead import TurnWait
+from raftpay.server.writes.scope_check import ScopeCheck
+from tests.lone_node import OWN, RIVAL, URL, node
+from tests.server.fake_connections import Collected
+from tests.server.lone_service import CONFIG, LoneService, ScriptedFence
+from tests.tables import nothing, table
+
+__all__ = ["node"]
+
+TIMEOUT_S = CONFIG.limits.request_timeout_s
+
+
+def serve(node, config=None, **parts):
+    node.fence = ScriptedFence()
+    one_at_a_time = {"commit": replace(CONFIG.commit, commands_in_flight_max=1)}
+    node.service = LoneService(node, one_at_a_time | (config or {}), fence=node.fence, **parts)
+    return node.service
+
+
+def pay(node, id_, *after, **options):
+    return node.service.ask("create_transfers", [Transfer(id_, "bank", "ann", 1)], *after, **options)
+
+
+def is_logged(node, id_):
+    return any(id_.encode() in node.journal.entry(index + 1).payload for index in range(node.raft.last_index))
+
+
+def raft(**facts):
+    return lambda node: vars(node.raft).update(facts)
+
+
+def fence(**facts):
+    return lambda node: vars(node.fence).update(facts)
+
+
+def depose(node):
+    node.raft.error = LeadershipLostError("deposed")
+    node.raft.step_down()
+
+
+# ---- writes
+
+
+@table(
+    "event, in_log, in_queue, later",
+    {
+        "nothing": (nothing, "ok", "ok", "ok"),
+        "the leader is deposed": (depose, "unknown", "not_leader", "not_leader"),
+        "it hands over": (lambda node: node.raft.step_down(), "ok", "not_leader", "not_leader"),
+        "the lease ends": (fence(is_fenced=True), "unknown: may have replaced", "unavailable", "unavailable"),
+        "a successor appears": (fence(is_over=True), "unknown", "unavailable: taken over", "unavailable"),
+        "the ledger closes first": (
+            lambda node: node.change_epoch(is_open=False, successor=RIVAL),
+            "unavailable: taken over",
+            "unavailable",
+            "unavailable",
+        ),
+        "the log has forked": (raft(fork="n2"), "ok", "unavailable: forked", "unavailable"),
+        "too few copies": (raft(missing_copies=["n2"]), "ok", "unavailable: too few", "unavailable"),
+        "the disks fill up": (raft(full_disk_reason="full"), "ok", "disk_full", "disk_full"),
+        "the node stops": (lambda node: node.service.group_commit.close(), "ok", "ok", "unavailable: stopping"),
+        "it cannot wait": (lambda node: node.service.group_commit.abandon(), "unknown", "unavailable: stopping", "ok"),
+    },
+)
+def test_what_becomes_of_a_write_in_the_log_one_in_the_queue_and_a_later_one(node, event, in_log, in_queue, later):
+    serve(node)
+    node.raft.majority_s = 0.5
+    calls = {id_: pay(node, id_) for id_ in ("first", "second")}
+
+    event(node)
+    node.run_s(1)
+    calls["third"] = pay(node, "third")
+    node.run_s(1)
+
+    for (id_, call), outcome in zip(calls.items(), (in_log, in_queue, later), strict=True):
+        call.assert_is(outcome)
+        if not outcome.startswith("unknown"):
+            assert (node.ledger.lookup_transfers([id_]) != [None]) == (outcome == "ok")
+
+
+def test_each_write_has_its_own_deadline_and_one_that_was_refused_is_never_logged(node):
+    serve(node)
+    node.raft.majority_s = TIMEOUT_S + 2
+    logged = pay(node, "first")
+    node.run_s(0.9)
+    queued = pay(node, "second")
+
+    for seconds, outcomes in [(TIMEOUT_S - 1.2, "open open"), (0.2, "unknown open"), (1, "unknown unavailable")]:
+        node.run_s(seconds)
+        for call, outcome in zip((logged, queued), outcomes.split(), strict=True):
+            call.assert_is(outcome)
+    node.run_s(2)
+
+    assert (is_logged(node, "first"), is_logged(node, "second")) == (True, False)
+
+
+@pytest.mark.parametrize(("first", "outcome"), [("made", "ok"), ("refused", "unavailable"), ("unsent", "unavailable")])
+def test_a_write_follows_only_one_of_its_connection_that_was_not_refused(node, first, outcome):
+    serve(node)
+    connection = Collected()
+    node.raft.full_disk_reason = "full" if first == "refused" else ""
+    pay(node, "first", connection=None if first == "unsent" else connection)
+    node.raft.full_disk_reason = ""
+
+    pay(node, "second", 1, connection=connection).assert_is(outcome)
+
+    assert is_logged(node, "second") == (outcome == "ok")
+
+
+@pytest.mark.parametrize(
+    ("lineage", "outcome"), [(OWN, "ok"), (None, "ok"), (0, "restored: as of"), (RIVAL, "restored: does not descend")]
+)
+def test_a_client_from_before_a_loss_may_read_but_not_write(node, lineage, outcome):
+    node.restore(lineage=OWN)
+    node.change_epoch(is_open=True)
+    connection = serve(node).ask("greet", lineage).connection
+
+    pay(node, "first", connection=connection).assert_is(outcome)
+
+    assert is_logged(node, "first") == (outcome == "ok")
+    node.service.ask("lookup_transfers", ["first"], connection=connection).assert_is("ok")
+
+
+@pytest.mark.parametrize(("version", "outcome"), [(4, "invalid/unsupported"), (5, "ok")])
+def test_nothing_is_logged_that_a_member_could_not_apply(node, version, outcome):
+    node.raft.command_version = version
+
+    serve(node).ask("admit_writes").assert_is(outcome)
+
+    assert is_logged(node, "admit") == (outcome == "ok")
+
+
+@table(
+    "event, error, checked, behind",
+    {
+        "nothing": (nothing, None, "ok", "ok"),
+        "a new term": (raft(term=4), None, "unavailable: leader has changed", "ok"),
+        "another leader": (depose, None, "unavailable: leader has changed", "unavailable"),
+        "a stop": (lambda node: node.service.group_commit.close(), None, "unavailable: stopping", "unavailable"),
+        "history is missing": (nothing, HistoryMissingError(0, "missing"), "overloaded/history", "ok"),
+        "the disk fails": (nothing, StorageError("unreadable"), "unavailable: could not check", "ok"),
+    },
+)
+def test_a_write_whose_check_is_interrupted_goes_no_further(node, monkeypatch, event, error, checked, behind):
+    def check_slowly(_stage, _write):
+        yield TurnWait(0.5)
+        if error is not None:
+            raise error.with_traceback(None)
+
+    reserving = []
+    monkeypatch.setattr(ScopeCheck, "try_pass", lambda _, write: b"first" not in bytes(write.request.encoded))
+    monkeypatch.setattr(ScopeCheck, "check", check_slowly)
+    monkeypatch.setattr(Quotas, "try_pass", lambda _, write: reserving.append(write.call) or True)
+    serve(node)
+    first = pay(node, "first")
+    second = pay(node, "second", connection=first.connection)
+    second.assert_is("open")
+
+    event(node)
+    node.run_s(1)
+
+    first.assert_is(checked)
+    second.assert_is(behind)
+    assert reserving == [call for call in (first, second) if call.outcome == "ok"]
+    assert is_logged(node, "first") == (checked == "ok")
+
+
+# ---- reads
+
+
+@table(
+    "event, outcome",
+    {
+        "nothing": (nothing, "ok"),
+        "a successor appears": (fence(is_over=True), "unavailable: another cluster"),
+        "the ledger closes": (lambda node: node.change_epoch(successor=RIVAL), "unavailable: another cluster"),
+        "the lease ends": (fence(is_fenced=True), "unavailable: no lease"),
+        "the backup has more": (fence(fork="it has more"), "unavailable: it has more"),
+        "the log has forked": (raft(fork="n2"), "unavailable: forked"),
+        "this follower's leader has no lease": (raft(role="follower", was_leader_fenced=True), "unavailable: no lease"),
+        "another leads": (raft(leader="n2", error=NotLeaderError("n2")), "not_leader"),
+        "no majority answers": (raft(majority_s=60), "unavailable: no majority"),
+    },
+)
+def test_a_ledger_that_may_be_stale_by_then_answers_only_local_reads(node, event, outcome):
+    serve(node).ask("lookup_accounts", ["ann"]).assert_is("ok")
+    calls = [node.service.send("lookup_accounts", ["ann"]) for _ in range(2)]
+
+    event(node)
+    node.run_s(TIMEOUT_S + 1)
+
+    for call in calls:
+        call.assert_is(outcome)
+    node.service.ask("lookup_accounts", ["ann"], "local").assert_is("ok")
+
+
+def test_a_read_relies_only_on_a_confirmation_that_began_late_enough_for_it(node):
+    service = serve(node)
+    node.raft.majority_s = 1
+    early, late = (service.ask("lookup_accounts", ["ann"]) for _ in range(2))
+    node.run_s(0.9)
+
+    tolerant, strict = (service.ask("lookup_accounts", ["ann"], age_s) for age_s in (2.0, 1.0))
+
+    assert [call.outcome for call in (early, late, tolerant, strict)] == ["ok", "open", "ok", "open"]
+    node.run_s(2)
+    assert late.outcome == strict.outcome == "ok"
+
+
+# ---- the synchronous backup
+
+
+@table(
+    "is_in_file, change, error, is_synchronous, outcome",
+    {
+        "asked for": (True, nothing, None, True, "ok"),
+        "not asked for": (False, nothing, None, False, "ok"),
+        "the predecessor had it": (False, lambda node: node.begin_synchronous_backup(), None, True, "ok"),
+        "the target cannot be marked": (True, nothing, StorageError("away"), False, "unavailable: away"),
+        "a test copy": (True, lambda node: node.change_epoch(is_copy=True), None, False, "ok"),
+        "a member is too old": (True, raft(command_version=5), None, False, "ok"),
+    },
+)
+def test_payments_wait_until_the_backup_is_as_synchronous_as_it_should_be(
+    node, is_in_file, change, error, is_synchronous, outcome
+):
+    async def mark_target(term):
+        assert term == node.raft.term
+        if error is not None:
+            raise error.with_traceback(None)
+
+    node.change_epoch(number=2)
+    change(node)
+    config = {"backup": BackupConfig(URL, lease_s=30, synchronous=is_in_file)}
+    service = serve(node, config, tail=SimpleNamespace(mark_target=mark_target, usual_wait_s=0))
+    pay(node, "early").assert_is("unavailable" if is_synchronous or error else "ok")
+
+    for listener in node.raft.health.on_second:
+        listener()
+    node.run_s(0.5)
+
+    assert node.machine.synchronous_term == (node.raft.term if is_synchronous else 0)
+    pay(node, "late").assert_is(outcome)
+    if is_synchronous:
+        service.ask("end_synchronous_backup").assert_is("invalid: would begin again" if is_in_file else "ok")
+        assert bool(node.machine.synchronous_term) == is_in_file
+
+
+@table(
+    "change, outcome",
+    {
+        "the target has it": (nothing, "ok"),
+        "the target lacks it": (lambda node: node.pay(), "unavailable: away"),
+        "a synchronous backup has it": (lambda node: setattr(node.raft.gate, "passed_index", node.pay()), "ok"),
+        "a test copy": (lambda node: node.change_epoch(is_copy=True), "invalid: makes no backup"),
+    },
+)
+def test_a_wait_for_the_backup_succeeds_only_with_all_that_is_applied(node, change, outcome):
+    async def wait_until_backed_up(index):
+        if index > 2:
+            raise StorageError("away")
+
+    service = serve(node)
+    node.fence.wait_until_backed_up = wait_until_backed_up
+    change(node)
+
+    service.ask("wait_for_backup").assert_is(outcome)
