@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tools.mutants.pool import compile_mutated, mutants_of
+from tools.mutants.__main__ import SOURCES, TIERS, python_files, report
+from tools.mutants.pool import Mutant, compile_mutated, mutants_of
+from tools.mutants.results import Kill, Results
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = """
@@ -44,7 +46,7 @@ def test_fails_once():
     if till.flaky() == 7 and not Path("has failed").exists():
         Path("has failed").mkdir()
         raise TimeoutError
-def test_endless():
+def test_endless(processes):
     while not till.endless():
         pass
 """
@@ -74,6 +76,26 @@ def test_the_mutants_of_a_statement(tmp_path, statement, expected):
     assert all(compile_mutated(str(file), [mutant]) != compile_mutated(str(file), []) for mutant in mutants)
 
 
+def test_every_source_of_the_draw_exists_and_a_folder_includes_its_subfolders(monkeypatch):
+    monkeypatch.chdir(ROOT)
+
+    assert [source for source in SOURCES if not python_files([source])] == []
+    assert "raftpay/server/rpc/callers.py" in python_files(SOURCES)
+
+
+def test_the_report_counts_by_package(capsys):
+    files = ["raftpay/backup/keys.py", "raftpay/backup/stores/s3.py", "raftpay/server/node.py"]
+    mutants = [Mutant(file, "function", 0, 1, 0, 1, "old", None) for file in files]
+
+    report(mutants, Results(kills={mutants[0].key: Kill("fast", ""), mutants[1].key: Kill("medium", "")}), TIERS)
+
+    assert capsys.readouterr().out.splitlines()[:2] == [
+        "raftpay/backup: 1 of 2 killed after the fast tier (50%), 2 of 2 killed after the medium tier (100%), "
+        "0 not tried",
+        "raftpay/server: 0 of 1 killed after the fast tier (0%), 0 of 1 killed after the medium tier (0%), 1 not tried",
+    ]
+
+
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="the tool reads /proc")
 def test_only_a_repeatable_change_of_behaviour_is_a_kill_and_a_second_run_goes_on(processes, tmp_path):
@@ -91,11 +113,11 @@ def test_only_a_repeatable_change_of_behaviour_is_a_kill_and_a_second_run_goes_o
     output = run()
 
     assert [line[-9:] for line in output.splitlines() if line.startswith("survived")] == ["min(5, 6)", "min(7, 8)"]
-    assert "2 of 5 killed after the fast tier (40%)\n3 of 5 killed after the medium tier" in output
+    assert "\n1 of 5 killed after the fast tier (20%)\n3 of 5 killed after the medium tier" in output
     assert "failed without a mutant: tests/test_till.py::test_passes_once" in output
 
     (tmp_path / "tests/test_cure.py").write_text("import till\ndef test_cure():\n    assert till.only_read() == 6\n")
     output = run()
 
     assert output.count("killed: ") == 1
-    assert "3 of 5 killed after the fast tier" in output
+    assert "2 of 5 killed after the fast tier" in output

@@ -1,6 +1,7 @@
 """Measures how many bugs that nobody chose the tests catch. Run it in the root of a clone, which it copies.
 
     python -m tools.mutants --draw 200
+    python -m tools.mutants raftpay/backup raftpay/failover --draw 50
     python -m tools.mutants raftpay/raft/log.py --tests tests/raft
 
 Each mutant first meets the fast tests that are likeliest to kill it. The survivors then meet the whole fast tier in
@@ -17,6 +18,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,7 +29,8 @@ from tools.mutants.pool import Mutant, mutants_of
 from tools.mutants.results import Results
 from tools.mutants.search import Search
 
-CORE = (
+# All that holds or guards money. A folder stands for all Python files below it.
+SOURCES = (
     "raftpay/raft/engine.py",
     "raftpay/raft/log.py",
     "raftpay/raft/rules/*.py",
@@ -37,7 +40,13 @@ CORE = (
     "raftpay/client/retries.py",
     "raftpay/client/in_doubt.py",
     "raftpay/client/connections/batchers.py",
-    "raftpay/failover/fence.py",
+    "raftpay/backup",
+    "raftpay/failover",
+    "raftpay/history",
+    "raftpay/reconcile",
+    "raftpay/replica",
+    "raftpay/server",
+    "raftpay/gateway/authentication.py",
 )
 TIERS = ("fast", "medium")
 
@@ -78,7 +87,9 @@ class Plugin:
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("files", nargs="*", type=os.path.relpath, help="the source files (default: the core)")
+    parser.add_argument(
+        "files", nargs="*", type=os.path.relpath, help="files or folders (default: all that holds or guards money)"
+    )
     parser.add_argument("--draw", type=int, metavar="N", help="take N of their mutants at random, instead of all")
     parser.add_argument("--seed", help="of the draw (default: the commit)")
     parser.add_argument("--fast-only", action="store_true", help="end a draw before the medium tier")
@@ -89,8 +100,8 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--in-copy", choices=TIERS, help=argparse.SUPPRESS)
     options = parser.parse_args()
     for file in options.files:
-        if not file.endswith(".py") or file.startswith("..") or not Path(file).is_file():
-            parser.error(f"found no Python file {file} in this folder; expected a path like {CORE[0]}")
+        if file.startswith(".") or not python_files([file]):
+            parser.error(f"found no Python file at {file} below this folder; expected a path like {SOURCES[0]}")
     if options.draw is not None and options.draw < 1:
         parser.error(f"--draw is {options.draw}; expected at least 1")
     if options.draw and options.seed is None:
@@ -100,16 +111,22 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
+def python_files(patterns: Iterable[str]) -> list[str]:
+    paths = [path for pattern in patterns for path in Path().glob(pattern)]
+    paths += [file for path in paths for file in path.rglob("*.py")]
+    return sorted({str(path) for path in paths if path.suffix == ".py"})
+
+
 def pool_and_chosen(options: argparse.Namespace) -> tuple[list[Mutant], list[Mutant]]:
-    """The pool always includes the core, so that one recording of the tests serves for any of its files."""
-    core = [str(path) for pattern in CORE for path in Path().glob(pattern)]
-    pool = [mutant for file in sorted({*core, *options.files}) for mutant in mutants_of(file)]
-    chosen = [mutant for mutant in pool if mutant.file in (options.files or core)]
-    if not chosen:
+    """The pool has all mutants of the chosen ones' functions. Each test's path through it is recorded."""
+    mutants = [mutant for file in python_files(options.files or SOURCES) for mutant in mutants_of(file)]
+    if not mutants:
         sys.exit("Found nothing to mutate. Run this in the root of a clone, and name files that have functions.")
-    if options.draw:
-        chosen = random.Random(options.seed).sample(chosen, min(options.draw, len(chosen)))
-    return pool, chosen
+    if not options.draw:
+        return mutants, mutants
+    chosen = random.Random(options.seed).sample(mutants, min(options.draw, len(mutants)))
+    functions = {(mutant.file, mutant.function) for mutant in chosen}
+    return [mutant for mutant in mutants if (mutant.file, mutant.function) in functions], chosen
 
 
 def run_in_copy(options: argparse.Namespace, tiers: tuple[str, ...]) -> None:
@@ -141,15 +158,19 @@ def report(mutants: list[Mutant], results: Results, tiers: tuple[str, ...]) -> N
     for mutant in sorted(mutants, key=lambda mutant: (mutant.file, mutant.line)):
         if mutant.key in results.survived:
             print(f"survived {len(results.survived[mutant.key])} tests: {mutant}")
-    for file in sorted({mutant.file for mutant in mutants}):
-        keys = {mutant.key for mutant in mutants if mutant.file == file}
-        untried = keys - results.kills.keys() - results.survived.keys()
-        print(f"{file}: {len(keys & results.kills.keys())} of {len(keys)} killed, {len(untried)} not tried")
+    for package in sorted({mutant.package for mutant in mutants}):
+        own = [mutant for mutant in mutants if mutant.package == package]
+        untried = {mutant.key for mutant in own} - results.kills.keys() - results.survived.keys()
+        print(f"{package}: {', '.join(tallies(own, results, tiers))}, {len(untried)} not tried")
+    print(*tallies(mutants, results, tiers), sep="\n")
+
+
+def tallies(mutants: list[Mutant], results: Results, tiers: tuple[str, ...]) -> Iterator[str]:
     kills = [results.kills[mutant.key] for mutant in mutants if mutant.key in results.kills]
     count = 0
     for tier in tiers:
         count += sum(kill.tier == tier for kill in kills)
-        print(f"{count} of {len(mutants)} killed after the {tier} tier ({count / len(mutants):.0%})")
+        yield f"{count} of {len(mutants)} killed after the {tier} tier ({count / len(mutants):.0%})"
 
 
 def main() -> None:

@@ -12,34 +12,46 @@ import os
 import signal
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import zip_longest
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import CodeType, FunctionType
+from typing import NamedTuple
 
 import pytest
 
 from tools.mutants.results import Run
 
 POLL_S = 0.2
-# A test is stopped when it has computed, or slept, for SLACK_S and SLOWDOWN_MAX times as long as it was recorded to.
-SLACK_S = 3.0
-SLOWDOWN_MAX = 5
-UNRECORDED = Run(has_passed=True, cpu_s=30.0, wall_s=60.0)
 TEARDOWN_S = 10.0
 # Python loads bytecode with this header without comparing it with the source (PEP 552).
 UNCHECKED_HEADER = importlib.util.MAGIC_NUMBER + (1).to_bytes(4, "little") + bytes(8)
 
 
+class Limit(NamedTuple):
+    """A test is stopped, and counts as failed, when it has computed or slept for this long."""
+
+    cpu_s: float
+    sleep_s: float
+
+    @classmethod
+    def after(cls, usual: Run) -> "Limit":
+        return cls(cpu_s=1 + 3 * usual.cpu_s, sleep_s=3 + 3 * usual.wall_s)
+
+
+WITHOUT_MUTANT = Limit(cpu_s=150.0, sleep_s=300.0)
+# For a test that has not been timed yet. If that is too short, the test is timed and gets another try.
+FIRST_GUESS = Limit(cpu_s=5.0, sleep_s=15.0)
+
+
 class Forks:
-    def __init__(self, files: Sequence[str], probe_count: int, recorded: dict[str, Run]) -> None:
-        self._recorded = recorded
+    def __init__(self, files: Sequence[str], probe_count: int) -> None:
         self._reached = bytearray(probe_count)
         self._functions: dict[str, list[FunctionType]] = {}
         for file in files:
-            module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
+            module = importlib.import_module(file.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
             assert module.__file__ == os.path.abspath(file), f"{module.__file__} was imported instead of its copy"
             vars(module)["REACHED"] = self._reached
             self._functions[module.__file__] = []
@@ -50,14 +62,14 @@ class Forks:
                 self._functions.get(found.__code__.co_filename, []).append(found)
         gc.freeze()
 
-    def run(self, modules: Sequence[CodeType], tests: Sequence[pytest.Item]) -> list[Run]:
-        """Run the tests with the code of these modules, up to the first that fails."""
+    def run(self, modules: Sequence[CodeType], limits: Mapping[pytest.Item, Limit]) -> list[Run]:
+        """Run each test of `limits` with the code of these modules, up to the first that fails."""
         reader, writer = Pipe(duplex=False)
         pid = os.fork()
         if pid == 0:
             try:
                 os.setpgid(0, 0)
-                self._run_here(modules, tests, writer)
+                self._run_here(modules, list(limits), writer)
             except Exception:  # noqa: BLE001 - the fork must not return into its parent's code
                 traceback.print_exc()
             finally:
@@ -66,8 +78,8 @@ class Forks:
         runs = []
         try:
             reader.recv()  # If the code could not be put in place, this raises EOFError, and no test gets the credit.
-            for test in tests:
-                runs.append(_wait_for_run(pid, reader, self._recorded.get(test.nodeid, UNRECORDED)))
+            for limit in limits.values():
+                runs.append(_wait_for_run(pid, reader, limit))
                 if not runs[-1].has_passed:
                     break
             reader.poll(TEARDOWN_S)
@@ -121,7 +133,7 @@ def _codes_in(code: CodeType) -> Iterator[CodeType]:
             yield from _codes_in(constant)
 
 
-def _wait_for_run(pid: int, reader: Connection, usual: Run) -> Run:
+def _wait_for_run(pid: int, reader: Connection, limit: Limit) -> Run:
     """Return the next test's result. Time in which the fork waits for a processor or a disk does not count."""
     _, cpu_before_s = _state_and_cpu_s(pid)
     slept_s = 0.0
@@ -129,8 +141,7 @@ def _wait_for_run(pid: int, reader: Connection, usual: Run) -> Run:
         state, cpu_s = _state_and_cpu_s(pid)
         if state == "S":
             slept_s += POLL_S
-        is_looping = cpu_s - cpu_before_s > SLACK_S + SLOWDOWN_MAX * usual.cpu_s
-        if is_looping or slept_s > SLACK_S + SLOWDOWN_MAX * min(usual.wall_s, UNRECORDED.wall_s):
+        if cpu_s - cpu_before_s > limit.cpu_s or slept_s > limit.sleep_s:
             os.kill(pid, signal.SIGINT)
             return Run(has_passed=False)
     try:

@@ -37,6 +37,10 @@ class Mutant:
     def key(self) -> str:
         return f"{self.file} {self.function} {self.number}"
 
+    @property
+    def package(self) -> str:
+        return "/".join(Path(self.file).parts[:2])
+
     def __str__(self) -> str:
         return f"{self.file}:{self.line}: {self.old}  ->  {self.new or 'deleted'}"
 

@@ -11,9 +11,9 @@ from types import CodeType
 
 import pytest
 
-from tools.mutants.forks import Forks, as_bytecode
+from tools.mutants.forks import FIRST_GUESS, WITHOUT_MUTANT, Forks, Limit, as_bytecode
 from tools.mutants.pool import Mutant, compile_mutated, compile_probed
-from tools.mutants.results import Kill, Results
+from tools.mutants.results import Kill, Results, Run
 
 SAVE_INTERVAL_S = 20.0
 # More survivors than this at once would often fail a test that none of them fails alone.
@@ -32,7 +32,9 @@ class Search:
         statements = sorted({(mutant.file, mutant.line) for mutant in pool})
         self._probes = {statement: number for number, statement in enumerate(statements)}
         self._forget_what_has_changed()
-        self._forks = Forks(self._files, len(self._probes), self._results.recorded)
+        self._forks = Forks(self._files, len(self._probes))
+        # The run of each test that has failed, alone and without a mutant. It includes fixtures that tests share.
+        self._alone: dict[pytest.Item, Run] = {}
 
     def _forget_what_has_changed(self) -> None:
         results = self._results
@@ -53,7 +55,7 @@ class Search:
         """Note what each test costs, and which statements it reaches in its own process."""
         modules = [compile_probed(file, self._probes) for file in self._files]
         while tests := _of_first_file([test for test in self._tests() if test.nodeid not in self._results.recorded]):
-            for test, run in zip(tests, self._forks.run(modules, tests), strict=False):
+            for test, run in zip(tests, self._forks.run(modules, dict.fromkeys(tests, WITHOUT_MUTANT)), strict=False):
                 if run.has_passed:
                     self._results.recorded[test.nodeid] = run
                 else:
@@ -126,13 +128,14 @@ class Search:
 
     def _explain_failure(self, group: Sequence[Mutant], modules: Sequence[CodeType], test: pytest.Item) -> None:
         """A kill takes a test that fails with one mutant, then passes without it, and then fails with it again."""
-        if len(group) > 1:
+        # A group needs that run only once, to learn after how long a loop can be stopped.
+        if (len(group) == 1 or test not in self._alone) and not self._try_without_mutant(test):
+            self._distrust(test)
+        elif len(group) > 1:
             middle = len(group) // 2
             for half in (group[:middle], group[middle:]):
                 if test.nodeid not in self._results.unreliable:
                     self._try(half, [test])
-        elif not self._count_passes([], [test]):
-            self._distrust(test)
         elif self._count_passes(modules, [test]):
             self._results.survived[group[0].key].add(test.nodeid)
         else:
@@ -142,7 +145,15 @@ class Search:
 
     def _count_passes(self, modules: Sequence[CodeType], tests: Sequence[pytest.Item]) -> int:
         with as_bytecode(modules):
-            return sum(run.has_passed for run in self._forks.run(modules, tests))
+            return sum(run.has_passed for run in self._forks.run(modules, {test: self._limit(test) for test in tests}))
+
+    def _try_without_mutant(self, test: pytest.Item) -> bool:
+        (self._alone[test],) = self._forks.run([], {test: WITHOUT_MUTANT})
+        return self._alone[test].has_passed
+
+    def _limit(self, test: pytest.Item) -> Limit:
+        usual = self._alone.get(test) or self._results.recorded.get(test.nodeid)
+        return FIRST_GUESS if usual is None else Limit.after(usual)
 
     def _distrust(self, test: pytest.Item) -> None:
         self._results.forget({test.nodeid})
