@@ -59,6 +59,7 @@ class TableSurvey:
         # The rows that are not payments, by line number. The value is the amount of a totals row, and otherwise None.
         self.skipped_rows: dict[int, str | None] = {}
         # The line numbers of possible subtotals: rows that repeat the previous payee and have a word like "total".
+        # Between fixed accounts, a bare amount below a fuller row counts too.
         self.labelled = set[int]()
         # The set of all row lengths, in fields.
         self.widths = set[int]()
@@ -79,7 +80,8 @@ class TableSurvey:
         amount = places.get(self._columns.amount)
         given_id = places.get("id")
         parties = [places[name] for name in ("debit_account", "credit_account") if name in places]
-        one, other = (parties[0], parties[-1]) if parties else (places["id"], places["id"])
+        one, other = (parties[0], parties[-1]) if parties else (given_id or 0, given_id or 0)
+        has_fixed_accounts = self._columns.has_fixed_accounts
         width = max(one, other, amount or 0) + 1
         is_paired = one != other
         payee = None
@@ -97,7 +99,10 @@ class TableSurvey:
                 self._count_amount(fields[amount])
             if self._trailing:
                 self._trailing.clear()
-            if len(fields) >= width:
+            if has_fixed_accounts:
+                if self._stands_out(record):
+                    self.labelled.add(record.line)
+            elif len(fields) >= width:
                 if fields[other] == payee and _is_labelled(record, self._before):
                     self.labelled.add(record.line)
                 payee = fields[other]
@@ -108,6 +113,15 @@ class TableSurvey:
                 self.has_numbers_beside |= not (fields[amount].isdigit() and REST_OF_AMOUNT(fields[amount + 1]))
         self.marks += Counter({".": cents})
         self.has_fractions |= cents > 0
+
+    def _stands_out(self, record: TableRow) -> bool:
+        """Return whether a row, unlike the one above, has a word like "total" or nothing but an amount."""
+        return _is_labelled(record, self._before) or (self._is_bare(record) and not self._is_bare(self._before))
+
+    def _is_bare(self, record: TableRow) -> bool:
+        places = self._columns.places
+        of_money = places.get(self._columns.amount), places.get("currency")
+        return not any(cell.strip() for place, cell in enumerate(record.fields) if place not in of_money)
 
     def _count_amount(self, cell: str) -> None:
         found = notation.split_amount(cell)
@@ -128,6 +142,9 @@ class TableSurvey:
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
             self.skipped_rows[record.line] = None
             return True
+        is_nameless = not columns.places.keys() & {"id", "debit_account", "credit_account"}
+        if is_nameless and self._try_skip_labelled_total(record, labels=cells):
+            return True
         # An account may be named "total". In a file of accounts, a row with a currency is never a totals row.
         place = columns.places.get("currency")
         is_account = "credit_account" not in columns.places and (place is None or any(cells[place : place + 1]))
@@ -144,7 +161,19 @@ class TableSurvey:
         ):
             (self.skipped_rows if filled[0].startswith("#") else self._trailing)[record.line] = None
             return True
-        return columns.amount in columns.places and self._try_skip_total(record, cells)
+        # Where no column names a line, a bare amount is a payment.
+        return not is_nameless and columns.amount in columns.places and self._try_skip_total(record, cells)
+
+    def _try_skip_labelled_total(self, record: TableRow, labels: list[str]) -> bool:
+        if not any(map(_TOTAL, labels)):
+            return False
+        place = self._columns.places[self._columns.amount]
+        numbers = [cell for cell in record.fields if notation.split_amount(cell)]
+        own = [cell for cell in record.fields[place : place + 1] if cell in numbers]
+        if not own and len(numbers) != 1:
+            return False
+        self.skipped_rows[record.line] = (own or numbers)[0]
+        return True
 
     def _try_skip_total(self, record: TableRow, cells: list[str]) -> bool:
         places = self._columns.places
@@ -152,12 +181,8 @@ class TableSurvey:
         payee = places.get("credit_account", places.get("id", 0))
         # If the payee cell is filled, only that cell can label the row as a total. A reference may say "Total" too.
         labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
-        if any(map(_TOTAL, labels)):
-            numbers = [cell for cell in record.fields if notation.split_amount(cell)]
-            own = [cell for cell in record.fields[place : place + 1] if cell in numbers]
-            if own or len(numbers) == 1:
-                self.skipped_rows[record.line] = (own or numbers)[0]
-                return True
+        if self._try_skip_labelled_total(record, labels):
+            return True
         others = [cell for at, cell in enumerate(cells) if cell and at != place and cell.upper() not in money.EXPONENTS]
         # An unlabelled totals row may have a currency in the payee column, but BOB could also be a payee's name. So the
         # cell counts as a currency only if the row above, the header or --set has that currency.

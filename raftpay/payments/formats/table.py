@@ -31,7 +31,7 @@ from raftpay.payments.formats.unused_columns import check_unused_cells, check_un
 from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
 from raftpay.payments.ids import digest
 from raftpay.payments.lines import ParsedLine, Rejection
-from raftpay.payments.options import PayOptions
+from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.spool import FileCopy
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
@@ -45,6 +45,10 @@ _CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
 _SUBTOTAL: Final = (
     "it is called a total and adds up the lines above it, but has a payee. If it is a total, empty that cell; if it is "
     "a payment, move it to the top"
+)
+_TOTAL_OF_FIXED_ACCOUNTS: Final = (
+    "it looks like a total, and adds up the lines above it. If it is a total, remove it; if it is a payment, move it "
+    "to the top"
 )
 
 
@@ -144,7 +148,7 @@ class TableSource(LineSource):
                 if not self._text:
                     fields = {name: text_of(name, cell, is_amount=name == amount) for name, cell in fields.items()}
                 if line in subtotals:
-                    raise malformed(_SUBTOTAL)
+                    raise malformed(_TOTAL_OF_FIXED_ACCOUNTS if columns.has_fixed_accounts else _SUBTOTAL)
                 if _SUSPECT("".join(cells)):
                     self._unescape(fields, cells)
                 # For speed, skip the conversion if the row is already in raftpay's format, as most rows are.
@@ -272,7 +276,7 @@ class TableSource(LineSource):
         """Raise ConfigError if a row above the header looks like data, which happens when the header is sorted too."""
         places = self._columns.places
         needed = [place for name, place in places.items() if name in (*self._columns.form.required, MINOR)]
-        probe_place = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
+        probe_place = places.get(self._columns.amount if self.options.noun is Noun.PAYMENTS else "currency", 0)
         for line, cells, problem, _ in self._columns.titles:
             is_filled = all(place < len(cells) and cells[place].strip() for place in needed)
             is_data = is_filled and (
