@@ -1,10 +1,12 @@
 """Turns what the client returns or raises into JSON values, for the result of a task or the body of a reply."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from datetime import tzinfo
 from enum import Enum, Flag
 from functools import cache
 from inspect import getmembers
 from math import isfinite
+from pathlib import PurePath
 from typing import Any
 
 import msgspec
@@ -20,7 +22,8 @@ def to_jsonable(value: object) -> Any:
     `error`, the name of its class, and `message`. Results become names such as "created", and dates ISO 8601 text.
     Amounts and times stay integers, which JavaScript rounds above 2**53. To store a request, use `to_json` instead.
 
-    Lists and dicts may contain any of these. Raises TypeError for an object of your own that has no JSON form.
+    Lists and dicts may contain any of these. Raises TypeError for an object of your own that has no JSON form, and
+    for an iterator, because that of `changes` never ends.
     """
     if isinstance(value, Struct):
         return {name: to_jsonable(getattr(value, name)) for name in _attributes_of(type(value))}
@@ -35,7 +38,15 @@ def to_jsonable(value: object) -> Any:
         return [to_jsonable(item) for item in value]
     if isinstance(value, float) and not isfinite(value):
         return None
-    return msgspec.to_builtins(value)
+    return msgspec.to_builtins(value, enc_hook=_as_text)
+
+
+def _as_text(value: object) -> str:
+    if isinstance(value, tzinfo | PurePath):
+        return str(value)
+    if isinstance(value, Iterator | AsyncIterator):
+        raise TypeError("found an iterator, which may never end. Pass a list of its items")
+    raise TypeError(f"found an object of type {type(value).__name__}, which has no JSON form")
 
 
 @cache
