@@ -2,6 +2,7 @@
 
 import contextlib
 import getpass
+import os
 import socket
 import subprocess
 import sys
@@ -29,7 +30,9 @@ def proxy(name: str, folder: Path, gateways: tuple[int, int], requests_max: int 
     else:
         changes[f"maxconn {REQUESTS_MAX}"] = f"maxconn {requests_max}"
     arguments = {"nginx": _nginx, "haproxy": _haproxy}[name](folder, port, changes)
-    with subprocess.Popen([_PROGRAMS / name, *arguments], cwd=folder) as process:
+    # NGINX_PROGRAM or HAPROXY_PROGRAM names another release to try.
+    program = os.environ.get(f"{name.upper()}_PROGRAM") or _PROGRAMS / name
+    with subprocess.Popen([program, *arguments], cwd=folder) as process:
         try:
             while not _is_listening(port):
                 assert process.poll() is None, f"{name} has not started"

@@ -70,6 +70,12 @@ def test_a_request_that_reached_a_gateway_is_never_denied(behind_proxy, method, 
         assert web(method, "/v1/crash").verdict[1:] == ("outcome_unknown", "unknown", retry)
 
 
+def test_callers_may_use_a_name_that_is_not_in_the_gateways_certificate(behind_proxy):
+    with behind_proxy() as web:
+        assert web("GET", "/healthz", Host="localhost").status == 200
+        assert web("GET", "/v1/changes?after=end", Host="localhost").status == 200
+
+
 def test_a_trailer_reaches_no_other_caller(behind_proxy, accounts):
     with behind_proxy() as web:
         assert web.pay(f"{accounts[0]}-paid", *accounts, 1).status == 201
