@@ -296,11 +296,12 @@ def test_celery_workers_use_the_client_of_their_parent(tmp_path: Path) -> None:
     assert sorted(peer.node.created) == ["at-import", *IDS]
 
 
-def test_no_thread_stays_in_the_master_of_a_uwsgi_without_threads(processes) -> None:
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_no_thread_stays_in_the_master_of_a_uwsgi(processes, has_threads) -> None:
     # The installed uWSGI is too new to run without threads, so a module stands in for it.
     program = f"""
 import os, sys, threading, types
-sys.modules["uwsgi"] = types.SimpleNamespace(masterpid=os.getpid)
+sys.modules["uwsgi"] = types.SimpleNamespace(masterpid=os.getpid, has_threads={has_threads})
 {APPLICATION}
 print(pay("second"), threading.active_count())
 """

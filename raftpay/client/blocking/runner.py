@@ -6,7 +6,7 @@ A caller under gevent or eventlet waits in a way that lets other greenlets run. 
 3. During a fork the thread pauses between two callbacks. Otherwise OpenSSL's locks could stay locked in the child.
 4. A child process never touches or frees its parent's loop, because both share one epoll instance and the sockets.
 5. The thread ends before the interpreter shuts down. Otherwise it could crash a program that has succeeded.
-6. In the master of a uWSGI without threads, it ends after each call. Otherwise workers that are forked later hang.
+6. In uWSGI's master, it ends after each call. A worker that was forked while it held the interpreter's lock would hang.
 """
 
 import asyncio
@@ -321,9 +321,9 @@ class _CrossThreadCall(Generic[T]):
 
 
 def _is_lone_uwsgi_master() -> bool:
-    """Return whether this is the only thread of a process that will keep the interpreter's lock, and fork with it."""
+    """Return whether this is the only thread of uWSGI's master, whose forks bypass `_before_fork`."""
     uwsgi = sys.modules.get("uwsgi")
-    if uwsgi is None or not hasattr(uwsgi, "masterpid") or getattr(uwsgi, "has_threads", False):
+    if uwsgi is None or not hasattr(uwsgi, "masterpid"):
         return False
     return uwsgi.masterpid() == os.getpid() and threading.active_count() == 1
 
