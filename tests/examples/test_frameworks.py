@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 from contextlib import closing, contextmanager, suppress
@@ -13,7 +14,7 @@ from uuid import uuid4
 
 import pytest
 
-from raftpay import Client
+from raftpay import Account, AccountFlag, Client, Transfer
 from tests.manual import ROOT, blocks
 from tests.waiting import wait_until
 
@@ -34,15 +35,14 @@ def payment_for(order_id):
     fields = {"credit_account": "frameworks:shop", "amount": 1} | fault.get(str(order_id)[0], {})
     return Transfer(order_id, "frameworks:ann", **fields)
 """,
-    "wsgi.py": """
-from django.conf import settings
-from django.core.wsgi import get_wsgi_application
+    # So that the client is used before the fork. Django loads its views only for the first request.
+    "project/__init__.py": """
+import sys, threading
 import orders
 
-settings.configure(ROOT_URLCONF="urls", ALLOWED_HOSTS=["*"], SECRET_KEY="unused")
-application = get_wsgi_application()
+assert "uwsgi" not in sys.modules or threading.active_count() == 1, "a thread in the master can hang a new worker"
 """,
-    "project.py": """
+    "project/celery.py": """
 import os
 from celery import Celery
 import tasks
@@ -58,6 +58,7 @@ for number, order in enumerate(os.environ["ORDERS"].split()):
 def orders(cluster, tmp_path, monkeypatch):
     """Write the application, and return the orders to pay: two twice each, a declined one and an invalid one."""
     monkeypatch.chdir(tmp_path)
+    subprocess.run([sys.executable, "-m", "django", "startproject", "project", "."], check=True)
     for name, text in (OWN_FILES | {block.split()[1]: block for block in blocks(PAGE, "py")}).items():
         Path(name).write_text(text)
     monkeypatch.setenv("RAFTPAY_ADDRESSES", ",".join(cluster.addresses))
@@ -133,3 +134,23 @@ def test_a_task_pays_once_and_says_so(orders, cluster, monkeypatch):
     results = [json.loads(file.read_text())["result"] for file in files]
     # Either of two tasks for the same order may run first.
     check_results(sorted(results, key=lambda one: not one.get("is_ok")), orders, cluster)
+
+
+def test_a_declined_order_is_paid_once_although_two_workers_see_the_refusal(raftpay_memory):
+    client = raftpay_memory
+    ann = Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+    assert client.create_accounts([ann, Account("shop", "EUR")])
+    (next_attempt,) = blocks(PAGE, "sql")
+
+    def pay():
+        (attempt,) = database.execute("SELECT attempt FROM orders").fetchone()
+        return client.create_transfer(Transfer(f"order/{attempt}", "ann", "shop", 1), sent_before=True)
+
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE orders AS SELECT 'order' AS id, 1 AS attempt")
+        assert pay().retry == "new_id"
+        assert client.create_transfer(Transfer("top-up", "shop", "ann", 10))
+        assert pay().retry == "new_id"
+        for expected in ("created", "exists"):
+            database.execute(next_attempt, {"order_id": "order", "declined_attempt": 1})
+            assert pay().result.wire_name == expected
