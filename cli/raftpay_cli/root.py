@@ -167,6 +167,9 @@ def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
         case RaftpayError():
             report(str(error))
             return exit_code_of(error)
+        case ModuleNotFoundError(name=str(name)) if name in sys.stdlib_module_names:
+            report(f"this command needs the module {name}, but this Python was built without it. Use another build")
+            return ExitCode.USAGE
         case ModuleNotFoundError(name=str(name)) if not name.startswith("raftpay"):
             report(
                 f"this command needs {name}, which is not installed. Install raftpay with its server extra: "

@@ -129,6 +129,15 @@ def test_commands_that_only_talk_to_nodes_need_no_server(processes) -> None:
     assert all("pip install '.[server]'" in line for line in [*refused, node_run])
 
 
+def test_a_missing_part_of_python_is_not_blamed_on_the_server_extra(processes) -> None:
+    program = "import sys, raftpay_cli; sys.modules['_ssl'] = None; sys.exit(raftpay_cli.main())"
+
+    ended = subprocess.run([sys.executable, "-c", program, "cert", "--help"], capture_output=True, text=True)
+
+    assert ended.returncode == 2
+    assert "needs the module _ssl, but this Python was built without it" in ended.stderr
+
+
 def test_an_unknown_command_names_the_one_that_was_meant() -> None:
     refused = raftpay("stauts")
 
