@@ -7,10 +7,15 @@ SEEDS ?= 1 2 3 4 5 6 7 8 9 10
 FAULT_MINUTES ?= 10
 INPUTS ?= 10000000
 SANITIZE_SECONDS ?= 60
+IMAGE_PYTHON = $(shell sed -n 's/^FROM .*python:\([0-9.]*\)-slim.*/\1/p' deploy/Containerfile)
+NEWEST_PYTHON ?= 3.15
 COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links --extra server --extra build pyproject.toml
 LOCK = $(COMPILE) --universal --python-version 3.11 --generate-hashes --custom-compile-command 'make lock'
 # Python compiles a module when it is first imported, and most of those in the packages never are.
-INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
+PIP_INSTALL = -m pip install --quiet --disable-pip-version-check --no-compile
+INSTALL = $(BIN)/python $(PIP_INSTALL)
+# pip compiles uWSGI in a quarter of the time without its plugins. Other projects must not find that build in pip's cache.
+QUICK_UWSGI = CFLAGS=-O0 UWSGI_PROFILE=pyonly PIP_NO_CACHE_DIR=1
 # pip takes several times as long as uv to read the index. uv would ignore a mirror or a proxy that is set for pip.
 UV_INSTALL = ! $(BIN)/python -m pip config list | grep -Eq '\.(index-url|no-index|proxy)=' \
 	&& sed -n '/^uv==/,/via/p' requirements/dev.lock > .venv/uv.lock \
@@ -24,7 +29,7 @@ DESCRIBE = awk -F ':.* \#\# ' '{ printf "  %-19s %s\n", $$1, $$2 }'
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help compile demo dist drill drill-system dashboard-picture endurance test test-medium test-long test-all check bench bench-chores bench-costs bench-history bench-postgres bench-reads bench-synchronous bench-traffic doctor doctor-calm soak fuzz fuzz-http sanitize judge model mutants spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: help compile demo dist drill drill-system dashboard-picture endurance test test-medium test-long test-all check bench bench-chores bench-costs bench-history bench-postgres bench-reads bench-synchronous bench-traffic doctor doctor-calm soak fuzz fuzz-http sanitize judge model mutants spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions test-pythons clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -40,9 +45,12 @@ export PYTHONDONTWRITEBYTECODE =
 	@HATCH_BUILD_NO_HOOKS=true $(INSTALL) --no-deps --no-build-isolation -e .
 	@touch $@
 
-# pip has to compile uWSGI, which takes a quarter of the time with these two variables.
-.venv/test .venv/dev: .venv/%: .venv/installed requirements/%.lock
-	CFLAGS=-O0 UWSGI_PROFILE=pyonly $(INSTALL) --require-hashes -r requirements/$*.lock
+.venv/test: .venv/installed requirements/test.lock
+	$(INSTALL) --require-hashes -r requirements/test.lock
+	touch $@
+
+.venv/dev: .venv/installed requirements/dev.lock
+	$(QUICK_UWSGI) $(INSTALL) --require-hashes -r requirements/dev.lock
 	touch $@
 
 # Otherwise every worker would compile the same tests and libraries in the first run. That run reports any error.
@@ -256,9 +264,22 @@ test-versions: .venv .venv/programs ## Test with the lowest and the newest depen
 		$(COMPILE) --extra dev --resolution $$versions -o .venv/$$versions.txt && \
 		$(PYTHON) -m venv --clear .venv-$$versions && \
 		ln -s ../.venv/programs .venv-$$versions/programs && \
-		.venv-$$versions/bin/python -m pip install --quiet --disable-pip-version-check -r .venv/$$versions.txt && \
-		.venv-$$versions/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e . && \
+		$(QUICK_UWSGI) .venv-$$versions/bin/python $(PIP_INSTALL) -r .venv/$$versions.txt && \
+		.venv-$$versions/bin/python $(PIP_INSTALL) --no-deps --no-build-isolation -e . && \
 		.venv-$$versions/bin/python -m pytest $(SPREAD) $(ARGS) || exit 1; \
+	done
+
+# With the locked packages and no compiler. The interpreters come from conda-forge; the pattern leaves out free-threaded ones.
+test-pythons: .venv/dev ## Run the demo and the tests of TLS on the image's Python and on the newest
+	for version in $(IMAGE_PYTHON) $(NEWEST_PYTHON); do \
+		python=.venv-$$version/bin/python && \
+		rm -rf .venv-$$version && \
+		$(BIN)/python -m tests.programs "$(CURDIR)/.venv-$$version" "python $$version.*" "python_abi * *_cp3$${version#3.}" pip && \
+		$$python $(PIP_INSTALL) --require-hashes -r requirements/test.lock && \
+		HATCH_BUILD_NO_HOOKS=true $$python $(PIP_INSTALL) --no-deps --no-build-isolation -e . && \
+		$$python -m pytest tests/relay/test_endpoint_tls.py tests/wire/test_tls.py && \
+		$$python -m raftpay_cli demo --out .venv-$$version/demo $(ARGS) && \
+		echo "$$($$python --version) has passed." || exit 1; \
 	done
 
 clean: ## Delete the virtual environments, caches and outputs

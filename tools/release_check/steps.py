@@ -57,6 +57,9 @@ STEPS = [
         totals(transfers=r"([\d,]+) transfers, ", callers=r"([\d,]+) callers", leaders=r"(\d+) changes of leader"),
         cores=2,
     ),
+    Step("pythons", "make test-pythons", 5, lines("pythons", r"^Python \S+ has passed\.$", 2), cores=2),
+    # All three tiers would take over three hours more.
+    Step("versions", "make test-versions ARGS='--tier fast'", 12, totals(tests=r"^=+ .*?(\d+) passed"), cores=2),
     FAILPOINTS,
     *SIMULATOR,
     Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 140, totals(cases=r"^([\d,]+) cases, 0 failed$")),
@@ -124,5 +127,10 @@ ROWS = [
     Row("fuzzers", ("fuzz", "fuzz-http"), "{inputs:,} inputs, {tests:,} tests of the HTTP API"),
     Row("sanitizers", ("sanitize",), "{tests:,} tests, {transfers:,} transfers"),
     Row("payment files", ("judge",), "{stories:,} stories"),
+    Row(
+        "other versions",
+        ("versions", "pythons"),
+        "{tests:,} tests with the lowest and newest dependencies, demos on {pythons} newer Pythons",
+    ),
     Row("packages", ("dist",), "{wheels} wheels"),
 ]
