@@ -2,12 +2,13 @@
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
+from raftpay.config import ClusterConfig
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
 from raftpay_lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
 from raftpay_lab.drills.load import LoadTarget, run_load
@@ -32,7 +33,11 @@ def processor_s(cluster: LocalCluster, name: str) -> float:
 
 def nodes_s(cluster: LocalCluster) -> float:
     """Return the processor time of all nodes. Asking them for it would add to it, above all with TLS."""
-    stats = (Path(f"/proc/{cluster.pid(name)}/stat").read_text().rpartition(")")[2].split() for name in cluster.names)
+    return processes_s(map(cluster.pid, cluster.names))
+
+
+def processes_s(pids: Iterable[int | None]) -> float:
+    stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
     return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
 
@@ -44,6 +49,14 @@ def wait_quiet(cluster: LocalCluster) -> float:
         before_s, used_s = used_s, nodes_s(cluster)
         if used_s - before_s < QUIET_SHARE * QUIET_EVERY_S or time.monotonic() > ends_s:
             return used_s
+
+
+def make_certificates(config: ClusterConfig) -> None:
+    if config.tls is not None:
+        make_authorities(config.cluster_id, config.tls.folder)
+        make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
+        for name in config.nodes:
+            make_node_certificate(config.cluster_id, config.tls.folder, name)
 
 
 @contextmanager
@@ -59,12 +72,7 @@ def loaded_cluster(
     """settings, environment: as for LocalCluster; with "[tls]" the cluster gets certificates."""
     cluster = LocalCluster(folder, nodes=nodes, settings=settings, environment=environment)
     cluster.open()
-    config = cluster.config
-    if config.tls is not None:
-        make_authorities(config.cluster_id, config.tls.folder)
-        make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
-        for name in config.nodes:
-            make_node_certificate(config.cluster_id, config.tls.folder, name)
+    make_certificates(cluster.config)
     with cluster:
         cluster.wait_ready(timeout_s=ready_s)
         run_load(_open(place_of(cluster), accounts))
