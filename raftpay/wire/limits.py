@@ -25,8 +25,8 @@ _OWN_FILES: Final = 192
 # handshake on the client port, and a client that has not logged in yet.
 _CALLER_KINDS: Final = 3
 _CALLER_SHARE: Final = 16
-# If descriptors are left over, at most this many more history index files stay open. Each takes about 10 kB of memory.
-_SPARE_FILES_MAX: Final = 960
+# By default, more than USUAL_CLIENTS may connect only once this many more history index files can stay open.
+_SPARE_FILES_MIN: Final = 960
 # These limits on open files are tried if the system refuses its own hard limit. macOS reports an infinite hard limit,
 # but refuses values above kern.maxfilesperproc.
 _FALLBACKS: Final = (65_536, 24_576, 10_240)
@@ -63,16 +63,16 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
 
 def default_clients_max(room: int) -> int:
     """Return how many clients to allow by default, of the `room` that would fit. History files come before a fleet."""
-    return max(min(room, USUAL_CLIENTS), room - 2 * _SPARE_FILES_MAX)
+    return max(min(room, USUAL_CLIENTS), room - 2 * _SPARE_FILES_MIN)
 
 
 def spare_files(connections_max: int) -> int:
-    """Return how many more history index files may stay open: at most half the descriptors not needed for clients.
+    """Return how many more history index files may stay open: half the descriptors not needed for clients.
 
     Half that number of table files may stay open as well.
     """
     files_max = max(FILES_MIN, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
-    return max(0, min(_SPARE_FILES_MAX, (clients_max(files_max, has_tls=True) - connections_max) // 2))
+    return max(0, (clients_max(files_max, has_tls=True) - connections_max) // 2)
 
 
 def _number(limit: int) -> int:

@@ -1,10 +1,19 @@
-"""The rate limit on log lines that clients cause."""
+"""The rate limit on log lines that clients cause, and the share of open files that history gets."""
 
 import asyncio
 import logging
 
-from raftpay.wire.limits import SOURCES_LOGGED_MAX, ThrottledLog
+from raftpay.wire.limits import SOURCES_LOGGED_MAX, ThrottledLog, clients_max, spare_files
 from tests.waiting import until
+
+
+def test_the_advised_limit_keeps_the_files_of_billions_of_transfers_open(monkeypatch):
+    monkeypatch.setattr("resource.getrlimit", lambda _: (65_536, 65_536))
+
+    spare = spare_files(10_000)
+
+    assert spare * 131_072 > 2.8e9
+    assert 10_000 + spare + spare // 2 <= clients_max(65_536, has_tls=True)
 
 
 def test_each_source_gets_one_line_in_a_period_and_the_rest_is_counted(caplog, monkeypatch):
