@@ -128,14 +128,31 @@ class TimeFloors:
 # the number of rows must stay below `Archive.open_max`. Otherwise the file being read could be closed to make room.
 _ROWS_PER_SLICE: Final = 48
 _SEGMENTS_PER_SLICE: Final = 24
+# An account is busy if it has this many rows at an average distance of at most _BUSY_GAP_ROWS.
+_BUSY_ROWS_MIN: Final = 32
+_BUSY_GAP_ROWS: Final = 32
 
 Read = Callable[[Callable[[], Any]], Slices[Any]]
+
+
+def read_ahead_if_busy(archive: Archive, start_row: int, next_row: int, count: int) -> None:
+    """Call this once `count` of an account's rows have been read, from `start_row` up or down to `next_row`.
+
+    A busy account, such as that of the fees, has rows on nearly every page. So its statement reads many pages at once.
+    """
+    is_busy = count >= _BUSY_ROWS_MIN and abs(next_row - start_row) <= count * _BUSY_GAP_ROWS
+    sealed = archive.sealed
+    if is_busy and next_row < sealed.end:
+        number = sealed.segment_of_row(next_row)
+        if (lookup := archive.opened.get(number)) is not None:
+            lookup.read_ahead(next_row - sealed.firsts[number], 1 if next_row > start_row else -1)
 
 
 class AccountHistory:
     """Answers queries for an account's rows on disk, in slices that are short enough for the event loop."""
 
     def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
+        self._archive = archive
         self._sealed = archive.sealed
         self._index = archive.by_account
         self._read = read
@@ -154,6 +171,8 @@ class AccountHistory:
             limit = query.limit - len(found.rows)
             row = found.next_row
             if row is not None:
+                start_row = query.last if query.newest_first else query.first
+                read_ahead_if_busy(self._archive, start_row, row, found.looked_at)
                 if not limit or looked_at == looked_at_max:
                     return AccountRows(rows, looked_at, row)
                 first, last = (query.first, row + 1) if query.newest_first else (row, query.last)

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby, starmap
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
@@ -38,7 +38,7 @@ from raftpay.ledger.sealed_history import (
     RowQuery,
     TargetTotals,
 )
-from raftpay.ledger.slices import HistoryWait, Slices
+from raftpay.ledger.slices import HistoryWait, Slices, side_by_side
 
 # The total of a transfer's refunds is cached once there are at least this many of them.
 _MANY: Final = 4
@@ -152,13 +152,15 @@ class TargetSums:
                     found[link] = found.get(link, _NONE).plus(flags, amount)
 
     def _cells_at(self, ordinals: Sequence[int]) -> _Cells:
-        cells: _Cells = []
-        for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
+        def read(part: tuple[int, Iterator[tuple[int, int]]]) -> _Cells:
+            number, group = part
             lookup = self._archive.lookup(number)
             places = [place for _, place in group if place < len(lookup)]
             lookup.hint_reads(places)
-            cells += lookup.tuples(places, _COLUMNS)
-        return cells
+            return lookup.tuples(places, _COLUMNS)
+
+        by_segment = groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0))
+        return [*chain.from_iterable(self._archive.read_cache.each(read, by_segment))]
 
     def _scan(self, found: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
         """Scan a range of positions for rows that settle or reverse `row`, and add them to its total in `found`.
@@ -187,6 +189,8 @@ _FILTERED: Final = ("flags", "timestamp", "code")
 _FEW: Final = 16
 # A query yields to the event loop after reading this many rows, which takes a few milliseconds.
 _ROWS_PER_SLICE: Final = 64
+# A lookup of many ids waits for the rows of this many segments at once.
+_SEGMENTS_AT_ONCE: Final = 16
 
 Answer = TypeVar("Answer")
 
@@ -276,23 +280,28 @@ class SealedFiles:
             suspects.setdefault(ordinal, []).append(ids[at])
         if len(suspects) <= _FEW:
             return (yield from self._read(partial(self._find_few, suspects))) if suspects else {}
-        found: dict[str, LedgerRow | FailedId] = {}
-        for number, places in self._in_parts(sorted(suspects)):
+
+        def read(number: int, places: list[int]) -> Slices[dict[str, LedgerRow | FailedId]]:
             base = archive.sealed.bases[number]
             named = [(place, id_) for place in places for id_ in suspects[base + place]]
-            found |= yield from self._read(partial(self._find_at, number, named))
-            yield
-        return found
+            return self._read(partial(self._find_at, number, named))
+
+        parts = yield from side_by_side(starmap(read, self._in_parts(sorted(suspects))), _SEGMENTS_AT_ONCE)
+        return {id_: found for part in parts for id_, found in part.items()}
 
     def _find_few(self, suspects: dict[int, list[str]]) -> dict[str, LedgerRow | FailedId]:
         """Read the row or refused id at each position in `suspects`, and return those that have a wanted id."""
         found: dict[str, LedgerRow | FailedId] = {}
-        for ordinal, ids in suspects.items():
+
+        def read(ordinal: int) -> None:
+            ids = suspects[ordinal]
             number, place = self._archive.sealed.place_of(ordinal)
             if (row := self._row_at(number, place)) is None:
                 found.update(self._failed(number, [(place, id_) for id_ in ids]))
             elif row.id in ids:
                 found[row.id] = row
+
+        self._archive.read_cache.each(read, suspects)
         return found
 
     def _in_parts(self, ordinals: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
@@ -426,7 +435,7 @@ class SealedFiles:
         try:
             if (ordinals := self._archive.index.try_few(kind, keys, first, _FEW)) is None:
                 return None
-            rows = [self._row_at(*sealed.place_of(ordinal)) for ordinal in sorted(set(ordinals))]
+            rows = self._archive.read_cache.each(lambda at: self._row_at(*sealed.place_of(at)), sorted(set(ordinals)))
         except (CorruptionError, HistoryMissingError):
             return None
         return [row for row in rows if row is not None]
@@ -517,7 +526,9 @@ class SealedFiles:
             lookup.texts(places, TRANSFERS.texts) if ids is None else {"id": ids, **lookup.texts(places, _OTHER_TEXTS)}
         )
         links = zip(cells["flags"], cells["link"], strict=True)
-        cells["target_id"] = [self._id_of_row(link) if flags & TARGETED else "" for flags, link in links]
+        targets = [link for flags, link in links if flags & TARGETED]
+        target_ids = iter(self._archive.read_cache.each(self._id_of_row, targets))
+        cells["target_id"] = [next(target_ids) if flags & TARGETED else "" for flags in cells["flags"]]
         return cells
 
     # ---- Queries by account

@@ -16,7 +16,7 @@ from msgspec import Raw
 
 from raftpay import native
 from raftpay.errors import CorruptionError
-from raftpay.history.account_history import TimeFloors
+from raftpay.history.account_history import TimeFloors, read_ahead_if_busy
 from raftpay.history.archive import Archive
 from raftpay.history.reply_encoding import reply_encoding
 from raftpay.ledger import AccountQuery, BalanceRecord, Ledger, Page
@@ -27,7 +27,7 @@ from raftpay.ledger.query.queries import (
     account_cursor,
     check_account_query,
 )
-from raftpay.ledger.slices import Answer, PageWait, Slices, as_disk_job, try_slices
+from raftpay.ledger.slices import Answer, PageWait, ReadWait, Slices, as_disk_job, try_slices
 from raftpay.ledger.types import TIME_MAX
 
 _LIMITS: Final = ACCOUNT_ITEMS_PER_PAGE_MAX, ACCOUNT_ROWS_PER_PAGE_MAX
@@ -46,6 +46,7 @@ class CompiledReplies:
 
     def __init__(self, ledger: Ledger, archive: Archive) -> None:
         self._ledger = ledger
+        self._archive = archive
         self._declined = (native.paging.NotAtOnce, CorruptionError)
         end_until = TimeFloors(archive.sealed).end_until
         directory_bytes = archive.read_cache.directory_bytes_max
@@ -97,7 +98,7 @@ class CompiledReplies:
                 if has_waited_for_lock:
                     return None
                 has_waited_for_lock = True
-                yield from as_disk_job(self._wait_for_lock)
+                yield from as_disk_job(self._wait_for_lock, ReadWait)
                 continue
             except self._declined:
                 found = None
@@ -156,4 +157,6 @@ class CompiledReplies:
             return None
         row = -1 if cursor is None else min(cursor, TIME_MAX)
         items, next_row = self._replier.page(tables, account, query, row, with_balances, _LIMITS)
+        if cursor is not None and next_row is not None:
+            read_ahead_if_busy(self._archive, cursor, next_row, min(query.limit, ACCOUNT_ITEMS_PER_PAGE_MAX))
         return Page(Raw(items), account_cursor(query, next_row))  # type: ignore[arg-type]  # It is only encoded.

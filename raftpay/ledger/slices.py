@@ -5,7 +5,8 @@ A slice that would wait for the disk yields a `DiskJob`. An event loop runs the 
 generator when it is done. Other callers can ignore what is yielded, because the next slice runs the job if nobody has.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
 from raftpay.errors import detached
@@ -39,8 +40,14 @@ class HistoryWait(DiskJob):
         self.is_over = False
 
 
-class PageWait(DiskJob):
-    """A wait for pages that the disk has been asked for. Queries that will run later can share it.
+class ReadWait(DiskJob):
+    """A wait for pages that the disk has been asked for. The disk works on them even before the job runs."""
+
+    __slots__ = ()
+
+
+class PageWait(ReadWait):
+    """A wait that queries which will run later can share.
 
     `add` takes such a query's arguments, asks the disk for the pages that it needs next, and returns whether it may
     need still more. Call it only before any other query runs. It raises nothing.
@@ -82,6 +89,34 @@ def as_disk_job(work: Callable[[], Answer], make_job: Callable[[Iterator[None]],
         raise detached(job.error)
     next(job.steps, None)
     return answers[0]
+
+
+def side_by_side(generators: Iterable[Slices[Answer]], waiting_max: int) -> Slices[list[Answer]]:
+    """Return the generators' results in order. While up to `waiting_max` of them wait for pages, the next ones run."""
+    answers = dict[int, Answer]()
+    waiting = deque[tuple[ReadWait, int, Slices[Answer]]]()
+
+    def run_until_wait(place: int, slices: Slices[Answer]) -> Slices[None]:
+        try:
+            while not isinstance(step := next(slices), ReadWait):
+                yield step
+            waiting.append((step, place, slices))
+        except StopIteration as end:
+            answers[place] = end.value
+            yield
+
+    def resume_oldest() -> Slices[None]:
+        wait, place, slices = waiting.popleft()
+        yield wait
+        yield from run_until_wait(place, slices)
+
+    for place, slices in enumerate(generators):
+        yield from run_until_wait(place, slices)
+        while len(waiting) >= waiting_max:
+            yield from resume_oldest()
+    while waiting:
+        yield from resume_oldest()
+    return [answers[place] for place in range(len(answers))]
 
 
 def run_slices(slices: Slices[Answer]) -> Answer:

@@ -6,12 +6,12 @@ its disk. The server and the simulator both use this class.
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from raftpay.config import ScrubConfig
-from raftpay.errors import DamagedFileError, DiskFullError, EntryFailedError, StorageError
+from raftpay.errors import DiskFullError, EntryFailedError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.index.lookup_format import ROW_MAJOR_VERSION
 from raftpay.ledger import Ledger
@@ -21,56 +21,26 @@ from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.state_machine import RETRY_S, SnapshotParts
+from raftpay.replica.backlog import BACKLOG_MIN
+from raftpay.replica.disk_jobs import JobRunner
 from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, record_failure, try_read_failure
 from raftpay.replica.history_fetcher import HistoryFetcher
 from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.replica.sealer import Sealer
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.replica.stored import StoredReplica
-from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepsDone, StepThread
+from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, StepsDone, StepThread
+from raftpay.storage.entry_types import REGULAR
 from raftpay.storage.marker_files import mark_if_diverged
 from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, has_summaries, is_segment_file
 from raftpay.storage.table_files import is_table_file
 
-
-class JobRunner:
-    """Runs the disk reads of queries and commands (ledger/slices.py) in a thread, off the event loop.
-
-    `runner` must not be shared with background work, or a read could wait until a whole segment is sealed. A wait for
-    missing history takes no thread, and is passed to `fetcher`. `on_damaged` gets the name of each file that a read
-    finds damaged.
-    """
-
-    def __init__(self, runner: StepRunner, fetcher: HistoryFetcher, on_damaged: Callable[[str], None]) -> None:
-        self._runner = runner
-        self._fetcher = fetcher
-        self._on_damaged = on_damaged
-        self.count = 0
-
-    def run(self, job: DiskJob, then: Callable[[], None]) -> None:
-        """Run the job in the thread, set `job.error` if it fails, and then call `then` on the event loop."""
-
-        def done(error: StorageError | None) -> None:
-            job.error = error
-            if isinstance(error, DamagedFileError):
-                self._on_damaged(error.name)
-            then()
-
-        self.count += 1
-        if isinstance(job, HistoryWait):
-            self._fetcher.wait(job, then)
-        else:
-            self._runner.submit(job.steps, done)
-
-    async def stop(self) -> None:
-        await asyncio.to_thread(self._runner.stop)
-
-
 # A read that meets a damaged index scans history instead. If it must scan more segments than this, a leader hands over.
 _SCANNED_SEGMENTS_MAX: Final = 4
 # An entry that needs a damaged file is tried again after this long, unless it is a table file that was repaired.
 _REPAIR_RETRY_S: Final = 1.0
+_READ_AT_ONCE_BYTES: Final = 256 << 10
 
 logger = logging.getLogger("raftpay.node")
 
@@ -142,7 +112,9 @@ class Replica:
         self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time, raft.snapshots.note_shrunk)
         self.fetcher = parts.fetcher(self.archive, raft, self.background)
         self.fetcher.on_complete.append(self._history_completed)
-        self.jobs = JobRunner(parts.steps(loop), self.fetcher, self._file_damaged)
+        # Writes have threads of their own, so that they never queue behind a query's job.
+        self.query_jobs = JobRunner(parts.steps, self.fetcher, self._file_damaged)
+        self.write_jobs = JobRunner(parts.steps, self.fetcher, self._file_damaged)
         raft.snapshots.is_worthwhile = self.ledger.has_accounts_to_store
         raft.files.on_damaged.append(self._file_damaged)
         self.sealer.on_damaged.append(self._file_damaged)
@@ -178,7 +150,16 @@ class Replica:
     def run_disk_job(self, job: DiskJob) -> None:
         if isinstance(job, HistoryWait):
             self.fetcher.applying_waits = job
-        self.jobs.run(job, self.raft.pause_applying())
+        self.write_jobs.run(job, self.raft.pause_applying())
+
+    def backlog_from(self, index: int) -> Iterator[tuple[int, bytes]]:
+        # An entry must not wait for missing history that only a later one needs.
+        if self.raft.commit_index - index < BACKLOG_MIN or self.archive.is_partial:
+            return
+        while self.journal.first_index <= index <= self.raft.commit_index:
+            entries = self.journal.entries(index, self.raft.commit_index, bytes_max=_READ_AT_ONCE_BYTES)
+            yield from ((entry.index, entry.payload[1:]) for entry in entries if entry.payload[:1] == REGULAR)
+            index += len(entries)
 
     def pause_for_repair(self, name: str) -> None:
         resume = self.raft.pause_applying()
@@ -278,4 +259,5 @@ class Replica:
         await self.background.stop()
         if self._retry is not None:
             self._retry.cancel()
-        await self.jobs.stop()
+        await self.query_jobs.stop()
+        await self.write_jobs.stop()

@@ -17,7 +17,7 @@ from raftpay.history.archive import Archive
 from raftpay.history.chain import number_in
 from raftpay.ledger import Ledger, Results
 from raftpay.ledger.command_codec import read_command
-from raftpay.ledger.slices import DiskJob, Slices
+from raftpay.ledger.slices import DiskJob, ReadWait
 from raftpay.ledger.snapshot.messages import LedgerSnapshotVersionError
 from raftpay.ledger.snapshot.writer import LedgerSnapshot
 from raftpay.ledger.types import COMMAND_VERSION as COMMAND_VERSION  # Re-exported for the server and the simulator.
@@ -25,6 +25,7 @@ from raftpay.ledger.types import COMMAND_VERSION_MIN as COMMAND_VERSION_MIN
 from raftpay.ledger.types import (
     Command,
 )
+from raftpay.replica.backlog import BacklogReader
 from raftpay.replica.backup_mode import MODE_KEY, synchronous_term
 from raftpay.replica.epochs import Epoch, advance
 from raftpay.replica.table_files import state_file_of
@@ -88,6 +89,9 @@ class MachineHost(Protocol):
     def run_disk_job(self, job: DiskJob) -> None:
         """Run `job`, which gets rows that the next entry needs, in the background. Pause applying until it is done."""
 
+    def backlog_from(self, index: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the index and payload of each committed command from `index` on, if it pays to read ahead for them."""
+
     def pause_for_repair(self, name: str) -> None:
         """Pause applying entries for a while, and repair the damaged file that the next entry needs."""
 
@@ -126,7 +130,8 @@ class LedgerStateMachine:
         # records the index that the entry has in the primary's log.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
         # The entry that is being prepared: its index, its command, and the remaining work.
-        self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
+        self._next: tuple[int, Command | TransferCommand, Iterator[object]] | None = None
+        self._backlog = BacklogReader(ledger)
         # The payload and the command of `decode_ahead`, until the next entry is decoded.
         self._ahead: tuple[bytes, Command | TransferCommand] | None = None
 
@@ -172,6 +177,10 @@ class LedgerStateMachine:
             self._host.pause_for_repair(error.name)
             return False
         if isinstance(step, DiskJob) and self._host is not None:
+            if isinstance(step, ReadWait) and index > self._backlog.last_index:
+                self._backlog.last_index = index
+                _, command, rest = self._next
+                self._next = index, command, chain(self._backlog.read(self.epoch, self._host.backlog_from(index)), rest)
             self._host.run_disk_job(step)
         return step is _DONE
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import DamagedFileError
+from raftpay.history.index.misses import Unopened
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.table_files import TableKind, TableRef
@@ -47,7 +48,7 @@ class StoredTables:
             yield from reader.blocks(first, reader.count if last is None else last)
 
     def cached_blocks(self, wanted: Sequence[tuple[TableRef, int]]) -> Slices[list[bytes]]:
-        return self._cache.do(lambda: [self._cached_block(ref, number) for ref, number in wanted])
+        return self._cache.do(lambda: self._cache.each(self._cached_block, wanted))
 
     def close(self) -> None:
         while self._readers:
@@ -56,7 +57,8 @@ class StoredTables:
     def _open(self, ref: TableRef) -> TableReader:
         return self._folder.open(table_name(ref.kind, ref.digest), ref.size_bytes, ref.checksum)
 
-    def _cached_block(self, ref: TableRef, number: int) -> bytes:
+    def _cached_block(self, wanted: tuple[TableRef, int]) -> bytes:
+        ref, number = wanted
         try:
             return self._read(ref, number)
         except DamagedFileError:
@@ -70,7 +72,8 @@ class StoredTables:
     def _read(self, ref: TableRef, number: int) -> bytes:
         reader = self._readers.get(ref.digest)
         if reader is None:
-            self._cache.before_waiting()
+            unopened = Unopened(table_name(ref.kind, ref.digest), lambda: self._open(ref).close())
+            self._cache.before_opening(self._folder.disk, unopened)
             reader = self._readers[ref.digest] = self._open(ref)
             if isinstance(reader.file, RealFile):
                 reader.file.expect_random_reads()

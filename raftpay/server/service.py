@@ -94,6 +94,7 @@ from raftpay.server.writes.write_replies import RecordReturningCall
 REQUEST_BYTES_MAX: Final = MIB
 # Decoding a request of this size can take a few milliseconds.
 _LARGE_BYTES: Final = 64 * KIB
+_LOOKUP_ACCOUNTS: Final = QUERIES[Operations.lookup_accounts].answer
 # An empty lookup asks only whether there is a leader, or whether this node is ready.
 _PROBE: Final = LookupRequest([])
 
@@ -122,7 +123,7 @@ class Service:
         self.tokens = TokenTracker(replica, self.group_commit.proposer.now_ns)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
         self.reads = LinearizableReads(
-            raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock, priority=self.priority
+            raft, self._refusals, config.limits, replica.query_jobs.run, protection.lease_clock, priority=self.priority
         )
         # One check of the ledger's state serves all queries that arrive in an iteration of the event loop, and one
         # serves all that run in a slice of time. These say whether the first has passed, and when the second did.
@@ -301,7 +302,9 @@ class Service:
         if read != "local" and self._refuse_if_stale(call, request):
             return
         steps = self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access), read)
-        query = PendingQuery(call, steps, is_heavy, _account_read(request))
+        # A probe must wait behind the connection's other queries, because it is to fail if one of them hangs.
+        is_balance = answer is _LOOKUP_ACCOUNTS and request != _PROBE
+        query = PendingQuery(call, steps, is_heavy=is_heavy, wanted=_account_read(request), is_balance=is_balance)
         if read == "linearizable":
             ahead = self._ledger.queries.prefetch_for(request.query) if isinstance(request, TransfersRequest) else None
             self.reads.submit(query, ahead)

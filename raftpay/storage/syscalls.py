@@ -95,6 +95,17 @@ def read_direct(fd: int, size: int, offset: int) -> bytes:
         return buffer[skipped : min(count, skipped + size)]
 
 
+# The kernel may cut a longer range of `advise_needed`.
+ADVISED_BYTES_MAX: Final = 128 << 10
+
+
+def advise_needed(fd: int, size: int, offset: int) -> None:
+    """Ask the disk for a range without waiting for it. It does no harm if the file has been closed."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
+
+
 def advise_random(fd: int) -> None:
     """Ask Linux to turn off read-ahead for the file. This is only a hint."""
     if hasattr(os, "posix_fadvise"):

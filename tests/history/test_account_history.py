@@ -85,7 +85,7 @@ def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(state, monkeypatch):
     reads, pread = [], RealFile.pread
     for number in range(state.archive.segments):
         state.archive.lookup(number).compiled.descriptor = -1
-    monkeypatch.setattr(native.sealing, "gather", lambda *_: None)
+    monkeypatch.setattr(native.sealing, "gather", lambda *_, **__: None)
     monkeypatch.setattr(RealFile, "pread", lambda *arguments: reads.append(1) or pread(*arguments))
 
     in_jobs = 0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.ledger.slices import as_disk_job, try_slices
+from raftpay.ledger.slices import DiskJob, ReadWait, as_disk_job, run_slices, side_by_side, try_slices
 
 
 def test_an_attempt_goes_past_pauses_but_gives_up_before_the_disk() -> None:
@@ -26,3 +26,18 @@ def test_the_error_of_a_disk_job_is_raised_where_the_query_waited() -> None:
 
     with pytest.raises(OSError, match="unreadable"):
         next(slices)
+
+
+def test_only_waits_for_pages_overlap_and_the_results_keep_their_order():
+    events = []
+
+    def read(name, *kinds):
+        for kind in kinds:
+            events.append(f"{name} asks")
+            yield from as_disk_job(lambda: events.append(f"{name} has"), kind)
+        return name
+
+    reads = [read("a", ReadWait, ReadWait), read("b", DiskJob), read("c", ReadWait), read("d")]
+
+    assert run_slices(side_by_side(reads, 2)) == ["a", "b", "c", "d"]
+    assert events == ["a asks", "b asks", "b has", "c asks", "a has", "a asks", "c has", "a has"]

@@ -15,7 +15,7 @@ from array import array
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, TypeVar
 
 import numpy as np
@@ -116,9 +116,8 @@ class KeyIndex(RunSet):
             if run.head.end <= among.start or run.head.base >= among.stop:
                 return []
             passed = run.sift(hashes, places_within(keys, places, run.head.bounds) if kind == KeyKind.ID else places)
-            if len(passed) > 1:
-                run.hint_reads(hashes[place] for place in passed)
-            return [(place, one) for place in passed for one in islice(run.ordinals(hashes[place], among), count)]
+            matches = self._read_cache.each(lambda place: [*islice(run.ordinals(hashes[place], among), count)], passed)
+            return [(place, ordinal) for place, ordinals in zip(passed, matches, strict=True) for ordinal in ordinals]
 
         found: list[tuple[int, int]] = []
         for first in range(0, len(hashes), _FOUND_PER_SLICE):
@@ -149,19 +148,16 @@ class KeyIndex(RunSet):
         """
         hashes = self.hasher.of(kind, keys)
         found = list[int]()
-        is_whole = True
-        for run in self.runs:
-            if run.head.end > first:
+        runs = [run for run in self.runs if run.head.end > first]
+
+        def search(run: IndexRun) -> None:
+            if len(found) <= count_max:
                 # Skip the Bloom filter of the oldest index file, which probably has the key, to save a read. The
                 # exception is a search for settlements and refunds (TARGET), which mostly finds nothing.
-                ordinals = run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0)
-                is_whole &= ordinals is not None
-                found += ordinals or ()
-                if len(found) > count_max or run.has_bad_filter:
-                    return None
-        if not is_whole:
-            self._read_cache.before_waiting()
-        return found
+                found.extend(run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0))
+
+        self._read_cache.each(search, runs)
+        return None if len(found) > count_max or any(run.has_bad_filter for run in runs) else found
 
     def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
         """Call `ask` on each index file that begins within the first `segments` segments, and collect the results.
@@ -170,13 +166,16 @@ class KeyIndex(RunSet):
         """
 
         def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
-            found = list[Found]()
             unread = list[IndexRun]()
-            for run in self.runs:
+
+            def ask_one(run: IndexRun) -> Iterable[Found]:
                 try:
-                    found += ask(run) if run.head.first < segments else ()
+                    return ask(run) if run.head.first < segments else ()
                 except PageDamagedError:
                     unread.append(run)
+                    return ()
+
+            found = [*chain.from_iterable(self._read_cache.each(ask_one, self.runs))]
             newly_damaged = [
                 run for run in self.runs if run.name not in self.damaged and (run.has_bad_filter or run in unread)
             ]

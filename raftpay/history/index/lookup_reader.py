@@ -60,8 +60,9 @@ _REFUSAL: Final = struct.Struct("<HH")
 
 def open_lookup(file: DiskFile, read_cache: ReadCache) -> "LookupFile":
     """Return a reader for a lookup file of either layout. Raises CorruptionError if its header is damaged."""
+    header, start = read_header(file, header_pages := PagedFile(file))
     pages = PagedFile(file, read_cache)
-    header, start = read_header(file, pages)
+    pages.first_crc = header_pages.first_crc
     return (ColumnarLookup if header.records is None else RowMajorLookup)(pages, header, start)
 
 
@@ -114,6 +115,10 @@ class LookupFile(ABC):
             if name in self.header.marks or (name in _BY_ROW and found.size and found.size >= _DENSE_BYTES * rows)
         ]
         self._pages.hint_reads(self._guess(name, place) for name in names for place in places)
+
+    def read_ahead(self, place: int, step: int) -> None:
+        """Ask the disk for some hundred rows from `place` on, in the direction `step`. This needs no lock."""
+        self._pages.read_ahead(self._start + self.header.sections["rows"].start + place * self.header.row_bytes, step)
 
     def _guess(self, name: str, place: int) -> int:
         """Estimate the file offset of the row's value in the section `name`, assuming that values are evenly spread."""

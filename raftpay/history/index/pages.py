@@ -21,12 +21,15 @@ from raftpay.errors import CorruptionError
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import DiskFile, RealFile
+from raftpay.storage.syscalls import ADVISED_BYTES_MAX, advise_needed
 
 PAGE_BYTES: Final = 4096
 _CRC: Final = struct.Struct("<I")
 CONTENT_BYTES: Final = PAGE_BYTES - _CRC.size
 _PART_PAGES: Final = 256
 _STEP_PAGES: Final = 64
+# Only files with a lower descriptor are mapped. Each takes two of the 65,530 mappings that Linux allows a process.
+_MAPPED_DESCRIPTORS_MAX: Final = 24_576
 
 
 class PagedContent:
@@ -112,6 +115,8 @@ def _cache_maps(descriptor: int, size_bytes: int) -> tuple[object, ...]:
     is_systemd_unit = "INVOCATION_ID" in os.environ
     if is_systemd_unit or resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         return ()
+    if descriptor >= _MAPPED_DESCRIPTORS_MAX:
+        return ()
     return native.sealing.CacheMap(descriptor, size_bytes), native.paging.CacheMap(descriptor, size_bytes)
 
 
@@ -150,7 +155,6 @@ class PagedFile:
             found = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
             if found is not None:
                 return found
-            self._read_cache.before_waiting()
         numbers: list[int] = []
         cuts: list[slice] = []
         file_bytes = self._file.size()
@@ -178,6 +182,13 @@ class PagedFile:
 
     def hint_reads(self, offsets: Iterable[int]) -> None:
         self._read_cache.hint_reads(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
+
+    def read_ahead(self, offset: int, step: int) -> None:
+        """Ask the disk for the part of the file around `offset`, and for the next one in the direction `step`."""
+        if (descriptor := self.descriptor) is not None:
+            part = offset // CONTENT_BYTES * PAGE_BYTES // ADVISED_BYTES_MAX
+            for number in (part, max(0, part + step)):
+                advise_needed(descriptor, ADVISED_BYTES_MAX, number * ADVISED_BYTES_MAX)
 
     def pages(self, first: int, count: int = 1) -> bytes:
         """Read and verify `count` pages from page `first` on, bypassing the cache, and return their content."""

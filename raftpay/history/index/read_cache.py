@@ -1,20 +1,26 @@
-"""Caches pages of lookup and index files, and runs reads of them without ever blocking the event loop.
+"""Caches pages of lookup and index files, and runs reads of them so that nobody waits for another's disk reads.
 
-`ReadCache.do` first runs a function on the calling thread, using only data in this cache or the kernel's page cache. If
-the function would have to wait for the disk, it is aborted and run again from the start on a background thread. So it
-must have no side effects before its last read. A lock lets only one such function run at a time.
+`ReadCache.do` *attempts* a function with only the data in this cache or the kernel's page cache. If data is missing,
+the attempt is aborted, a thread waits for that data (misses.py), and the function is attempted again from the start.
+So it must have no side effects before its last read. A lock lets one attempt run at a time, and is free during a wait.
+
+Where waiting does not help, the function runs in a thread and keeps the lock while it reads. That is so for a repair,
+without compiled code, and on a file system that cannot tell what it has cached.
 """
 
 import threading
 from array import array
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import closing
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftpay import native
 from raftpay.history.files import try_open_derived
-from raftpay.ledger.slices import Answer, Slices, as_disk_job
-from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
+from raftpay.history.index.misses import Miss, Uncached, Unopened, wait_for
+from raftpay.ledger.slices import Answer, DiskJob, ReadWait, Slices, as_disk_job
+from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealDisk, RealFile
 
 CACHE_BYTES: Final = 48 << 20
 # The directories of the newest lookup files get this much of the cache, or what it has beyond _OTHER_BYTES_MIN. They
@@ -23,12 +29,18 @@ _DIRECTORY_BYTES_MAX: Final = 16 << 20
 _OTHER_BYTES_MIN: Final = 32 << 20
 # The share of the remainder for file pages. The rest is for Bloom filters, which save more disk reads per byte.
 _SHARE_OF_PAGES: Final = 1 / 8
+# An attempt ends at this many misses. Each submits a read, which would block the event loop if the disk's queue filled.
+_MISSES_MAX: Final = 32
 
 Place = TypeVar("Place")
+Item = TypeVar("Item")
 
 
 class _WouldWaitError(Exception):
-    """Aborts a read on the event loop because the data is not cached, so that it can be repeated in the background."""
+    """Aborts an attempt. Without `misses`, no wait can help the next one."""
+
+    def __init__(self, misses: Sequence[Miss] = ()) -> None:
+        self.misses = misses
 
 
 class ReadCache:
@@ -45,61 +57,121 @@ class ReadCache:
         self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()
         # Every read holds this lock. Take it before closing a file that reads use, but never on the event loop.
         self.lock = threading.Lock()
-        # False while a read runs on the event loop, where it must not wait for the disk.
+        # False during an attempt, which must not wait for the disk.
         self.may_wait = True
+        # What the earlier attempts of the running function have missed, and the files that this attempt may open.
+        self._missed: Collection[Miss] = ()
+        self._openable: Collection[Miss] = ()
 
     def do(self, work: Callable[[], Answer]) -> Slices[Answer]:
-        """Run `work` at once if all its data is cached, or else as a background job, and return its result."""
-        if self.lock.acquire(blocking=False):
-            self.may_wait = False
-            try:
-                return work()
-            except _WouldWaitError:
-                pass
-            finally:
-                self.may_wait = True
-                self.lock.release()
+        """Return the result of `work`: at once if all its data is cached, or else after some background jobs."""
+        missed = set[Miss]()
+        unopened: Sequence[Miss] = ()
+        while True:
+            if not unopened and self.lock.acquire(blocking=False):
+                try:
+                    outcome = self._attempt(work, missed, openable=())
+                finally:
+                    self.lock.release()
+            else:
+                attempt = partial(self._attempt_in_thread, work, missed, unopened)
+                outcome = yield from as_disk_job(attempt, DiskJob if unopened else ReadWait)
+            if not isinstance(outcome, _WouldWaitError):
+                return outcome
+            if missed.issuperset(outcome.misses):
+                return (yield from as_disk_job(partial(self._run_waiting, work)))
+            missed.update(outcome.misses)
+            unopened = [miss for miss in outcome.misses if isinstance(miss, Unopened)]
+            if uncached := [miss for miss in outcome.misses if isinstance(miss, Uncached)]:
+                yield from as_disk_job(partial(wait_for, uncached), ReadWait)
 
-        def in_turn() -> Answer:
-            with self.lock:
-                return work()
+    def _attempt(
+        self, work: Callable[[], Answer], missed: Collection[Miss], *, openable: Collection[Miss]
+    ) -> Answer | _WouldWaitError:
+        self.may_wait = False
+        self._missed = missed
+        self._openable = openable
+        try:
+            return work()
+        except _WouldWaitError as error:
+            return _WouldWaitError(error.misses)  # This has no traceback, which would keep the attempt's data alive.
+        finally:
+            self.may_wait = True
+            self._missed = self._openable = ()
 
-        return (yield from as_disk_job(in_turn))
+    def _attempt_in_thread(
+        self, work: Callable[[], Answer], missed: Collection[Miss], unopened: Sequence[Miss]
+    ) -> Answer | _WouldWaitError:
+        wait_for(unopened)
+        with self.lock:
+            return self._attempt(work, missed, openable=missed)
+
+    def _run_waiting(self, work: Callable[[], Answer]) -> Answer:
+        with self.lock:
+            return work()
 
     # ---- Methods that may be called only from the `work` passed to `do`
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether this attempt follows one that had a miss."""
+        return bool(self._missed)
+
+    def each(self, read: Callable[[Item], Answer], items: Iterable[Item]) -> list[Answer]:
+        """Return `read(item)` for each item. It goes on after a miss, so that the disk works on all items at once."""
+        answers = []
+        misses = list[Miss]()
+        for item in items:
+            try:
+                answers.append(read(item))
+            except _WouldWaitError as error:
+                if not error.misses:
+                    raise
+                misses += [miss for miss in error.misses if miss not in misses]
+                if len(misses) >= _MISSES_MAX:
+                    break
+        if misses:
+            raise _WouldWaitError(misses)
+        return answers
+
     def before_waiting(self) -> None:
-        """Call this before anything slow. On the event loop it aborts the read, which `do` repeats on a thread."""
+        """Call this before anything slow. It aborts an attempt, and `do` then runs the function in a thread."""
         if not self.may_wait:
             raise _WouldWaitError
 
+    def before_opening(self, disk: Disk, file: Unopened) -> None:
+        """Call this before opening a file. It aborts an attempt, unless that is in a thread and the file is cached."""
+        if not (native.IS_COMPILED and isinstance(disk, RealDisk)):
+            self.before_waiting()
+        elif not self.may_wait and file not in self._openable:
+            raise _WouldWaitError([file])
+
     def open(self, disk: Disk, name: str) -> DiskFile | None:
-        """Open a file for random reads. Return None if it is missing or unreadable."""
-        self.before_waiting()
-        file = try_open_derived(disk, name)
-        if isinstance(file, RealFile):
-            file.expect_random_reads()
-        return file
+        """Open a file for random reads. Return None if it is missing or unreadable. Its first page is then cached."""
+        self.before_opening(disk, Unopened(name, partial(_read_first_page, disk, name)))
+        return _try_open(disk, name)
 
     def pread(self, file: DiskFile, size: int, offset: int) -> bytes:
-        """Read like `DiskFile.pread`. On the event loop, abort unless the kernel has cached the data."""
+        """Read like `DiskFile.pread`. Abort an attempt unless the kernel has cached the data."""
         if self.may_wait:
             return file.pread(size, offset)
         return self.gather(file, array("q", (offset,)), size)
 
     def gather(self, file: DiskFile, offsets: "array[int]", size: int) -> bytes:
-        """Read and join `size` bytes from each offset. On the event loop, abort unless the kernel has them cached."""
+        """Read and join `size` bytes from each offset. Abort an attempt unless the kernel has them cached."""
         if native.IS_COMPILED and isinstance(file, RealFile):
             data = native.sealing.gather(file.fileno(), offsets, size, self.may_wait)
             if data is not None:
                 return data
+            if not self.may_wait:
+                raise _WouldWaitError([Uncached(file.fileno(), tuple(offsets), size)])
         self.before_waiting()
         return b"".join([file.pread(size, offset) for offset in offsets])
 
     def hint_reads(self, file: DiskFile, offsets: Iterable[int]) -> None:
-        """Prefetch the pages at these offsets in one batch. This does nothing on the event loop."""
-        if self.may_wait and native.IS_COMPILED and isinstance(file, RealFile):
-            native.sealing.gather(file.fileno(), array("q", offsets), 1, self.may_wait)
+        """If this function has had a miss, wait for the pages at all these offsets at once."""
+        if self.is_repeating:
+            self.gather(file, array("q", offsets), 1)
 
     def page(self, owner: object, place: Place, read: Callable[[Place], Answer]) -> Answer:
         """Return a page from the cache, calling `read` on a miss. `owner` identifies the open file."""
@@ -112,3 +184,16 @@ class ReadCache:
         if len(self._pages) > self._pages_max:
             self._pages.popitem(last=False)
         return found
+
+
+def _try_open(disk: Disk, name: str) -> DiskFile | None:
+    file = try_open_derived(disk, name)
+    if isinstance(file, RealFile):
+        file.expect_random_reads()
+    return file
+
+
+def _read_first_page(disk: Disk, name: str) -> None:
+    if (file := _try_open(disk, name)) is not None:
+        with closing(file):
+            file.pread(PAGE_BYTES, 0)

@@ -144,6 +144,7 @@ class IndexRun:
         # Caches the Bloom filter's blocks that have been read, or is None if the cache has no space for them.
         self.memory: mmap | None = None
         self._loaded_pages = 0
+        self._is_load_due = False
         # Whether the Bloom filter was found corrupt. Searches stay correct, because they then let every key pass.
         self.has_bad_filter = False
         self._read_cache = read_cache
@@ -181,7 +182,11 @@ class IndexRun:
     def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
         """Return the `places` (indexes into `hashes`) that pass this file's Bloom filter, in any order."""
         if len(places) >= _MANY_KEYS and not self.has_bad_filter:
-            self._load_more()
+            # Load one part for all attempts of a read, or each of them would miss the next part.
+            self._is_load_due |= not self._read_cache.is_repeating
+            if self._is_load_due:
+                self._load_more()
+                self._is_load_due = False
         sift = native.sealing.sift if native.IS_COMPILED else bloom_filter.sift
         found = sift(hashes, places, self._shape, self.memory, self._blocks)
         self.has_bad_filter |= found is None
@@ -211,17 +216,10 @@ class IndexRun:
         # After a failed read, return zeros, which fail the checksum and so mark the filter as corrupt.
         return data if len(data) == len(offsets) * BLOCK_BYTES else bytes(len(offsets) * BLOCK_BYTES)
 
-    def hint_reads(self, fingerprints: Iterable[int]) -> None:
-        """Prefetch the B-tree leaves that `ordinals` will need for these fingerprints."""
-        if self._read_cache.may_wait and len(self.layout.levels) > 1:
-            leaves = (self.layout.levels[0][0] + self._place_of(one, 0, lowest=1) for one in fingerprints)
-            self._open()[1].hint_reads([leaf * CONTENT_BYTES for leaf in leaves])
-
-    def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
+    def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int]:
         """Return the row positions (ordinals) stored under `hashes`, at most `count_max` + 1 of them.
 
-        With `is_sifted`, the Bloom filter is tested first. On the event loop, the result is None if a page is corrupt
-        or not cached. The caller must then repeat the call in the background.
+        With `is_sifted`, the Bloom filter is tested first.
         """
         pages = self._open()[1]
         base = self.head.base
@@ -233,12 +231,11 @@ class IndexRun:
             )
             if offsets is not None:
                 return [base + offset for offset in offsets]
-            if not may_wait:
-                return None
         places = array("q", range(len(hashes)))
         among = range(base, self.head.end)
         passed = sorted(self.sift(hashes, places)) if is_sifted else places
-        return [*islice(chain.from_iterable(self.ordinals(hashes[at], among) for at in passed), count_max + 1)]
+        found = self._read_cache.each(lambda at: [*islice(self.ordinals(hashes[at], among), count_max + 1)], passed)
+        return [*islice(chain.from_iterable(found), count_max + 1)]
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
         """Yield the row positions in the range `among` that are stored under a key's hash, in that range's order."""
@@ -267,13 +264,10 @@ class IndexRun:
             yield hashes[at], offsets[at]
             place += keys.step
 
-    def _place_of(self, fingerprint: int, offset: int, *, lowest: int = 0) -> int:
-        """Return the number of entries that sort before (fingerprint, offset).
-
-        With `lowest=1`, the search stops one level higher and returns the number of the leaf page to read.
-        """
+    def _place_of(self, fingerprint: int, offset: int) -> int:
+        """Return the number of entries that sort before (fingerprint, offset)."""
         place = 0
-        for level in range(len(self.layout.levels) - 1, lowest - 1, -1):
+        for level in reversed(range(len(self.layout.levels))):
             hashes, offsets = self._page(level, place)
             at = bisect_left(hashes, fingerprint)
             if at < len(hashes) and hashes[at] == fingerprint:

@@ -1,7 +1,8 @@
 """Runs queries in short slices, in which callers take turns. Payments pass between slices (payment_priority.py).
 
-The queries of a connection run in order, except that one with long work steps aside (`LongWork`). While one waits for
-pages, the disk also fetches those of the next ones (`PageWait`). An exception in a query fails only that query.
+The queries of a connection run in order, except that one with long work steps aside (`LongWork`), as does a lookup of
+a few balances that needs the disk. While another query waits for pages, the disk also fetches those of the next ones
+(`PageWait`). An exception in a query fails only that query.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ from raftpay.wire.fair_share import FairShare
 logger = logging.getLogger("raftpay.node")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class PendingQuery:
     """A query that is not answered yet. Iterating over `steps` computes its answer."""
 
@@ -33,6 +34,8 @@ class PendingQuery:
     is_heavy: bool = False
     # Its arguments for `PageWait.add`, or None if it has no pages to fetch in advance.
     wanted: object = None
+    # Whether it looks up current balances.
+    is_balance: bool = False
 
 
 _PAUSE_S_MAX: Final = 0.005
@@ -43,6 +46,8 @@ HEAVY_MAX: Final = 4
 SHORT_BYTES_MAX: Final = 1024
 # This many queries of a connection can share a wait for pages.
 _SHARING_MAX: Final = 64
+# This many lookups of balances can wait for the disk outside their queues.
+_WAITING_ASIDE_MAX: Final = 32
 _DONE: Final = object()
 
 
@@ -50,10 +55,14 @@ class QueryScheduler:
     """Runs queries a little at a time, taking turns among callers. `name` is this node's name, for error messages.
 
     `counts` and `sizes` total each caller's unanswered queries. `update_counts` can add queries that wait elsewhere.
+    A scheduler shares those totals with `counted_with`.
+
     admission.py has a scheduler of its own, whose queries are the checks of writes.
     """
 
-    def __init__(self, name: str, run_job: RunJob, priority: PaymentPriority) -> None:
+    def __init__(
+        self, name: str, run_job: RunJob, priority: PaymentPriority, *, counted_with: "QueryScheduler | None" = None
+    ) -> None:
         self._name = name
         self._run_job = run_job
         self._priority = priority
@@ -67,9 +76,10 @@ class QueryScheduler:
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         # For each kind of long work, the queries that have left their connection's queue for it. Only the first runs.
         self._long: defaultdict[LongWork, deque[PendingQuery]] = defaultdict(deque)
+        self._waiting_aside: list[PendingQuery] = []
         self._is_due = False
-        self.counts = FairShare()
-        self.sizes = FairShare()
+        self.counts: FairShare = FairShare() if counted_with is None else counted_with.counts
+        self.sizes: FairShare = FairShare() if counted_with is None else counted_with.sizes
         # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
         self.interruption_count = 0
         self.slice_count = 0
@@ -90,16 +100,15 @@ class QueryScheduler:
     def add(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
         """Queue a query. `steps` computes its answer, and is advanced whenever the call's connection has its turn."""
         self.update_counts(call, 1)
-        self.add_counted([PendingQuery(call, steps, is_heavy)])
+        self.add_counted(PendingQuery(call, steps, is_heavy))
 
-    def add_counted(self, queries: list[PendingQuery]) -> None:
-        """Queue queries that `update_counts` has already counted."""
-        for query in queries:
-            if (queue := self._queues.get(query.call.connection)) is not None:
-                queue.append(query)
-            else:
-                self._queues[query.call.connection] = deque((query,))
-                self._start(query)
+    def add_counted(self, query: PendingQuery) -> None:
+        """Queue a query that `update_counts` has already counted."""
+        if (queue := self._queues.get(query.call.connection)) is not None:
+            queue.append(query)
+        else:
+            self._queues[query.call.connection] = deque((query,))
+            self._start(query)
 
     def _start(self, query: PendingQuery) -> None:
         call = query.call
@@ -116,12 +125,12 @@ class QueryScheduler:
                 self._loop.call_soon(self._answer_some)
 
     def close(self) -> None:
-        for queue in (*self._queues.values(), *self._long.values()):
+        for queue in (*self._queues.values(), *self._long.values(), self._waiting_aside):
             for query in queue:
                 self.update_counts(query.call, -1)
                 if query.call.is_open:
                     query.call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        for table in (self._queues, self._long, self._ready, self._heavy):
+        for table in (self._queues, self._long, self._ready, self._heavy, self._waiting_aside):
             table.clear()
 
     def _answer_some(self) -> None:
@@ -146,6 +155,8 @@ class QueryScheduler:
             elif isinstance(step, LongWork):
                 self._set_aside(step, queue[0])
                 self._finish(queue)
+            elif isinstance(step, DiskJob) and self._try_wait_aside(step, queue[0]):
+                self._finish(queue)
             elif isinstance(step, DiskJob):
                 if isinstance(step, PageWait):
                     self._share(step, queue, end)
@@ -165,6 +176,21 @@ class QueryScheduler:
                 self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)
             else:
                 self._loop.call_soon(self._answer_some)
+
+    def _try_wait_aside(self, job: DiskJob, query: PendingQuery) -> bool:
+        """Run the job of a light lookup of balances, and queue the lookup anew after it. Return False for others."""
+
+        def resume() -> None:
+            if query in self._waiting_aside:
+                self._waiting_aside.remove(query)
+                self.add_counted(query)
+
+        if not query.is_balance or query.is_heavy or len(self._waiting_aside) >= _WAITING_ASIDE_MAX:
+            return False
+        self._waiting_aside.append(query)
+        self.update_counts(query.call, 1)
+        self._run_job(job, resume)
+        return True
 
     def _share(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
         for query in islice(queue, 1, _SHARING_MAX):

@@ -67,13 +67,20 @@ class LinearizableReads:
         self._begun_s = self._confirmed_s = float("-inf")
         # The scheduler runs the reads once they are confirmed. A delay there is safe: it only makes an answer newer.
         self._scheduler = QueryScheduler(refusals.name, run_job, priority)
+        # Current balances have queues of their own, so that they do not wait behind a history or a report.
+        self._balances = QueryScheduler(refusals.name, run_job, priority, counted_with=self._scheduler)
         # The number of read barriers so far. Each confirms the leader once for all waiting reads.
         self.round_count = 0
 
     @property
     def slice_count(self) -> int:
         """The number of slices of time so far in which queries have run. Nothing else happens during one."""
-        return self._scheduler.slice_count
+        return self._scheduler.slice_count + self._balances.slice_count
+
+    @property
+    def interruption_count(self) -> int:
+        """How often queries have given the event loop back. The ledger can change at each interruption."""
+        return self._scheduler.interruption_count + self._balances.interruption_count
 
     def submit(self, query: PendingQuery, ahead: Iterator[DiskJob | None] | None = None) -> None:
         """Run the query once this node has applied every write acknowledged before its call.
@@ -94,7 +101,7 @@ class LinearizableReads:
     def submit_local(self, query: PendingQuery) -> None:
         """Answer the query from this node's current state, which may be stale."""
         if self._try_admit(query.call):
-            self._scheduler.add_counted([query])
+            self._run([query])
 
     def submit_recent(self, query: PendingQuery, age_max_s: float) -> None:
         """Answer at once if this node's state is at most `age_max_s` old. Otherwise wait for a read barrier."""
@@ -106,6 +113,10 @@ class LinearizableReads:
         # Confirm the state again before it gets too old, so that a steady stream of these reads never has to wait.
         if age_s > age_max_s / 2 and self._round is None:
             self._start_round()
+
+    def _run(self, queries: list[PendingQuery]) -> None:
+        for query in queries:
+            (self._balances if query.is_balance else self._scheduler).add_counted(query)
 
     def _try_admit(self, call: Call) -> bool:
         name = call.caller.name
@@ -131,6 +142,7 @@ class LinearizableReads:
         for call in self._given_up(waiting):
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._scheduler.close()
+        self._balances.close()
 
     def _start_round(self) -> None:
         # Begin in the next iteration of the event loop, so that the reads that arrive together share one barrier.
@@ -168,7 +180,7 @@ class LinearizableReads:
         match error:
             case None:
                 self._confirmed_s = self._begun_s
-                self._scheduler.add_counted(served)
+                self._run(served)
             case RaftError():
                 # Send the client to another node. A read changes nothing, so repeating it is always safe.
                 for call in self._given_up(served):

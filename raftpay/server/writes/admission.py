@@ -64,7 +64,7 @@ class Admission:
     ) -> None:
         self._limits = config.limits
         self._raft = replica.raft
-        self._jobs = replica.jobs
+        self._jobs = replica.write_jobs
         self._enqueue = enqueue
         self._loop = asyncio.get_running_loop()
         self.history_gate = HistoryGate(replica.ledger, replica.archive)

@@ -336,7 +336,8 @@ class SimNode:
         site = self.world.site
 
         def state() -> tuple[int, int, int]:
-            waits = process.replica.jobs.count + process.node.service.reads._scheduler.interruption_count
+            jobs = process.replica.query_jobs.count + process.replica.write_jobs.count
+            waits = jobs + process.node.service.reads.interruption_count
             return process.replica.ledger.time, process.raft.applied_index, waits
 
         config = cluster_config([*world.names, self.name], world.settings, site.backup, site.standby)

@@ -51,6 +51,32 @@ def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
     run_scenario(scenario)
 
 
+def test_a_balance_that_waits_for_the_disk_holds_up_no_other():
+    async def scenario():
+        jobs, answered = [], []
+        queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
+        gateway = Collected()
+
+        def answer(call, name):
+            if name != "warm":
+                yield from as_disk_job(int)
+            answered.append(name)
+            call.answer(name)
+
+        for number, name in enumerate(["hanging", "cold", "warm"]):
+            queries.update_counts(call := RpcCall(gateway, number), 1)
+            queries.add_counted(PendingQuery(call, answer(call, name), is_balance=True))
+        await until(lambda: answered == ["warm"])
+        jobs.pop()()
+        await until(lambda: answered == ["warm", "cold"])
+        queries.close()
+        jobs.pop()()
+
+        assert (len(gateway.responses), queries.count, queries.has_work_of(gateway)) == (3, 0, False)
+
+    run_scenario(scenario)
+
+
 def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
     async def scenario() -> None:
         jobs = []
@@ -178,7 +204,7 @@ def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_
         for number, wanted in enumerate(("first", "cached", None, "deep")):
             call = RpcCall(reader, number)
             queries.update_counts(call, 1)
-            queries.add_counted([PendingQuery(call, answer(call), wanted=wanted)])
+            queries.add_counted(PendingQuery(call, answer(call), wanted=wanted))
         await until(lambda: len(reader.responses) == 4)
 
         assert added == ["cached", "deep", "deep"]

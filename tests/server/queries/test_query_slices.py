@@ -86,6 +86,9 @@ class LedgerFixture:
     def try_pause_for_sealing(self) -> bool:
         return False
 
+    def backlog_from(self, index):
+        return iter(())
+
     def run_disk_job(self, job: DiskJob) -> None:
         self.jobs.append(job)
 

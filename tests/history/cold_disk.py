@@ -1,0 +1,64 @@
+"""A page cache that a test controls, so that it can count the reads of real files and the waits for them."""
+
+import os
+import sys
+
+import pytest
+
+from raftpay import native
+from raftpay.history.index import pages, read_cache
+from raftpay.history.index.misses import Uncached
+from raftpay.ledger.slices import DiskJob
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.disk import PAGE_BYTES
+
+needs_cached_reads = pytest.mark.skipif(
+    not native.IS_COMPILED or sys.platform != "linux", reason="needs compiled code on Linux"
+)
+
+
+class ColdDisk:
+    """A miss asks the disk for its pages. A wait for any of them takes one round trip, which delivers all asked for."""
+
+    def __init__(self, monkeypatch):
+        self.evict()
+        self.on_wait = lambda: None
+        monkeypatch.setattr(native.sealing, "gather", self._gather)
+        monkeypatch.setattr(native.sealing, "probe", lambda *_: None)
+        monkeypatch.setattr(read_cache, "wait_for", self._wait_for)
+        monkeypatch.setattr(pages, "advise_needed", lambda file, size, offset: self._is_cached(file, offset, size))
+
+    def evict(self):
+        self._cached, self._asked = set(), set()
+        self.reads = self.round_trips = 0
+
+    def _is_cached(self, descriptor, offset, size):
+        file = os.fstat(descriptor).st_ino
+        wanted = {(file, page) for page in range(offset // PAGE_BYTES, (offset + size - 1) // PAGE_BYTES + 1)}
+        self.reads += not wanted <= self._asked
+        self._asked |= wanted
+        return wanted <= self._cached
+
+    def _wait_for(self, misses):
+        pieces = [(one.descriptor, at, one.size_bytes) for one in misses if type(one) is Uncached for at in one.offsets]
+        if False in [self._is_cached(*piece) for piece in pieces]:
+            self.on_wait()
+            self.round_trips += 1
+            self._cached |= self._asked
+
+    def _gather(self, descriptor, offsets, size, may_wait):
+        if may_wait:
+            self._wait_for([Uncached(descriptor, offsets, size)])
+        if all(self._is_cached(descriptor, offset, size) for offset in offsets):
+            return b"".join(os.pread(descriptor, size, offset) for offset in offsets)
+        return None
+
+
+def run_jobs(slices):
+    """Run a query as the event loop does."""
+    try:
+        while True:
+            if isinstance(step := next(slices), DiskJob):
+                run_steps(step.steps)
+    except StopIteration as end:
+        return end.value
