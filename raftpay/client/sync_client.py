@@ -322,7 +322,7 @@ class Client:
         pages = later_pages(query, first)
         while (request := pages.request) is not None:
             ask = partial(AsyncClient._ask, operation=Operations.balances, request=request, **how)
-            yield from pages.take(self._run(ask, how.get("deadline_s")))
+            yield from filter(None, pages.take(self._run(ask, how.get("deadline_s"))))
 
     value_transfers = _blocking(AsyncClient.value_transfers)
     related_transfers = _blocking(AsyncClient.related_transfers)

@@ -39,7 +39,7 @@ def test_many_accounts_take_few_passes_and_the_output_never_pauses(stored_bytes_
     ids = [f"users:{number}" for number in Random(1).sample(range(10**6), 500)]
     pair.send(*(Account(id_, "EUR") for id_ in ids))
 
-    lines, passes, silent_max = listed(pair, query, ListingSizes(30, 40, 8, stored_bytes_max))
+    lines, passes, silent_max = listed(pair, query, ListingSizes(30, 40, 8, stored_bytes_max, parts_per_line=1))
 
     assert [line.group for line in lines] == sorted(ids)
     assert passes in passes_expected
@@ -57,6 +57,17 @@ def test_the_lines_are_of_one_instant_with_back_dated_transfers_and_payments_mea
         lines, _, _ = listed(pair, query, ListingSizes(2, 2, 1, stored_bytes_max), lambda: go_on(pair, dice))
 
         assert lines == expected
+
+
+def test_the_corrections_for_many_later_rows_cause_no_further_pass():
+    pair = Pair()
+    pair.send(*(Account(f"users:{number}", "EUR") for number in range(100)))
+    query = BalancesQuery(depth=2, at=pair.ledger.time)
+    pair.send(*(Transfer(f"t{n}", f"users:{n % 100}", f"users:{(n + 50) % 100}", n + 1) for n in range(600)))
+
+    lines, passes, _ = listed(pair, query, ListingSizes(4, 20, 16, stored_bytes_max=3000))
+
+    assert (lines, passes) == (pair.expected(query), 1)
 
 
 def test_sums_beyond_64_bits_survive():

@@ -36,6 +36,7 @@ def test_sums_and_statements_are_those_of_the_model_whatever_is_paid_meanwhile(
 ):
     monkeypatch.setattr(report_queries, "_STEP", 4)
     monkeypatch.setattr(report_queries, "_LOOKUP_WORK", lookup_work)
+    monkeypatch.setattr(report_queries, "_ROWS_PER_LOOKUP", lookup_work)
     if not is_compiled:
         monkeypatch.setattr(report_queries, "new_sums", totals.GroupSums)
     pair, dice, offset = Pair(OnDisk()), Random(minutes), minutes * 60 * 10**9
@@ -120,7 +121,7 @@ def test_the_work_for_an_old_sum_does_not_grow_with_the_rows_since():
     then = pair.ledger.time
     pair.ledger.apply(Command(then + 1, [CreateTransfers([Transfer(f"t{n}", "bank", "c", 1) for n in range(8000)])]))
 
-    assert (pair.lines(BalancesQuery("c", at=then))[0].balance, pair.parts) == (0, 1)
+    assert (pair.lines(BalancesQuery("c", at=then), work_max=8000)[0].balance, pair.parts) == (0, 1)
 
 
 def test_nor_do_the_replies_if_each_account_is_a_group(monkeypatch):
@@ -130,7 +131,40 @@ def test_nor_do_the_replies_if_each_account_is_a_group(monkeypatch):
     query = BalancesQuery(depth=9, at=pair.ledger.time)
     pair.send(*(Transfer(f"t{n}", NAMES[n % 10], NAMES[n % 10 + 1], 1) for n in range(100)))
 
-    assert (pair.lines(query), pair.parts) == (pair.expected(query), 4)
+    assert (pair.lines(query, work_max=8000), pair.parts) == (pair.expected(query), 3)
+
+
+@pytest.mark.parametrize("later_rows", [150, 300, 2000])
+def test_a_list_visits_each_account_only_a_few_times(later_rows, monkeypatch):
+    class CountedSums(totals.GroupSums):
+        def add_present(self, first, end):
+            visited.extend(range(first, end))
+            super().add_present(first, end)
+
+    visited = []
+    monkeypatch.setattr(report_queries, "_STEP", 4)
+    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
+    monkeypatch.setattr(report_queries, "new_sums", CountedSums)
+    pair = Pair()
+    pair.send(*(Account(f"c:{number}", "EUR") for number in range(200)))
+    query = BalancesQuery(depth=2, at=pair.ledger.time)
+    later = [Transfer(f"t{n}", f"c:{n % 200}", f"c:{(n + 1) % 200}", 1) for n in range(later_rows)]
+    pair.ledger.apply(Command(query.at + 1, [CreateTransfers(later)]))
+
+    assert pair.lines(query, work_max=8000) == pair.expected(query)
+    assert len(visited) <= 2 * 200
+
+
+def test_a_list_subtracts_no_row_twice_if_an_import_of_the_first_release_is_out_of_order(monkeypatch):
+    monkeypatch.setattr(report_queries, "_STEP", 4)
+    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
+    pair = opened(version=1)
+    pair.send(Transfer("h", "bank", "c", 5, flags=F.PENDING, timeout_s=1))
+    pair.send(Transfer("i", "fees", "c:", 7, flags=F.IMPORTED, timestamp=pair.ledger.time + 10), after=DAY)
+    query = BalancesQuery(depth=9, at=pair.ledger.time)
+    pair.send(*(Transfer(f"t{n}", NAMES[n % 10], NAMES[n % 10 + 1], 1) for n in range(40)))
+
+    assert pair.lines(query) == pair.expected(query)
 
 
 def test_an_import_of_the_first_release_that_is_dated_before_an_expiry_counts_at_its_time():

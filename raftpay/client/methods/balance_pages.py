@@ -4,20 +4,22 @@ A node reads accounts in order of creation, so any page of `balances` makes it r
 module therefore asks for all remaining groups in one pass, keeps them as compressed sorted runs, and merges the runs.
 Every release that knows the operation `balances` can answer that.
 
-Memory is bounded: if the runs outgrow their limit, the later half of the names is left for another pass.
+Memory is bounded. A list for a past time gets a line of corrections for nearly every later row, so if the runs outgrow
+their limit, those are added up first. If that does not help, the later half of the names is left for another pass. So
+the number of passes depends on the groups, and not on the rows.
 """
 
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import merge
-from itertools import chain, groupby, islice, takewhile
+from itertools import groupby, islice, takewhile
 from operator import add, itemgetter
 from statistics import median_low
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftpay.ledger.reports import GroupTotals, SumPart
 from raftpay.protocol import BalancesRequest
@@ -26,6 +28,9 @@ from raftpay.protocol import BalancesRequest
 _Line = tuple[str, str, int, int, int, int, int]
 _decode: Final = msgspec.json.Decoder(list[_Line]).decode
 _key_of: Final = itemgetter(0, 1)
+_account_count_of: Final = itemgetter(2)
+# While corrections are added up, a line is given out after this many blocks.
+_BLOCKS_PER_LINE: Final = 1024
 
 
 class ListingSizes(NamedTuple):
@@ -38,6 +43,8 @@ class ListingSizes(NamedTuple):
     block_lines: int = 128
     # This much holds two to five million lines.
     stored_bytes_max: int = 64 << 20
+    # During a pass, a line that was held back is given out after this many parts.
+    parts_per_line: int = 16
 
 
 class _Block(NamedTuple):
@@ -58,9 +65,13 @@ class BalancePages:
         self._ready = deque(first_page)
         self._unsorted: dict[tuple[str, str], list[int]] = {}
         self._runs: list[list[_Block]] = []
+        self._silent_parts = 0
 
     def take(self, part: SumPart) -> Iterator[list[GroupTotals]]:
-        """Add one part to the totals, and yield the pages that can be given out now."""
+        """Add one part to the totals, and yield the pages that can be given out now.
+
+        An empty page only gives the caller a turn during long work.
+        """
         assert self.request is not None
         self.request = replace(self.request, progress=part.progress)
         for line in part.lines:
@@ -70,34 +81,53 @@ class BalancePages:
             return
         if len(self._unsorted) >= self._sizes.run_lines:
             self._store_run()
-            if sum(len(block.data) for run in self._runs for block in run) > self._sizes.stored_bytes_max:
-                until = median_low(block.first_name for run in self._runs for block in run)
-                self._runs = [[block for block in run if block.first_name <= until] for run in self._runs]
-                self.request = replace(self.request, until=until)
+            if self._stored_bytes > self._sizes.stored_bytes_max:
+                yield from self._make_room(self.request, is_correcting=not any(map(_account_count_of, part.lines)))
         # A pass over millions of accounts is long, and a proxy ends a download that stays silent for a minute.
-        if self._ready:
+        self._silent_parts += 1
+        if self._ready and self._silent_parts >= self._sizes.parts_per_line:
+            self._silent_parts = 0
             yield [self._ready.popleft()]
 
+    @property
+    def _stored_bytes(self) -> int:
+        return sum(len(block.data) for run in self._runs for block in run)
+
     def _store_run(self) -> None:
-        keys = sorted(self._unsorted)
-        size = self._sizes.block_lines
-        run = list[_Block]()
-        for first in range(0, len(keys), size):
-            lines = [(*key, *self._unsorted[key]) for key in keys[first : first + size]]
-            run.append(_Block(keys[first][0], zlib.compress(msgspec.json.encode(lines), 1)))
-        self._runs.append(run)
+        self._runs.append([*self._blocks_of([(*key, *self._unsorted[key]) for key in sorted(self._unsorted)])])
         self._unsorted = {}
+
+    def _blocks_of(self, lines: Iterable[tuple[object, ...]]) -> Iterator[_Block]:
+        rest = iter(lines)
+        while some := [*islice(rest, self._sizes.block_lines)]:
+            yield _Block(str(some[0][0]), zlib.compress(msgspec.json.encode(some), 1))
+
+    def _make_room(self, request: BalancesRequest, *, is_correcting: bool) -> Iterator[list[GroupTotals]]:
+        if is_correcting:
+            merged = list[_Block]()
+            for block in self._blocks_of(map(astuple, self._take_totals())):
+                merged.append(block)
+                is_line_due = len(merged) % _BLOCKS_PER_LINE == 0
+                yield [self._ready.popleft()] if is_line_due and self._ready else []
+            self._runs = [merged]
+        if self._stored_bytes > self._sizes.stored_bytes_max // 2:
+            until = median_low(block.first_name for run in self._runs for block in run)
+            until = min(until, request.until or until)
+            self._runs = [[block for block in run if block.first_name <= until] for run in self._runs]
+            self.request = replace(request, until=until)
+
+    def _take_totals(self) -> Iterator[GroupTotals]:
+        """Merge the runs, and forget each block once it has been read."""
+        lines = merge(*map(_take_lines, self._runs))
+        self._runs = []
+        # A group can be in several runs, because a node sends its corrections and back-dated transfers separately.
+        return (_total_of(list(same)) for _, same in groupby(lines, _key_of))
 
     def _end_pass(self, request: BalancesRequest) -> Iterator[list[GroupTotals]]:
         self._store_run()
         until = request.until
         size = self._sizes.page_lines
-        runs = self._runs
-        self._runs = []
-        lines = merge(*(chain.from_iterable(_decode(zlib.decompress(block.data)) for block in run) for run in runs))
-        # A group can be in several runs, because a node sends its corrections and back-dated transfers separately.
-        totals = (_total_of(list(same)) for _, same in groupby(lines, _key_of))
-        complete = takewhile(lambda total: not until or total.group <= until, totals)
+        complete = takewhile(lambda total: not until or total.group <= until, self._take_totals())
         while page := list(islice(complete, size)):
             self._ready += page
             yield from self._give_out(keep=size)
@@ -107,6 +137,12 @@ class BalancePages:
     def _give_out(self, *, keep: int) -> Iterator[list[GroupTotals]]:
         while (count := min(len(self._ready) - keep, self._sizes.page_lines)) > 0:
             yield [self._ready.popleft() for _ in range(count)]
+
+
+def _take_lines(run: list[_Block]) -> Iterator[_Line]:
+    run.reverse()
+    while run:
+        yield from _decode(zlib.decompress(run.pop().data))
 
 
 def _total_of(lines: list[_Line]) -> GroupTotals:

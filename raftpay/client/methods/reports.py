@@ -75,7 +75,7 @@ def first_page_query(query: BalancesQuery) -> BalancesQuery:
 
 def later_pages(query: BalancesQuery, first: BalanceSheet, sizes: ListingSizes = _SIZES) -> BalancePages:
     """Return what lists the `first` page of a query and all later ones. That page must have a cursor."""
-    return BalancePages(first.items, BalanceAggregator(replace(query, cursor=first.cursor)).request, sizes)
+    return BalancePages(first.items, BalanceAggregator(replace(query, cursor=first.cursor, limit=None)).request, sizes)
 
 
 class ReportMethods(ClientCore):
@@ -107,7 +107,8 @@ class ReportMethods(ClientCore):
         pages = later_pages(query, first)
         while pages.request is not None:
             for page in pages.take(await self._ask(Operations.balances, pages.request, **how)):
-                yield page
+                if page:
+                    yield page
                 await asyncio.sleep(0)
 
     async def value_transfers(self, query: ValueQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:

@@ -9,10 +9,14 @@ nothing between parts, so any node can compute the next one.
 
 A sum for a past time subtracts the later rows from the current balances (tables/totals.py). If there are too many such
 rows, each account's old balances are looked up instead, so that the work does not grow with the age of the ledger.
+The first part chooses between the two ways. Rows are read in file order, and lookups wait for the disk side by side.
 """
 
+import math
 import re
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,7 +29,7 @@ from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.reports import BalancesQuery, SumProgress, ValueQuery
 from raftpay.ledger.row import MOVES_NOTHING, LedgerRow
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, Balances, Moves, RowQuery, ValueKey
-from raftpay.ledger.slices import Slices
+from raftpay.ledger.slices import Slices, side_by_side
 from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
 from raftpay.ledger.tables.totals import AccountGroups, moves_in_memory, new_sums
 from raftpay.ledger.types import TIME_MAX, TransferFlag
@@ -129,13 +133,34 @@ def _numbers(cursor: str) -> tuple[int, ...]:
 
 # This many accounts or rows are summed between two yields, which takes a few milliseconds in pure Python.
 _STEP: Final = 2048
-# The cost of looking up one account's past balances, or one back-dated row. Subtracting one row from a sum costs 1.
-_LOOKUP_WORK: Final = 128
+# Looking up one account's past balances takes as long as subtracting this many rows from a few totals. In a list, each
+# row adds a line to a reply, and so takes longer.
+_ROWS_PER_LOOKUP: Final = 128
+_LISTED_ROWS_PER_LOOKUP: Final = 8
+# A disk reads about this many rows in file order in the time of one lookup.
+_READ_ROWS_PER_LOOKUP: Final = 512
+# A part's budget counts 1 for an account or a row in memory, and these for a row on disk and for a lookup. So a part
+# reads at most 65,536 rows in order, or 256 scattered ones, and ends before a client would give up its follower.
+_SEALED_ROW_WORK: Final = 4
+_LOOKUP_WORK: Final = 1024
+# This many lookups wait for the disk at once. More would only lengthen the queue in which the journal's writes wait.
+_LOOKUPS_AT_ONCE: Final = 4
+# The number of a sum's accounts is estimated from a sample of this size, if at least _SAMPLED_MIN of it are among them.
+_SAMPLE_SIZE: Final = 512
+_SAMPLED_MIN: Final = 4
+_GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
 # One reply to a sum of balances ends once it has this many totals, one for each group and currency.
 _LINES_MAX: Final = 2048
 # Skipping this many accounts that lack the prefix costs as much as adding one.
 _SKIPPED_PER_WORK: Final = 8
 _LINKED: Final = int(TransferFlag.LINKED)
+
+
+def _sample_of(accounts: range) -> Sequence[int]:
+    """Return evenly spread accounts. Their distances differ, because kinds of accounts are often opened in turns."""
+    if len(accounts) <= _SAMPLE_SIZE:
+        return accounts
+    return [accounts[int(number * _GOLDEN_RATIO % 1 * len(accounts))] for number in range(_SAMPLE_SIZE)]
 
 
 class PartialSum:
@@ -164,6 +189,7 @@ class PartialSum:
         self._end = end
         self._order = order
         self._prefix = query.prefix
+        self._limit = query.limit
         self._day = None if query.value_date is None else day_number(query.value_date)
         self._time = query.at if self._day is None else Calendar.of(tables.settings.values).end_of(self._day)
         self._time = min(max(0, self._time), TIME_MAX)
@@ -185,11 +211,7 @@ class PartialSum:
             raise ValueError("position: expected one from an earlier answer")
         if at.time != self._time:
             raise ValueError("value_date: the offset of the ledger's days has changed during the sum; ask again")
-        at.looks_up = at.looks_up or (yield from self._is_far_behind(at, _LOOKUP_WORK))
         yield from self._look_up(at) if at.looks_up else self._add_present(at)
-        if len(self.sums) >= _LINES_MAX:
-            # The reply is full. From now on, look past balances up if fewer accounts than rows are left.
-            at.looks_up = at.looks_up or (yield from self._is_far_behind(at, 1))
         yield from self._add_back_dated(at)
         return at if at.account < self._accounts.stop or at.late else None
 
@@ -200,7 +222,7 @@ class PartialSum:
     def _start(self) -> Slices[SumProgress]:
         row = self._end.row
         if self._time >= TIME_MAX:
-            return SumProgress(self._time, self._accounts.start, row)
+            return SumProgress(self._time, self._accounts.start, row, looks_up=(yield from self._is_far_behind(row)))
         first_later, end = yield from self._history.rows_between(self._time + 1, self._time)
         # If timestamps do not ascend around the requested time, no single row marks it. Each account's balances at that
         # time must then be looked up separately.
@@ -210,9 +232,9 @@ class PartialSum:
         # because each of its rows counts on its own day.
         if self._day is None:
             row = yield from self._start_of_chain(row)
-        return SumProgress(
-            self._time, self._accounts.start, row, is_out_of_order, None if self._day is None else (0, 0)
-        )
+        looks_up = is_out_of_order or (yield from self._is_far_behind(row))
+        late = None if self._day is None else (0, 0)
+        return SumProgress(self._time, self._accounts.start, row, looks_up=looks_up, late=late)
 
     def _start_of_chain(self, row: int) -> Slices[int]:
         """Return the first row of the linked chain that contains `row`.
@@ -235,13 +257,29 @@ class PartialSum:
             first = sealed_end
         return [*found, *moves_in_memory(transfers, first, end)]
 
-    def _is_far_behind(self, at: SumProgress, rows_per_lookup: int) -> Slices[bool]:
-        """Return whether it is cheaper to look up each remaining account's past balances than to subtract rows.
+    def _is_far_behind(self, row: int) -> Slices[bool]:
+        """Return whether it is cheaper to look up each account's balances than to subtract the rows from `row` on."""
+        later_rows = len(self._tables.transfers) - row
+        if later_rows <= _LISTED_ROWS_PER_LOOKUP:
+            return False
+        sample = _sample_of(self._accounts)
+        ids = self._tables.accounts.ids
+        names = [name for account in sample if (name := self._groups.name_of(ids[account])) is not None]
+        if len(names) < _SAMPLED_MIN:
+            return (yield from self._has_fewer_accounts(later_rows // _ROWS_PER_LOOKUP))
+        count = len(self._accounts) * len(names) // len(sample)
+        is_list = count > _LINES_MAX and len(set(names)) > len(names) * 3 // 4
+        if not is_list:
+            return count * _ROWS_PER_LOOKUP < later_rows
+        if self._limit is not None and self._limit < count:
+            # For one page, the client narrows the range of names after each part, which leaves this many lookups.
+            lookups = self._limit * (1 + math.log(count / self._limit))
+            if lookups * _READ_ROWS_PER_LOOKUP < later_rows:
+                return True
+        return count * _LISTED_ROWS_PER_LOOKUP < later_rows
 
-        Subtracting costs 1 for each row since `at.row`, and each lookup costs `rows_per_lookup`.
-        """
-        lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
-        first = at.account
+    def _has_fewer_accounts(self, lookups_max: int) -> Slices[bool]:
+        first = self._accounts.start
         stop = self._accounts.stop
         while first < stop and lookups_max > 0:
             few = yield from self._try_few(first)
@@ -274,7 +312,7 @@ class PartialSum:
             yield
             few = yield from self._try_few(at.account)
             while len(transfers) - at.row > behind_max and self._has_room:
-                end = self._take(at.row, len(transfers))
+                end = self._take(at.row, len(transfers), _SEALED_ROW_WORK if at.row < transfers.base else 1)
                 for moves in (yield from self._moves(at.row, end)):
                     self.sums.subtract(moves, at.account, stop)
                 at.row = end
@@ -287,29 +325,34 @@ class PartialSum:
                 at.account = self._take(at.account, stop)
                 self.sums.add_present(first, at.account)
 
-    def _take(self, first: int, end: int) -> int:
-        """Return the end of the next batch from the range [first, end), and subtract its size from the work budget."""
-        end = min(end, first + _STEP, first + self._work_left)
-        self._work_left -= end - first
-        return end
+    def _take(self, first: int, end: int, work: int = 1) -> int:
+        """Return the end of the next batch from the range [first, end), and charge `work` for each of its items."""
+        end = min(end, first + _STEP, first + math.ceil(self._work_left / work))
+        self._work_left -= (end - first) * work
+        return max(first, end)
 
     def _look_up(self, at: SumProgress) -> Slices[None]:
-        ids = self._tables.accounts.ids
         while at.account < self._accounts.stop and self._has_room:
-            if few := (yield from self._try_few(at.account)):
-                end = self._skip(at.account, few[0])
-            else:
-                end = self._take(at.account, self._accounts.stop)
-            for account in few[1] if few else range(at.account, end) if self._count(at.account, end) else ():
-                if self._groups.name_of(ids[account]) is not None:
-                    self.sums.add(account, (1, *(yield from self._balances_before(account, at.row))))
-                    self._work_left -= _LOOKUP_WORK
-                    yield
-                    if not self._has_room:
-                        end = account + 1
-                        break
-            at.account = end
+            count_max = min(math.ceil(self._work_left / _LOOKUP_WORK), _LINES_MAX - len(self.sums))
+            candidates, end = yield from self._next_candidates(at.account)
+            accounts = [*islice(filter(self._is_summed, candidates), count_max)]
+            lookups = (self._balances_before(account, at.row) for account in accounts)
+            for account, balances in zip(accounts, (yield from side_by_side(lookups, _LOOKUPS_AT_ONCE)), strict=True):
+                self.sums.add(account, (1, *balances))
+            self._work_left -= len(accounts) * _LOOKUP_WORK
+            at.account = accounts[-1] + 1 if len(accounts) == count_max else end
             yield
+
+    def _next_candidates(self, first: int) -> Slices[tuple[Sequence[int], int]]:
+        """Return some accounts from `first` on that may be part of the sum, and the account at which to go on."""
+        if few := (yield from self._try_few(first)):
+            return few[1], self._skip(first, few[0])
+        end = self._take(first, self._accounts.stop)
+        has_any = self._is_summed(first) or self._count(first, end)
+        return range(first, end if has_any else first), end
+
+    def _is_summed(self, account: int) -> bool:
+        return self._groups.name_of(self._tables.accounts.ids[account]) is not None
 
     def _balances_before(self, account: int, row: int) -> Slices[Balances]:
         transfers = self._tables.transfers
