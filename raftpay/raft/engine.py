@@ -118,7 +118,7 @@ class Engine:
             self.state, log, self.membership, self.reads, rng, events=self._events, forks=self.forks
         )
         self.replication = Replication(options, log, self.state, self.membership)
-        self.follower_log = FollowerLog(log, self.state, self._events)
+        self.follower_log = FollowerLog(log, self.state, self.membership, self._events)
         self._peer_watch = PeerWatch(self._events, self.state, self.membership, self.replication)
         self.full_disks = FullDisks(options.name, log.journal, self.state, self.membership)
         self.gate = ReleaseGate(self.state)
@@ -589,6 +589,7 @@ class Engine:
 
     def _role_changed(self, role: int) -> None:
         if role == LEADER:
+            self.membership.watermarks.led_term = self.term
             self.replication.members_changed()
             self.changes.begin_term()
             if self.snapshots is not None:
@@ -628,7 +629,8 @@ class Engine:
             return True
         if self.role == LEADER:
             return False  # A leader has all committed entries, and its log must not be reset.
-        keeps_log = holds_entry(self.log.journal, info.index, info.term)
+        is_trusted = info.index <= self.follower_log.trusted_index()
+        keeps_log = is_trusted and holds_entry(self.log.journal, info.index, info.term)
         if not keeps_log:
             self._invariants.check_reset(info.index)
         self.log.install(info, keeps_log=keeps_log)

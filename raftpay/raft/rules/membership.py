@@ -31,6 +31,8 @@ class PeerWatermarks:
     def __init__(self, log: RaftLog) -> None:
         self._log = log
         self._known = saved_watermarks(log.hard_state)
+        # The last term in which this process was the leader.
+        self.led_term: int | None = None
 
     def of(self, peer: str) -> Watermark:
         """Return the highest term and index known of a peer's disk. All fields are 0 if it has never connected."""
@@ -63,7 +65,16 @@ class PeerWatermarks:
         """Return whether this node's disk holds less than a peer saw on it earlier, and so is an old copy."""
         log = self._log
         has_less = log.getCurrentTerm() < watermark.term or log.journal.last_index < watermark.index
-        return watermark.incarnation == log.hard_state.incarnation and has_less
+        is_of_this_disk = watermark.incarnation == log.hard_state.incarnation
+        return is_of_this_disk and (has_less or self._has_forgotten_commit(watermark.index))
+
+    def _has_forgotten_commit(self, index: int) -> bool:
+        """Return whether only this node can have told a peer that the entry is committed, but does not know that.
+
+        A leader that wakes from a snapshot of its memory appends other entries, so its log need not be shorter.
+        """
+        journal = self._log.journal
+        return index > journal.committed_index and journal.term_at(index) == self.led_term == self._log.getCurrentTerm()
 
     def save(self) -> None:
         """Save the watermarks in the hard state. If the disk is full, they are kept only in memory."""
@@ -242,6 +253,12 @@ class Membership:
         This stays true on a removed node, because the leader never sends it the entry that removes it.
         """
         return self._counts_self
+
+    @property
+    def is_renewed(self) -> bool:
+        """Return whether the configuration still lists this node with an earlier data directory."""
+        own = self.members.get(self.name)
+        return own is not None and own.incarnation != self._log.hard_state.incarnation
 
     @property
     def is_learner(self) -> bool:

@@ -1,7 +1,7 @@
 """Raft log replication: what a leader sends and commits (`Replication`), and what a follower keeps (`FollowerLog`).
 
 A leader probes a follower with one message at a time until their logs are known to match, and then streams entries with
-a limited window in flight. A follower truncates its log only where a term differs, and acknowledges only what it has
+a limited window in flight. A follower truncates its log only where it differs, and acknowledges only what it has
 fsynced. PySyncObj does neither (defects S1 and D1). The engine sends the messages that are returned here.
 """
 
@@ -295,9 +295,10 @@ class Replication:
 class FollowerLog:
     """The follower's side of replication: appends the leader's entries, and decides what to acknowledge."""
 
-    def __init__(self, log: RaftLog, state: RaftState, events: RaftEventLog) -> None:
+    def __init__(self, log: RaftLog, state: RaftState, membership: Membership, events: RaftEventLog) -> None:
         self._log = log
         self._state = state
+        self._membership = membership
         self._events = events
         # Our log is known to match the log of `leader` in `term` up to `index`.
         self.leader = ""
@@ -321,10 +322,26 @@ class FollowerLog:
             prev_term = journal.term_at(head)
         if not matches_previous_entry(journal, prev, prev_term):
             return AppendReply(self._state.term, False, retry_after(journal, prev, commit_index), prev)
-        appended = append_entries(self._log, entries, prev, self._events)
+        trusted_index = self.trusted_index()
+        if prev > trusted_index:
+            return AppendReply(self._state.term, matched=False, match_index=trusted_index, prev_index=prev)
+        appended = append_entries(self._log, entries, prev, self._events, trusted_index=trusted_index)
         self.verify(appended)
         is_whole = appended == prev + len(entries)
         return self.acknowledge() if is_whole and (not entries or self.durable_index() == self.index) else None
+
+    def trusted_index(self) -> int:
+        """Return the index up to which a term and an index identify an entry of this log (Raft paper 5.3).
+
+        A leader that was rolled back with its memory writes new entries under terms and indexes that it has used
+        before. So after a rollback, the leader must send all uncommitted entries again, and their bytes are compared.
+        Until then they stay, because one may be the last copy of a payment.
+        """
+        journal = self._log.journal
+        if not self._membership.is_renewed:
+            return journal.last_index
+        compared_index = self.index if self._is_of(self._state.leader, self._state.term) else 0
+        return max(self._state.commit_index, journal.committed_index, compared_index)
 
     def verify(self, index: int) -> None:
         """Record that this node's log matches the current leader's up to `index`."""
@@ -387,8 +404,10 @@ def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
     return index
 
 
-def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, events: RaftEventLog) -> int:
-    """Append the entries that the log lacks, and truncate it only where a term differs (Raft paper figure 2).
+def append_entries(
+    log: RaftLog, entries: list[LogEntry], prev: int, events: RaftEventLog, *, trusted_index: int
+) -> int:
+    """Append the entries that the log lacks, and truncate it only where an entry differs (Raft paper figure 2).
 
     Return the index of the last of these entries that is now in the log. A full disk may leave some out.
     """
@@ -397,7 +416,7 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, events: Raf
     for entry in entries:
         if entry.index != matched + 1:
             raise ProtocolError(f"entry {entry.index} follows entry {matched} in one message")
-        if entry.index <= journal.last_index and is_conflict(journal, entry):
+        if entry.index <= journal.last_index and is_conflict(journal, entry, trusted_index):
             assert entry.index > journal.committed_index, f"entry {entry.index} is committed, and would be replaced"
             first = entry.index
             last = journal.last_index
@@ -415,6 +434,8 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, events: Raf
     return matched
 
 
-def is_conflict(journal: Journal, entry: LogEntry) -> bool:
-    """Return whether the log has an entry of a different term at this entry's index."""
-    return journal.term_at(entry.index) != entry.term
+def is_conflict(journal: Journal, entry: LogEntry, trusted_index: int) -> bool:
+    """Return whether the log has another entry at this entry's index. Up to `trusted_index`, the term decides."""
+    if journal.term_at(entry.index) != entry.term:
+        return True
+    return entry.index > trusted_index and journal.entry(entry.index).payload != entry.payload

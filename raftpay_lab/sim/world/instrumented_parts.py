@@ -194,6 +194,8 @@ class WatchedJournal(Journal):
     commit_index: Callable[[], int] = staticmethod(lambda: 0)
     # Returns the term that is saved on the node's disk.
     current_term: Callable[[], int] = staticmethod(lambda: 0)
+    # Returns whether the node has a new incarnation that no majority counts yet. A snapshot may then replace its log.
+    is_renewed: Callable[[], bool] = staticmethod(lambda: False)
     # Returns whether a fault has damaged the disk, which may then hold bytes that the node never wrote.
     is_damaged: Callable[[], bool] = staticmethod(lambda: False)
 
@@ -218,7 +220,8 @@ class WatchedJournal(Journal):
 
     def reset(self, index: int, term: int) -> None:
         if self.invariants is not None:
-            self.invariants.cutting(self, index + 1)
+            if not self.is_renewed():
+                self.invariants.cutting(self, index + 1)
             self.invariants.counts.resets += 1
         self.is_resetting = True
         self._held_before = 0
