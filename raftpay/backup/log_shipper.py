@@ -101,6 +101,15 @@ class _Mark:
     is_current: bool
 
 
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    """The sorted blocks that the target has beyond what this node knew to be covered."""
+
+    blocks: list[LogBlock]
+    # The newest snapshot's index if the blocks leave a gap, else 0.
+    snapshot_index: int
+
+
 class LogShipper:
     """Ships the log to the backup target, or checks that another node does. It runs on the event loop."""
 
@@ -257,21 +266,26 @@ class LogShipper:
         self._backed_up_at = self.backed_up_at  # Keep it, in case the synchronous backup ends.
         self._marks.append(_Mark(applied, now_s, self._target.clocks.lease_now(), is_leader, is_current))
         try:
-            if await (self._try_confirm_again() if self.is_confirmed else self._try_confirm()):
+            listing = await self._try_list_in_new_term()
+            if await (self._try_compare_head() if self.is_confirmed else self._try_confirm()):
                 if self._wanted and self._may_hide_gap:
                     # Count the log as covered only up to the newest saved state, until the later blocks are listed.
                     state_index = await self._worker.run(self._newest_state_index)
                     self._covered = min(self._covered, state_index)
                     self._may_hide_gap = False
-                await self._do_part(applied)
+                    listing = None
+                await self._do_part(applied, listing)
         except StorageError:
             self._is_stale = True
             raise
         finally:
             self._retire_marks()
 
-    async def _do_part(self, applied: int) -> None:
-        """Ship the log up to entry `applied` if it is this node's turn. Otherwise check that another node ships it."""
+    async def _do_part(self, applied: int, listing: _Listing | None) -> None:
+        """Ship the log up to entry `applied` if it is this node's turn. Otherwise check that another node ships it.
+
+        `listing` is what the target has shown in this round, if it was asked.
+        """
         progress = self._progress
         place = self._place()
         # A node that cannot ship snapshots moves to the end of the order, so that another node takes over.
@@ -293,7 +307,7 @@ class LogShipper:
             )
             must_look = self._covered < applied and (is_eager or self._overdue_s(self._covered) > timeout_s)
         if must_look:
-            if await self._look():
+            if self._record_listing(listing or await self._look()):
                 self._is_standing_in = False
             if place and progress.next <= applied and self._overdue_s(progress.next - 1) >= timeout_s:
                 self._is_standing_in = True
@@ -343,15 +357,20 @@ class LogShipper:
             self._covered = min(self._covered, self._state_index)
         return True
 
-    async def _try_confirm_again(self) -> bool:
-        """Do as `_try_confirm` once in each term. Payments do not wait for this, because the target may be down."""
+    async def _try_list_in_new_term(self) -> _Listing | None:
+        """Once in each term, list a confirmed target, so that its last block is compared with this node's log again.
+
+        Without a lease, payments do not wait for this, because the target may be down. With one, a new leader needs the
+        same listing to learn where to continue the backup.
+        """
         term = self._raft.term
-        if term != self._head_term:
-            first = self._progress.next
-            blocks = await self._worker.run(lambda: list(islice(self._target.log().chained(first), PAGE_NAMES)))
-            self._head = max(blocks, key=lambda block: (block.last, block.time_ns), default=None)
-            self._head_term = term
-        return await self._try_compare_head()
+        if not self.is_confirmed or term == self._head_term:
+            return None
+        listing = await self._look()
+        unseen = [block for block in listing.blocks if block.last >= self._progress.next]
+        self._head = max(unseen, key=lambda block: (block.last, block.time_ns), default=None)
+        self._head_term = term
+        return listing
 
     async def _try_compare_head(self) -> bool:
         """Return False while this node may yet get the entries of `_head`. Raises StorageError if it never will."""
@@ -391,17 +410,19 @@ class LogShipper:
         states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
         return max((state.index for state in states), default=0)
 
-    async def _look(self) -> bool:
-        """List what other nodes have shipped. Returns whether the target has more of the log than this node knew."""
+    async def _look(self) -> _Listing:
+        return await self._worker.run(partial(self._list, self._covered, self._progress.next))
+
+    def _record_listing(self, listing: _Listing) -> bool:
+        """Note what other nodes have shipped. Returns whether the target has more of the log than this node knew."""
         progress = self._progress
-        found, start = await self._worker.run(partial(self._list, self._covered, progress.next))
         self._is_stale = False
-        blocks = [block for block in found if block.last <= self._raft.applied_index]
+        blocks = [block for block in listing.blocks if block.last <= self._raft.applied_index]
         head = max(blocks, key=lambda block: block.last, default=None)
         if head is not None and not links_agree(head.after, link_at(self._target.replica.journal, head.last)):
             # The target's log differs from this node's, so another cluster wrote it. snapshot_shipper.py reports that.
             return False
-        self._covered = max(self._covered, start)
+        self._covered = max(self._covered, listing.snapshot_index)
         self._covered = max([self._covered, *(block.last for block in contiguous_blocks(blocks, self._covered))])
         if head is None or head.last < progress.next:
             return False
@@ -409,8 +430,8 @@ class LogShipper:
         self._short = []
         return True
 
-    def _list(self, reach: int, next_index: int) -> tuple[list[LogBlock], int]:
-        """Return the sorted blocks after entry `reach`, and the newest snapshot's index if they leave a gap, else 0."""
+    def _list(self, reach: int, next_index: int) -> _Listing:
+        """List the blocks after entry `reach`."""
         log = self._target.log()
         blocks = [
             *log.chained(next_index),
@@ -419,9 +440,9 @@ class LogShipper:
         blocks = sort_blocks(blocks)
         end = max([reach, *(block.last for block in contiguous_blocks(blocks, reach))])
         if end >= max([next_index - 1, *(block.last for block in blocks)]):
-            return blocks, 0
+            return _Listing(blocks, snapshot_index=0)
         states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id)
-        return blocks, max((state.start for state in states), default=0)
+        return _Listing(blocks, snapshot_index=max((state.start for state in states), default=0))
 
     async def _ship(self, last: int) -> None:
         assert self.is_confirmed, "nothing is added to a log that may be another cluster's"

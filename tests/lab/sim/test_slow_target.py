@@ -120,6 +120,17 @@ def test_payments_go_on_with_a_slow_target_and_resume_after_a_change_of_leader(i
         assert primary.term == term + 1
 
 
+def test_a_new_leader_with_a_lease_pays_after_one_listing_and_one_upload():
+    with writing(is_synchronous=False, lease_s=10.0) as primary:
+        primary.route.latency_s = 0.5
+        pauses_s = []
+        for _ in range(3):
+            primary.leader.hand_over()
+            pauses_s.append(primary.longest_pause_s(5.1))
+
+        assert min(pauses_s) < 3 * primary.route.latency_s
+
+
 @both_modes
 @pytest.mark.parametrize("condition", [StoreCondition.AWAY, StoreCondition.CONFLICTS])
 def test_the_leader_stays_while_no_node_can_use_the_target(is_synchronous, condition):
