@@ -247,17 +247,14 @@ class Engine:
             self.reads.abandon(peer)
 
     def peer_hung_up(self, peer: str) -> None:
-        """Handle the closing of a peer's connection to this node. If the peer was the leader, campaign soon.
-
-        A node with many entries left to apply would be slow to start serving, so it lets the others campaign first.
-        """
+        """Handle the closing of a peer's connection to this node. If the peer was the leader, campaign soon."""
         self.membership.heard.discard(peer)
         is_led = self.leader == peer
         if is_led or self.role == LEADER:
             self.replication.record_watermarks()
             self.membership.watermarks.save()
         if is_led:
-            self.elections.leader_hung_up(may_campaign=not self.is_behind)
+            self.elections.leader_hung_up()
 
     def receiving(self, peer: str) -> None:
         """Handle the arrival of part of a long message, which shows that the peer is alive."""
@@ -273,7 +270,7 @@ class Engine:
         if self.state.role == LEADER:
             self._tick_as_leader()
         else:
-            self._send_all(self.elections.tick())
+            self._send_all(self.elections.tick(has_backlog=self.applied_index < self.gate.read_index))
             self.applier.advance()
         self._advance_reads()
         self._invariants.check_state()  # Check now, so that a broken state is never saved in a snapshot.

@@ -4,6 +4,7 @@ A log is written as the terms of its entries, as in the figures. Each real log h
 """
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -249,7 +250,7 @@ def test_two_transfers_at_once_elect_one_leader(lab, asked, winner):
 @pytest.mark.parametrize("other_count", [0, 1], ids=["alone", "during another"])
 def test_writes_resume_when_the_last_transfer_has_timed_out(lab, other_count):
     async def scenario():
-        handover = Handover(lab.elect("n1"), until, None)
+        handover = Handover(lab.elect("n1"), until, SimpleNamespace(peers={}))
         others = [asyncio.create_task(handover.to_one_of(["n3"], 60)) for _ in range(other_count)]
 
         assert not await handover.to_one_of(["n2"], 0.01)

@@ -82,13 +82,13 @@ def test_a_fork_between_logs_that_share_no_index_lasts_until_they_agree(lab, nam
 )
 def test_whom_a_node_asks_for_pre_votes_after_refusals_and_heartbeats(clock, letters, events, asked):
     engine = group_of(clock, letters).members["n1"].engine
-    assert engine.elections.tick() == [], "it has just started"
+    assert engine.elections.tick(has_backlog=False) == [], "it has just started"
 
     for event in events:
         engine.receive("n2", PreVote(1, 1, 0) if event == "r" else Heartbeat(0, 1, 0, 0))
     clock.now_s += 1
 
-    assert [peer for peer, _ in engine.elections.tick()] == asked
+    assert [peer for peer, _ in engine.elections.tick(has_backlog=False)] == asked
     assert engine.role == FOLLOWER
 
 
@@ -111,7 +111,7 @@ def test_a_node_that_cannot_save_its_leaders_term_does_not_disturb_that_leader(l
 
     engine.receive("n1", Heartbeat(1, 1, 0, 0))
 
-    assert (engine.term, engine.elections.tick()) == (0, [])
+    assert (engine.term, engine.elections.tick(has_backlog=False)) == (0, [])
     assert not engine.elections.answer_pre_vote(PreVote(2, 1, 0)).granted
 
 

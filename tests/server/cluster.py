@@ -150,7 +150,10 @@ class Cluster:
         if not has_leader():
             candidate = random.choice([one for one in engines if one.membership.counts_self])
             for one in engines:
-                one.elections.leader_hung_up(may_campaign=one is candidate)
+                deadline_s = one.elections.deadline_s
+                one.elections.leader_hung_up()
+                if one is not candidate:
+                    one.elections.deadline_s = deadline_s
 
     def try_bootstrap(self) -> bool:
         """Bootstrap the cluster as its operator does. False while the founders have yet to meet."""

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import takewhile
 from math import inf
 from typing import Final
 
@@ -79,15 +80,20 @@ class Handover:
     async def to_one_of(self, names: Sequence[str], timeout_s: float, try_confirm: Confirm | None = None) -> bool:
         """Hand over to the first of `names` that has the whole log. Return whether another node leads now.
 
-        `try_confirm` is awaited with that node's name once it has caught up. False cancels the handover.
+        For half of the time, a node with which payments would wait does not overtake a fitter one.
+
+        `try_confirm` is awaited with the successor's name once it has caught up. False cancels the handover.
         """
         engine = self._engine
         term = engine.term
         if engine.role != LEADER:
             return False
+        fit = list(takewhile(lambda name: self.view.flaw(name) < Flaw.BACKLOG, names))
+        half_time_s = self._now() + timeout_s / 2
 
         def ready() -> str | None:
-            return next(filter(self.view.is_caught_up, names), None)
+            candidates = fit if fit and self._now() < half_time_s else names
+            return next(filter(self.view.is_caught_up, candidates), None)
 
         # Pause writes. New entries would keep the successor's log behind, and then it could not win the election.
         self._running_count += 1

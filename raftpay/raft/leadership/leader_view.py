@@ -1,8 +1,9 @@
 """What a leader knows of itself and its peers, and the one rule for who is fit to lead (`LeaderView.flaw`)."""
 
+from collections import deque
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
-from math import inf
+from math import ceil, inf
 from typing import Final
 
 from raftpay.raft.configurations import voters
@@ -24,8 +25,12 @@ class Flaw(IntEnum):
     UNWELL = 1
     LACKS_HISTORY = 2
     WRONG_CLOCK = 3
-    NO_SPACE = 4
-    BEHIND = 5
+    # From here on, payments would wait. This node stores the log, but is late in applying it.
+    BACKLOG = 4
+    # It has lost files, or cannot use the backup target.
+    UNABLE = 5
+    NO_SPACE = 6
+    BEHIND = 7
 
 
 class TargetComparison:
@@ -81,6 +86,10 @@ class LeaderView:
         self.better_with_target: list[str] = []
         self.reached_by_clients: list[str] = []
         self._unwell: list[str] = []
+        # How far the quickest node had applied the log in each recent second. Followers note this too. The oldest index
+        # is overdue: a second and an election timeout are both over, so heartbeats and pings have carried the news.
+        kept_count = 1 + ceil(engine.options.election_timeout_min_s)
+        self._due_indexes = deque([0] * kept_count, maxlen=kept_count)
 
     def begin_term(self) -> None:
         self.is_leading = True
@@ -96,12 +105,13 @@ class LeaderView:
         peers = self.health.peers
         self.better_with_target = self._target_comparison.better_peers(own.target or TargetAccess(), peers)
         self.reached_by_clients = sorted(self.health.clients.end_second(peers, is_leading=self.is_leading))
+        furthest_index = max(map(self.applied_index, [engine.options.name, *peers]))
+        self._due_indexes.append(min(furthest_index, engine.commit_index))
         if not self.is_leading or not engine.is_ready:
             return
         self.survey = HealthSurvey(peers | {engine.options.name: own}, voters(engine.membership.members))
         sick = [name for name, health in peers.items() if health.is_resting or self.survey.sickness(name)]
-        unable = [name for name, health in peers.items() if _has_lost_target(health) or health.has_lost_files]
-        self._unwell = sick + unable + self.health.silent
+        self._unwell = sick + self.health.silent
         self.healthier = self.health.step_aside.successors(self.survey, engine.now())
         if (round_trip_s := self.survey.round_trip_s(engine.options.name)) < inf:
             engine.timeouts.pinged(round_trip_s, is_quiet=own.sent_bytes_s < BULK_BYTES_S)
@@ -115,11 +125,15 @@ class LeaderView:
             return Flaw.BEHIND
         if name in disks.followers or (disks.blocking and not disks.has_majority_with_space):
             return Flaw.NO_SPACE
+        peers = self.health.peers
+        if name in peers and (_has_lost_target(peers[name]) or peers[name].has_lost_files):
+            return Flaw.UNABLE
+        if self.has_backlog(name):
+            return Flaw.BACKLOG
         if clocks.is_off(name):
             return Flaw.WRONG_CLOCK
         if membership.history.is_known_partial(name):
             return Flaw.LACKS_HISTORY
-        peers = self.health.peers
         if name not in peers or name in self._unwell or membership.members[name].is_spare:
             return Flaw.UNWELL
         # Its pings must be answered by a majority that keeps up, and whose clocks are right.
@@ -131,7 +145,23 @@ class LeaderView:
         """Return the named peers that have no worse flaw: the fittest first, and among equals the preferred leaders."""
         preferred = self.engine.membership.preferred_leaders
         flaws = {name: flaw for name in names if (flaw := self.flaw(name)) <= tolerated}
-        return sorted(flaws, key=lambda name: (flaws[name], name not in preferred))
+        return sorted(flaws, key=lambda name: (flaws[name], self._overdue_count(name), name not in preferred))
+
+    def applied_index(self, name: str) -> int:
+        """Return the last entry that this node or a peer has applied, or 0 if the peer has not said so recently."""
+        if name == self.engine.options.name:
+            return self.engine.applied_index
+        # Releases up to 0.8.0 renew the first number only once a second.
+        reported = self.health.peers.get(name, HealthStats()).applied_index
+        return max(reported, self.engine.membership.history.reported_index(name))
+
+    def has_backlog(self, name: str) -> bool:
+        """Return whether this node or a peer has yet to apply what another node had applied a second or two ago."""
+        return self._overdue_count(name) > 0
+
+    def _overdue_count(self, name: str) -> int:
+        applied_index = self.applied_index(name)
+        return max(0, self._due_indexes[0] - applied_index) if applied_index else 0
 
     def is_caught_up(self, name: str) -> bool:
         """Return whether a voter has the whole log, and no write would be left in doubt if it took over now."""

@@ -21,6 +21,8 @@ from math import ceil, inf
 from statistics import fmean, median_low
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.raft.host import RaftHost
 from raftpay.raft.leadership.client_traffic import ClientTraffic
 from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
@@ -144,7 +146,8 @@ class HealthMonitor:
         self._ping_count += 1
         if self._ping_count % PINGS_PER_SECOND == 0:
             self._end_second()
-        ping = Ping(int(self._now() * 1e6), self.own, self.history.own_index)
+        health = replace(self.own, applied_index=self.history.applied_index())
+        ping = Ping(int(self._now() * 1e6), health, self.history.own_index)
         for peer in self._pinged():
             self._send(peer, ping)
 
@@ -183,7 +186,6 @@ class HealthMonitor:
             has_seen_target=self._host.has_seen_target(),
             target=self._host.target_access(),
             has_lost_files=self._host.has_lost_files(),
-            applied_index=self.history.applied_index(),
             redirect_count=self.clients.redirect_count,
             returned_s=max(0.0, now_s - self.returned_at_s) if self.returned_at_s > -inf else None,
         )

@@ -33,9 +33,17 @@ def stuck(view: LeaderView) -> list[str]:
     index = view.applied_before + 1
     if not view.engine.applied_index < index <= view.engine.commit_index:
         return []
-    history = view.engine.membership.history
-    peers = view.health.peers
-    return [name for name in peers if peers[name].applied_index >= index or history.has_up_to(name, index)]
+    return [name for name in view.health.peers if view.applied_index(name) >= index]
+
+
+def backlog(view: LeaderView) -> list[str]:
+    """It was elected with much left to apply, perhaps because no other log was as long."""
+    engine = view.engine
+    if engine.is_ready or not view.has_backlog(engine.options.name):
+        return []
+    # The leader that has handed over had a reason. It may be about to stop.
+    others = [name for name in view.health.peers if name != engine.elections.asked_by]
+    return [name for name in others if view.is_caught_up(name) and view.applied_index(name) > engine.applied_index]
 
 
 def cut_off(view: LeaderView) -> list[str]:
@@ -62,6 +70,8 @@ def lacks_history(view: LeaderView) -> list[str]:
     # A leader that can apply nothing is worse than any other, even one that has handed back.
     if engine.term > term and engine.now() - asked_s < _HANDED_BACK_S and not history.is_holding_up_log:
         complete = [name for name in complete if name != asked]
+    if not history.is_holding_up_log:
+        complete = [name for name in complete if not view.has_backlog(name)]
     # A leader that can serve does not hand over to one that would only hand back.
     return view.ranked(complete, Flaw.NONE) if engine.may_answer else complete
 
@@ -111,10 +121,11 @@ Reason = Callable[[LeaderView], list[str]]
 
 # If several are due, the first goes first.
 REASONS: Final[dict[Reason, Policy]] = {
-    cannot_serve: Policy("{complaint}", Flaw.WRONG_CLOCK),
-    lost_files: Policy("this node has lost files that it cannot replace", Flaw.WRONG_CLOCK, after_s=1.5),
-    stuck: Policy("this node cannot apply entry {next_index}", Flaw.WRONG_CLOCK, after_s=2.0),
-    cut_off: Policy("this node cannot use the backup target", Flaw.WRONG_CLOCK),
+    cannot_serve: Policy("{complaint}", Flaw.UNABLE),
+    lost_files: Policy("this node has lost files that it cannot replace", Flaw.UNABLE, after_s=1.5),
+    stuck: Policy("this node cannot apply entry {next_index}", Flaw.UNABLE, after_s=2.0),
+    backlog: Policy("this node has yet to apply the entries from {next_index} on", Flaw.WRONG_CLOCK),
+    cut_off: Policy("this node cannot use the backup target", Flaw.UNABLE),
     # An empty member needs RETRY_S to fetch each leader's snapshot.
     disputed: Policy("this node's ledger may have diverged", Flaw.NO_SPACE, after_s=RETRY_S + 1, every_s=RETRY_S + 1),
     replaced: Policy("a spare replaces this node", Flaw.NO_SPACE, log_level=INFO),

@@ -68,6 +68,8 @@ class Elections:
         self._votes: set[str] = set()
         # How many pre-votes this node has refused to candidates with an older log, since it last heard a leader.
         self._refusals = 0
+        # The leader that asked for this node's latest campaign, or None if it followed a timeout.
+        self.asked_by: str | None = None
 
     def _restart_timer(self) -> None:
         """Restart the election timer with a new random timeout (Raft paper 5.2)."""
@@ -133,8 +135,8 @@ class Elections:
         self.try_follow(peer, term)
         return [(peer, self._sign_of_life())]
 
-    def leader_hung_up(self, *, may_campaign: bool) -> None:
-        """Forget the leader, which has closed its connection. If `may_campaign`, start a pre-vote soon.
+    def leader_hung_up(self) -> None:
+        """Forget the leader, which has closed its connection, and start a pre-vote soon.
 
         If the leader is still alive, the pre-vote does no harm: peers that still hear the leader refuse it.
         """
@@ -142,10 +144,7 @@ class Elections:
         self._leader_contact_s = float("-inf")
         self._reason = f"the leader {self._state.leader} closed its connection"
         self._state.forget_leader()  # Stop redirecting clients to that leader.
-        if may_campaign:
-            self.deadline_s = min(
-                self.deadline_s, self._now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s
-            )
+        self.deadline_s = min(self.deadline_s, self._now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
 
     def try_count_reply(self, peer: str, term: int) -> bool:
         """Record a reply to this leader in its term, and return whether it is one. A later term deposes the leader."""
@@ -179,13 +178,19 @@ class Elections:
 
     # ---- pre-vote (Raft thesis 9.6)
 
-    def tick(self) -> Outgoing:
-        """Start a pre-vote if no leader has been heard for a whole election timeout."""
+    def tick(self, *, has_backlog: bool) -> Outgoing:
+        """Start a pre-vote if no leader has been heard for a whole election timeout.
+
+        A node that has committed entries left to apply could not serve yet, so it gives the others one more timeout.
+        That ends early once it has applied them, or has had to refuse a candidate with an older log.
+        """
         if self._state.role == LEADER or self.deadline_s >= self.listened_until_s():
             return []
         # Clients must not be redirected to a leader that may be gone.
         self._state.forget_leader()
         self._reads.abandon(None)
+        if has_backlog and not self._refusals and self._now() < self.deadline_s + self._timeouts.election_timeout_max_s:
+            return []
         self._restart_timer()
         # The only voter leads unasked only in a cluster of one. In a larger one, it could commit nothing alone.
         if self._membership.is_majority(()) and len(regular_members(self._membership.members)) == 1:
@@ -236,6 +241,7 @@ class Elections:
         term = self._state.term + 1
         journal = self._log.journal
         self._pre_vote = (term, set())
+        self.asked_by = None
         request = PreVote(term, journal.last_index, journal.last_term)
         # The only voter asks the learners. They would object if its disk were an old copy from before they got votes.
         asked = self._membership.other_voters or self._membership.others
@@ -336,6 +342,7 @@ class Elections:
         if not is_asked:
             return []
         self._reason = f"{peer} is handing over"
+        self.asked_by = peer
         return self._campaign()
 
     def vote(self, peer: str, message: RequestVote) -> Outgoing:

@@ -45,8 +45,12 @@ class HistoryCopies:
 
     def has_up_to(self, peer: str, index: int) -> bool:
         """Return whether the peer has recently reported all history up to the entry `index`."""
+        return self.reported_index(peer) >= max(index, 1)
+
+    def reported_index(self, peer: str) -> int:
+        """Return the entry up to which the peer has recently reported all history, or 0."""
         at_s, reported = self._reports.get(peer, (0.0, 0))
-        return reported >= max(index, 1) and self._now() - at_s < _FRESH_S
+        return reported if self._now() - at_s < _FRESH_S else 0
 
     def complete_among(self, names: Iterable[str]) -> list[str]:
         """Return those of the named peers that have all the history which this node may lack."""

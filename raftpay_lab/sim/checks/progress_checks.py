@@ -8,6 +8,7 @@ These rules must hold:
 3. Requests of the same client that wait for history change nothing in that.
 4. If the target is away and the cluster has a lease, payments stop. Reads then go on while the lease must last, and
    there is a calm period without elections all the same.
+5. If the leader leaves while one follower has much left to apply, a payment succeeds within SUCCESSION_S.
 """
 
 import asyncio
@@ -21,13 +22,16 @@ from raftpay.client.core import SILENCE_S_MAX
 from raftpay.errors import ClientError
 from raftpay.ledger.types import Account, Transfer, TransferFlag
 from raftpay_lab.sim.checks.client_history import ClientHistory
-from raftpay_lab.sim.faults.lasting_faults import LastingFaultInjector, LastingFaults
+from raftpay_lab.sim.faults.lasting_faults import LastingFaultInjector, LastingFaults, LeaderExit
 from raftpay_lab.sim.scenarios.clients import ClientProcess
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.cluster import SimCluster
 
 RESUME_S: Final = 12.0
 RESUME_ROUND_TRIPS: Final = 25
+# A slow follower falls behind for this long, and then needs more than that to catch up.
+FALLING_BEHIND_S: Final = 8.0
+SUCCESSION_S: Final = 5.0
 SETTLE_S: Final = 30.0
 # A calm period is longer than any interval at which a leader tries to hand over.
 CALM_S: Final = 8.0
@@ -135,9 +139,11 @@ class ProgressChecker:
     def _check(self) -> None:
         faults = self._faults
         backup = self._cluster.world.site.backup
-        self.injector.impose_on_nodes()
         self._program.begin(lambda: self._payments.repeat(self._pay))
         self._program.begin(lambda: self._reads.repeat(self._read))
+        if faults.exit_beside_backlog is not None:
+            self._demand_fit_successor(faults.exit_beside_backlog)
+        self.injector.impose_on_nodes()
         self._demand_payment(RESUME_S)
         for number in range(_WAITING_REQUESTS if faults.withholds_history else 0):
             self._begin_old_payment(number)
@@ -162,6 +168,17 @@ class ProgressChecker:
         self._pass_time(began_s + within_s, lambda: self._payments.succeeded_after(began_s))
         if not self._payments.succeeded_after(began_s):
             raise self._violated("payments go on while a fault lasts", f"none in {within_s:g} s: {self._payments}")
+
+    def _demand_fit_successor(self, how: LeaderExit) -> None:
+        self._demand_calm(self._payments, self._reads)
+        cure = self.injector.try_slow_down_follower()
+        if cure is None:
+            return
+        self._pass_time(self._now_s() + FALLING_BEHIND_S, lambda: False)
+        self.injector.remove_leader(how)
+        self._demand_payment(SUCCESSION_S)
+        cure()
+        self._pass_time(self._now_s() + SETTLE_S, self._cluster.is_caught_up)
 
     def _demand_reads(self, for_s: float) -> None:
         began_s = self._now_s()

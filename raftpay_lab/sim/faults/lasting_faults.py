@@ -14,6 +14,7 @@ from typing import Final
 
 from raftpay.storage.snapshots import is_segment_file
 from raftpay.storage.table_files import is_replaceable, is_table_file
+from raftpay_lab.sim.faults.slow_nodes import apply_slowly
 from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario
 from raftpay_lab.sim.world.cluster import SimCluster
 from raftpay_lab.sim.world.node import SimNode, leader_of
@@ -37,6 +38,14 @@ class MinorityFault(Enum):
     STUCK = "they store entries and vote, but cannot apply any, as if a file that they need were beyond repair"
 
 
+class LeaderExit(Enum):
+    """How a leader leaves its office."""
+
+    HANDOVER = "it hands over, as before a stop"
+    KILL = "its process is killed"
+    POWER_LOSS = "its machine falls silent"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LastingFaults:
     """The conditions that last in one run. Tests may write their own."""
@@ -53,6 +62,8 @@ class LastingFaults:
     withholds_history: bool = False
     # Whether a node of the majority restarts with a damaged file.
     damages_file: bool = False
+    # If set, this comes first: a follower stores quickly but applies slowly, and then the leader leaves in this way.
+    exit_beside_backlog: LeaderExit | None = None
 
     @classmethod
     def draw(cls, seed: int, scenario: BackupScenario | None) -> "LastingFaults":
@@ -68,6 +79,7 @@ class LastingFaults:
             is_old_site_silent=rng.random() < 0.5,
             withholds_history=withholds_history,
             damages_file=rng.random() < 0.3 and not withholds_history,
+            exit_beside_backlog=rng.choice(list(LeaderExit)) if rng.random() < 0.25 else None,
         )
 
 
@@ -89,6 +101,28 @@ class LastingFaultInjector:
     @property
     def majority(self) -> list[SimNode]:
         return [member for member in self._cluster.members if member not in self.minority and not member.is_absent]
+
+    def try_slow_down_follower(self) -> Callable[[], None] | None:
+        """Make a follower apply slowly, unless the random faults have left a member unfit. Return the cure."""
+        present = self._cluster.present()
+        if not all(member.is_sound and member.role != "down" and not member.lacks_history for member in present):
+            return None
+        followers = [member.process for member in present if member.role == "follower"]
+        voters = [process for process in followers if process is not None and process.raft.is_voter]
+        if len(voters) < 2:
+            return None
+        slow = self._rng.choice(voters)
+        self._trace.note("applies slowly", slow.name)
+        return apply_slowly(slow.loop, slow.raft)
+
+    def remove_leader(self, how: LeaderExit) -> None:
+        leader = leader_of(self._cluster.members)
+        if leader is None:
+            return
+        if how is LeaderExit.HANDOVER:
+            leader.hand_over()
+        else:
+            leader.end(why=how.value, is_power_lost=how is LeaderExit.POWER_LOSS)
 
     def impose_on_nodes(self) -> None:
         faults = self._faults

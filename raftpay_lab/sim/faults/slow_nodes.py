@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.raft.messages import Ping
+from raftpay.raft.node import RaftNode
 from raftpay_lab.sim.trace import RunCounts, SimTrace
 from raftpay_lab.sim.world.network import Network
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
@@ -19,6 +20,8 @@ STEP_ASIDE_S: Final = 2.0
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
 WORK_STEP_S: Final = 0.02
+# A node that applies slowly takes this long for each entry. A leader that took twice as long would count as stuck.
+SLOW_ENTRY_S: Final = 1.2
 # The least time between two handovers by slow leaders. It is a little below the product's minimum, as clocks drift.
 APART_S: Final = 4.5
 
@@ -47,6 +50,27 @@ def work(loop: NodeLoop, keep_alive: Callable[[], None], lasts_s: float) -> None
     for _ in range(round(lasts_s / WORK_STEP_S)):
         loop.spend(WORK_STEP_S)
         keep_alive()
+
+
+def apply_slowly(loop: NodeLoop, raft: RaftNode) -> Callable[[], None]:
+    """Make a node pause before each entry, as for slow sealing. Return a function that ends that."""
+    applier = raft._engine.applier
+    prepare = applier.prepare
+    paused_index = 0
+
+    def pause_first(index: int, payload: bytes) -> bool:
+        nonlocal paused_index
+        if index == paused_index:
+            return prepare(index, payload)
+        paused_index = index
+        loop.call_later(SLOW_ENTRY_S, raft.pause_applying())
+        return False
+
+    def cure() -> None:
+        applier.prepare = prepare
+
+    applier.prepare = pause_first
+    return cure
 
 
 def slow_links(network: Network, name: str, others: list[str], rng: random.Random) -> Callable[[], None]:

@@ -159,6 +159,11 @@ class WatchedRaft(RaftNode):
         view.is_caught_up = is_caught_up  # type: ignore[method-assign]
         await super().start(host)
 
+    async def transfer_leadership(self, timeout_s: float) -> bool:
+        if self.successor() in self._engine.membership.other_voters:
+            return await self._handover.to_one_of([self.successor()], timeout_s)
+        return await super().transfer_leadership(timeout_s)
+
     def propose_then(self, payload: bytes, done: ProposalDone) -> None:
         self.on_activity(PROPOSE)
         self.on_propose(payload)

@@ -7,10 +7,12 @@ from msgspec import structs
 
 from raftpay.raft.configurations import voters
 from raftpay.raft.leadership import reasons
+from raftpay.raft.leadership.leader_view import LeaderView
+from raftpay.raft.rules.elections import Elections
 from raftpay.raft.rules.membership import Membership
 from raftpay.replica.start_repair import StartRepair
 from raftpay_lab.sim.faults import partial_history
-from raftpay_lab.sim.faults.lasting_faults import LastingFaults, MinorityFault
+from raftpay_lab.sim.faults.lasting_faults import LastingFaults, LeaderExit, MinorityFault
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.settings import SEALED_EARLY, SimSettings
 from raftpay_lab.sim.simulation import RECOVERY_S, SimPlan, Simulation
@@ -58,6 +60,29 @@ def test_a_leader_that_cannot_apply_entries_must_hand_over(scenario, monkeypatch
     monkeypatch.delitem(reasons.REASONS, reasons.stuck)
     with pytest.raises(ViolationError, match="payments go on while a fault lasts"):
         run(simulation_with(stuck, scenario))
+
+
+@pytest.mark.parametrize("how", LeaderExit)
+@pytest.mark.parametrize(
+    "scenario", [None, pytest.param(SYNCHRONOUS, marks=pytest.mark.long)], ids=["no backup", "synchronous"]
+)
+def test_a_follower_that_applies_slowly_does_not_succeed_the_leader(how, scenario) -> None:
+    simulation = simulation_with(LastingFaults(exit_beside_backlog=how), scenario)
+
+    run(simulation)
+
+    assert len(simulation.invariants.leaders) == 2
+
+
+def test_a_leader_that_is_elected_with_a_backlog_must_hand_over(monkeypatch) -> None:
+    tick = Elections.tick
+    monkeypatch.setattr(Elections, "tick", lambda elections, has_backlog: tick(elections, has_backlog=not has_backlog))
+    lasting = LastingFaults(exit_beside_backlog=LeaderExit.KILL)
+    run(simulation_with(lasting))
+
+    monkeypatch.setattr(LeaderView, "has_backlog", lambda _view, _name: False)
+    with pytest.raises(ViolationError, match="payments go on while a fault lasts"):
+        run(simulation_with(lasting))
 
 
 @pytest.mark.parametrize(

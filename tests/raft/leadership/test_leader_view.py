@@ -12,6 +12,8 @@ def test_a_peer_is_judged_by_its_worst_flaw_and_ranks_behind_a_fit_one(busy):
         Flaw.UNWELL: lambda: busy.reports["n2"].update(is_resting=True),
         Flaw.LACKS_HISTORY: lambda: busy.partial_peers.add("n2"),
         Flaw.WRONG_CLOCK: lambda: busy.wrong_clock("n2"),
+        Flaw.BACKLOG: lambda: busy.reports["n2"].update(applied_index=2),
+        Flaw.UNABLE: lambda: busy.reports["n2"].update(has_lost_files=True),
         Flaw.NO_SPACE: lambda: busy.fill_disk("n2"),
         Flaw.BEHIND: lambda: busy.lab.kill("n2"),
     }

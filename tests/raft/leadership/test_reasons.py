@@ -6,6 +6,7 @@ import pytest
 
 from raftpay.raft.leadership import reasons
 from raftpay.raft.leadership.reasons import REASONS
+from raftpay.raft.messages import TargetAccess
 from raftpay.raft.state_machine import RETRY_S
 
 # The earliest and the latest time after its beginning at which each trouble moves leadership.
@@ -30,7 +31,8 @@ OVERRULED = {
     ("sick", "unreached"),
     ("unreached", "sick"),
 }
-NAMES = [reason.__name__ for reason in REASONS]
+# Only a leader that has just been elected hands over for its backlog (test_backlog.py).
+NAMES = [reason.__name__ for reason in REASONS if reason is not reasons.backlog]
 
 
 def has_asked(busy, name):
@@ -96,3 +98,10 @@ def test_a_leader_that_has_lost_files_hands_over_only_to_a_node_that_has_not(bus
     busy.run(3)
 
     assert busy.lab.leader() == expected
+
+
+def test_a_leader_with_a_wrong_clock_does_not_hand_over_to_a_peer_that_has_lost_the_target(busy):
+    busy.reports["n2"] = busy.reports["n3"] = {"target": TargetAccess(is_in_doubt=True)}
+    busy.wrong_clock()
+
+    assert not busy.run(2, lambda: busy.handover.is_pending)
