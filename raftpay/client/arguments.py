@@ -7,7 +7,6 @@ and returns that as a result.
 
 import contextlib
 import re
-import warnings
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass
 from datetime import datetime
@@ -20,6 +19,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from raftpay.addresses import split_address
+from raftpay.client.call_site import warn_caller
 from raftpay.client.outcomes import ACCOUNT_RESULTS, TRANSFER_RESULTS, ResultKind, ResultTable
 from raftpay.errors import Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Transaction, Transfer, TransferFlag, command_codec
@@ -289,7 +289,7 @@ def _advice(value: object, where: str) -> str:
 def _warn_of_account_flags(transfers: Sequence[Transfer]) -> None:
     """Warn if a transfer was given an AccountFlag, because the ledger would read its bit as some TransferFlag."""
     if AccountFlag in map(type, map(_flags_of, transfers)):
-        warnings.warn("a Transfer has an AccountFlag, which means something else there: use TransferFlag", stacklevel=2)
+        warn_caller("a Transfer has an AccountFlag, which means something else there: use TransferFlag")
 
 
 def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:

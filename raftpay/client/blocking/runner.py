@@ -22,6 +22,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from raftpay.client.async_client import CLOSED, AsyncClient
 from raftpay.client.blocking.loan import Lender, Loan
+from raftpay.client.call_site import BLOCKING_CALL_SITE, find_call_site
 from raftpay.client.retries import SEND_AGAIN
 from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.futures import cancel_and_wait
@@ -271,11 +272,12 @@ class LoopRunner:
 class _CrossThreadCall(Generic[T]):
     """Passes one call to the event loop and its result back, at half the cost of asyncio.run_coroutine_threadsafe."""
 
-    __slots__ = ("_begin", "_call", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
+    __slots__ = ("_begin", "_call", "_error", "_site", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
 
     def __init__(self, call: ClientCall[T], begin: Callable[[ClientCall[T]], asyncio.Task[T]]) -> None:
         self._call = call
         self._begin = begin
+        self._site = find_call_site()
         self._waiter = new_waiter()
         self._task: asyncio.Task[T] | None = None
         self._error: BaseException | None = None
@@ -285,6 +287,8 @@ class _CrossThreadCall(Generic[T]):
     def start(self) -> None:
         if self.is_abandoned:
             return
+        # The new task takes a copy of the context.
+        BLOCKING_CALL_SITE.set(self._site)
         try:
             self._task = self._begin(self._call)
         except TypeError as error:  # The caller's arguments do not match the method's signature.
