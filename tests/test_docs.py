@@ -164,10 +164,14 @@ def test_every_name_of_the_python_reference_imports_from_where_it_says() -> None
 
 
 def test_the_headline_figures_are_those_of_the_performance_page() -> None:
-    headline = set(re.findall(r"\| [\d,]+00 \|", (ROOT / "README.md").read_text()))
+    readme = (ROOT / "README.md").read_text()
+    rows = re.findall(r"(?:\| [\d,]+ ){3}\|", readme)
+    (ratio,) = re.findall(r"plan with (\d\.\d)", readme)
+    page = " ".join((ROOT / "docs/reference/performance.md").read_text().split())
 
-    assert headline
-    assert [figure for figure in headline if figure not in (ROOT / "docs/reference/performance.md").read_text()] == []
+    assert len(rows) == 4
+    assert [row for row in rows if row not in page] == []
+    assert ratio in re.findall(r"[Pp]lan with \D*(\d\.\d)", page)
 
 
 def test_the_changelog_gives_the_commit_of_every_release() -> None:

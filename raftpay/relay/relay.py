@@ -51,7 +51,7 @@ _METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float]]]] = {
 }
 
 
-def _lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
+def metric_lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
     for short, (meaning, measure) in _METRICS.items():
         name = f"raftpay_relay_{short}"
         yield f"# HELP {name} {meaning}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
@@ -63,7 +63,7 @@ async def serving_metrics(address: str, followers: Sequence[EndpointFollower]) -
     """Serve /metrics and /healthz at `address` while the context is open. Raises ConfigError."""
 
     async def answer(request: web.Request) -> web.Response:
-        return web.Response(text="".join(_lines(followers)) if request.path == "/metrics" else "ok\n")
+        return web.Response(text="".join(metric_lines(followers)) if request.path == "/metrics" else "ok\n")
 
     application = web.Application()
     application.add_routes([web.get("/metrics", answer), web.get("/healthz", answer)])

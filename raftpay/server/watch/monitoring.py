@@ -151,7 +151,7 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
         ("is_ready", "Whether /ready succeeds", is_ready),
         ("is_refusing", "Whether this node leads an open ledger and takes no payments", status.refusal),
         ("has_backup", "Whether this node has a backup target", shipping),
-        ("backup_is_damaged", "Whether it has found damage there that it cannot repair", shipping and shipping.damage),
+        ("backup_is_damaged", "Whether it has found backup damage that it cannot repair", shipping and shipping.damage),
     ):
         yield GaugeMetricFamily(f"raftpay_{name}", meaning, bool(flag))
     for name, meaning, count in (
@@ -177,7 +177,7 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
     left = GaugeMetricFamily("raftpay_catch_up_left_seconds", "Estimated time for the current step of a catch-up")
     if catch_up and catch_up.left_s is not None:
         left.add_metric([], catch_up.left_s)
-    conditions = GaugeMetricFamily("raftpay_condition", "Whether this node finds that it holds", labels=["condition"])
+    conditions = GaugeMetricFamily("raftpay_condition", "Whether this node has the condition", labels=["condition"])
     for name, evidence in evidence_in(status).items():
         conditions.add_metric([name], bool(evidence))
     yield from (ledger, behind, tested, left, conditions)

@@ -12,6 +12,7 @@ from raftpay.ledger import Transfer
 from raftpay.local.ports import free_ports
 from raftpay.server.watch import monitoring
 from raftpay.server.watch.monitoring import HealthPort
+from tests.manual import ROOT
 from tests.server.cluster import STEADY, run_scenario
 from tests.server.monitoring_port import get
 from tests.timers import also_with_real_timers
@@ -21,6 +22,14 @@ from tests.waiting import until
 @pytest.fixture(autouse=True)
 def _quick_looks(set_timer):
     set_timer(monitoring, "REFRESH_INTERVAL_S", 0.05)
+
+
+def check_against_the_manual(families) -> None:
+    page = (ROOT / "docs/reference/metrics.md").read_text().replace("`", "").replace("_total |", " |")
+    for family in families:
+        for sample in family.samples:
+            labels = ", ".join(sorted(sample.labels.keys() - {"le"}))
+            assert f"| {family.name} | {family.type} | {labels} |" in page
 
 
 async def answer_with(port: int, path: str, words: str) -> tuple[int, str]:
@@ -63,6 +72,7 @@ def test_a_node_is_alive_throughout_and_ready_only_while_the_cluster_takes_payme
                 assert meanings <= {family.documentation for family in families}
                 assert "raftpay_commit_duration_seconds_count 3.0" in text
                 assert "alice" not in text
+                check_against_the_manual(families)
 
                 leader.host_refusal = lambda: "/secret/path was deleted"
                 for port in ports.values():

@@ -1,0 +1,50 @@
+"""What docs/reference/http.md says beyond the OpenAPI document is true."""
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+
+from raftpay import Client
+from raftpay.gateway import server
+from raftpay.gateway.api import ROUTES
+from raftpay.gateway.gateway import GatewayOptions
+from tests.gateway.web import in_thread
+from tests.manual import ROOT
+from tools.reference.http_api import roles_of
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def callers(secure_cluster):
+    certificate = secure_cluster.config.certificate
+    options = GatewayOptions(secure_cluster.addresses, server.nodes_ca_of(certificate))
+    with Client(secure_cluster.addresses, certificate=certificate) as admin, in_thread(options) as web:
+        yield lambda role: replace(web, token=admin.add_access(f"reference-{role}", role))
+
+
+def test_each_read_needs_the_role_that_is_listed(callers):
+    monitor, reader = callers("monitor"), callers("reader")
+    reads = [route for route in ROUTES if route.method == "GET"]
+
+    assert reads
+    for route in reads:
+        path = route.path.replace("{id}", "x")
+        assert reader("HEAD", path).status in (200, 404), path
+        assert monitor("HEAD", path).status == (200 if roles_of(route) == ("monitor",) else 403), path
+
+
+def test_the_example_bodies_are_accepted(callers):
+    payer = callers("payer")
+    page = (ROOT / "docs/reference/http.md").read_text()
+    examples = re.findall(r"\[`(\w+) (\S+)`\]\S+ \| `(\{.*?\})`", page)
+    for account in ("amy", "shop", "fees"):
+        payer.make(f"/v1/accounts/{account}", currency="EUR")
+    payer.make("/v1/holds/unwanted", debit_account="amy", credit_account="shop", amount="1")
+    ids = ["paid", "paid", "held", "held", "unwanted", "split"]
+
+    for (method, path, body), id_ in zip(examples, ids, strict=True):
+        headers = {"Idempotency_Key": f"{id_}-again"} if method == "POST" else {}
+        assert payer(method, path.replace("{id}", id_), json.loads(body), **headers).status == 201, path
