@@ -1,4 +1,4 @@
-"""The structure of the code: which package may import which, and how large files and functions may grow.
+"""The structure of the code: which package may import which, and how large functions may grow.
 
 The layers are those of docs/internals/architecture.md.
 """

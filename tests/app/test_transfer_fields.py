@@ -1,6 +1,7 @@
 """Every field of `Transfer` can be given at each entrance, and comes back in each record and view."""
 
 from datetime import date
+from typing import get_type_hints
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from raftpay.gateway.api.transfers import Adjustment, NewHold, NewTransfer, Payo
 from raftpay.ledger import Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.change_feed import TransferColumns
 from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.types import TransferDetails
 from raftpay.reconcile.comparison import as_sent
 from raftpay_cli.payments.transfer import create
 
@@ -50,6 +52,16 @@ LEFT_OUT = {
     Settlement: _NOT_IN_BODY | _FROM_TARGET | {"timeout_s"},
     Adjustment: _NOT_IN_BODY | _FROM_TARGET | {"amount", "flags", "value_date"},
     LedgerRow: {"debit_account", "credit_account", "currency"},
+    TransferDetails: {
+        "id",
+        "debit_account",
+        "credit_account",
+        "amount",
+        "flags",
+        "target_id",
+        "timeout_s",
+        "timestamp",
+    },
     TransferRecord: set(),
     TransferColumns: set(),
     TransferView: {"timestamp"},
@@ -66,7 +78,7 @@ def test_the_example_has_a_value_in_every_field():
 
 @pytest.mark.parametrize("struct", LEFT_OUT, ids=lambda struct: struct.__name__)
 def test_a_body_row_record_or_view_lacks_no_field(struct):
-    assert lacking(struct.__struct_fields__) == LEFT_OUT[struct]
+    assert lacking(get_type_hints(struct)) == LEFT_OUT[struct]
 
 
 def test_the_command_line_has_an_option_for_each_field():
