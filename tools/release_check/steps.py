@@ -59,7 +59,7 @@ STEPS = [
     ),
     Step("pythons", "make test-pythons", 5, lines("pythons", r"^Python \S+ has passed\.$", 2), cores=2),
     # All three tiers would take over three hours more.
-    Step("versions", "make test-versions ARGS='--tier fast'", 12, totals(tests=r"^=+ .*?(\d+) passed"), cores=2),
+    Step("versions", "make test-versions ARGS='--tier fast'", 20, totals(tests=r"^=+ .*?(\d+) passed"), cores=2),
     FAILPOINTS,
     *SIMULATOR,
     Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 140, totals(cases=r"^([\d,]+) cases, 0 failed$")),
