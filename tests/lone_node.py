@@ -35,6 +35,7 @@ from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import BackgroundWorker, pause
+from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import Entry, JournalOptions
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 from raftpay_lab.sim.world.disk import SimDisk
@@ -49,6 +50,7 @@ OLD, OWN, RIVAL = 0xA, 0xB, 0xC
 SIZES = WindowSizes(block_entries=8, segment_entries=32, group_accounts=2)
 JOURNAL = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id=CLUSTER)
 PARTS = StoredParts(archive=partial(Archive.open, store=PlainStore()))
+ACCOUNTS = CreateAccounts([Account(name, "EUR") for name in ("alice", "bob", "carol")])
 
 
 def command(time_ns, *requests):
@@ -246,11 +248,11 @@ class LoneNode(StoredReplica):
         return self.ledger.apply(Command(self.ledger.time + 1, list(requests)))
 
     def pay(self, count=1, *, is_applied=True):
-        """Commit this many entries with a transfer each, and return the last index. Ten fill a file of the journal."""
-        accounts = CreateAccounts([Account(name, "EUR") for name in ("alice", "bob", "carol")])
+        """Commit this many entries with a transfer each, and return the last index. A journal file has about 16."""
         for index in range(self.raft.last_index + 1, self.raft.last_index + count + 1):
-            payment = CreateTransfers([Transfer(f"t{index}", "alice", "bob", 1, metadata={"pad": "x" * 240})])
-            self.raft.commit(command(self.clock_ns() + 10 * index, accounts, payment))
+            payment = CreateTransfers([Transfer(f"t{index}", "alice", "bob", 1, reference="x" * 140)])
+            requests = [ACCOUNTS, payment] if index == 3 else [payment]
+            self.raft.commit(command(self.clock_ns() + 10 * index, *requests))
         self.journal.sync()
         if is_applied:
             self.raft.release(self.raft.last_index)
@@ -260,6 +262,8 @@ class LoneNode(StoredReplica):
         for segment in self.ledger.segments():
             run_steps(self.archive.seal(segment.rows()))
             self.ledger.drop_before(segment.number + 1)
+        if self.machine.names_summaries:
+            run_steps(self.archive.summaries.work(self.archive.segments))
         snapshot = self.machine.snapshot()
         written = SnapshotResult()
         members = encode_members(self.raft.members)
@@ -270,6 +274,14 @@ class LoneNode(StoredReplica):
         if compacts:
             self.journal.compact_to(header.index)
         return written.info
+
+    def copy_to(self, path):
+        """Write the node's files into a real data directory, for the commands that read one."""
+        DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name).close()
+        for name, content in self.disk.files().items():
+            (path / name).parent.mkdir(exist_ok=True)
+            (path / name).write_bytes(content)
+        return path
 
     def change_epoch(self, **fields):
         self.machine.epoch = msgspec.structs.replace(self.machine.epoch, **fields)

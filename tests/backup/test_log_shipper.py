@@ -15,7 +15,6 @@ from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import DiskFullError, StorageError
-from raftpay.ledger import Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
 from tests.backup.paying import pay
@@ -105,39 +104,6 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
                 if not ships(leader):
                     break
             assert not stand_in.info.problem
-
-    run_scenario(scenario)
-
-
-def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_ledger(
-    run_cluster: RunCluster, tmp_path: Path
-) -> None:
-    target, away = tmp_path / "target", tmp_path / "away"
-    target.mkdir()
-    backups = BackupRepository(FolderStore(target))
-    settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n[journal]\nsegment_bytes = 1048576\n"
-
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{settings}{backup_to(target)}") as cluster:
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-            shipped = leader.raft.applied_index
-
-            target.rename(away)
-            for batch in itertools.count():
-                transfers = [Transfer(f"{batch}-{n}", "alice", "bob", 1, reference="r" * 99) for n in range(500)]
-                await client.result(client.send_transfers(*transfers))
-                if all(node.replica.journal.first_index > shipped + 1 for node in cluster.nodes.values()):
-                    break
-            away.rename(target)
-
-            await until(lambda: backups.history("test").end >= leader.raft.applied_index)
-            history = backups.history("test")
-            assert backups.measure(history)[1]
-            with rebuild_ledger(backups, history.recipe(history.end), tmp_path, WindowSizes()) as rebuilt_state:
-                assert rebuilt_state.replica.ledger.transfer_count == (batch + 1) * 500
 
     run_scenario(scenario)
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftpay.backup.catalog import BackupHistory
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.rebuild import fetch_state
 from raftpay.backup.repository import KEY, BackupRepository
@@ -98,6 +99,67 @@ def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_els
     node.ship(3, node.pay())
     node.run_s(1)
     assert not shipper.info.is_shipping
+    node.pay()
+    node.run_s(wait_s - 0.1)
+    assert shipped_end(node) == 3
+    node.run_s(1.2)
+    assert [(block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)] == [(1, 2), (3, 3), (4, 4)]
+
+
+@table(
+    "change",
+    {
+        "a caller waits": lambda node, shipper: node.loop.create_task(shipper.wait_covered(3)),
+        "a synchronous backup needs a snapshot": lambda _, shipper: shipper.request_snapshot(),
+        "the target is too slow to wait": lambda node, _: [node.target.note_round_trip(2) for _ in range(2)],
+    },
+)
+def test_a_leader_ships_at_once_if_payments_depend_on_it(node, change):
+    node.ship(1, 2)
+    shipper = start(node, leads=True, lease_s=30)
+    node.run_s(0.1)
+    node.pay()
+
+    change(node, shipper)
+    node.run_s(0.2)
+
+    assert shipped_end(node) == 3
+
+
+def test_small_blocks_are_merged_and_each_object_is_read_back_in_its_turn(node):
+    shipper = start(node, interval_s=0.05)
+    for _ in range(62):
+        node.pay()
+        node.run_s(0.07)
+    assert (1, 62) in [(block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)]
+
+    rot(node, stored(node, "log-")[-1])
+    node.run_s(18)
+
+    assert_restorable(node, shipper)
+
+
+@pytest.mark.parametrize("failing", ["", "put log-pay-1-b.2/0", "put states/v"])
+def test_the_status_says_for_how_long_the_backup_has_lacked_something(node, failing):
+    if failing:
+        node.before[failing] = unavailable
+    shipper = start(node)
+
+    node.run_s(7.3)
+
+    info = shipper.info
+    assert (info.behind_s > 6, bool(info.problem), bool(info.failure)) == (bool(failing),) * 3
+
+
+def test_a_node_reports_when_the_backup_was_verified(node):
+    shipper = start(node)
+    shipper.verifications.start()
+    node.backups.note_verified(BackupHistory(CLUSTER, OWN, [], []), 2)
+    verified_ns = node.clock_ns()
+
+    node.run_s(1)
+
+    assert shipper.verifications.last_ns == verified_ns
 
 
 def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is_applied(node):
@@ -141,6 +203,7 @@ def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_e
     node.pay(2)
     node.pay(is_applied=False)
     node.raft.error = error
+    node.ship(3, 3)
     node.put_log(OWN, last, last, payload=command(1))
     blocks = stored(node, "log-")
 
@@ -150,6 +213,10 @@ def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_e
     assert says(shipper.problem, fork)
     assert shipper.is_confirmed == (is_after_election and not fork)
     assert stored(node, "log-") == blocks
+    if fork:
+        del node.objects[blocks[-1]]
+        node.run_s(1)
+        assert (shipper.is_confirmed, shipper.fork) == (True, "")
 
 
 def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
@@ -196,16 +263,19 @@ def test_only_a_log_without_gaps_ends_a_wait_or_renews_a_lease(node, lease_s, bl
         assert (shipper.backed_up_at is not None) == is_covered
 
 
-def test_a_block_that_this_node_ships_beyond_a_gap_covers_nothing(node):
-    node.pay(3)
-    node.put_state(OWN, index=3)
-    node.ship(5, 5)
-    node.pay()
+@pytest.mark.parametrize("gap", [1, 2])
+def test_a_block_beyond_entries_that_were_never_shipped_counts_only_with_a_snapshot(node, gap):
+    node.pay(20)
+    node.take_snapshot(compacts=True)
+    node.put_log(OWN, 1, node.journal.first_index - 1 - gap)
+    node.before["put states/v"] = unavailable
     shipper = start(node, leads=True, lease_s=30)
 
     node.run_s(1)
-
-    assert (shipped_end(node), shipper.backed_up_at) == (6, None)
+    assert (shipped_end(node), shipper.backed_up_at) == (22, None)
+    node.before.clear()
+    node.run_s(2)
+    assert shipper.backed_up_at is not None
 
 
 @pytest.mark.parametrize(("is_own", "age_s"), [(True, 0), (False, 2)])
@@ -213,11 +283,12 @@ def test_a_block_of_another_log_renews_no_lease(node, is_own, age_s):
     shipper = start(node, leads=True, lease_s=30)
     node.run_s(0.2)
     node.before["put"] = unavailable
-    node.pay()
+    node.pay(2)
+    node.ship(3, 3)
     if is_own:
-        node.ship(3, 3)
+        node.ship(4, 4)
     else:
-        node.put_log(OWN, 3, 3, payload=command(1))
+        node.put_log(OWN, 4, 4, payload=command(1))
 
     node.run_s(2)
 
@@ -267,7 +338,38 @@ def test_a_snapshot_makes_up_for_entries_that_the_journal_has_dropped(node, is_s
     assert_restorable(node, shipper)
 
 
+def test_no_state_is_saved_for_a_snapshot_whose_log_was_dropped_during_its_upload(node):
+    def compact():
+        node.before.clear()
+        node.pay(20)
+        node.take_snapshot(compacts=True)
+
+    node.pay()
+    node.take_snapshot()
+    node.before["put snapshots-pay-1-b/0"] = compact
+    shipper = start(node)
+
+    node.run_s(3)
+
+    assert [state.start for state in node.backups.newest_states(CLUSTER, OWN)] == [23]
+    assert_restorable(node, shipper)
+
+
 # ---- repairs
+
+
+def test_a_lost_block_is_shipped_again_for_standbys_although_a_snapshot_covers_it(node):
+    shipper = start(node)
+    node.run_s(1)
+    node.pay()
+    node.run_s(1)
+    del node.objects[stored(node, "log-")[-1]]
+    node.take_snapshot()
+
+    shipper.request_snapshot()
+    node.run_s(1)
+
+    assert shipped_end(node) == 3
 
 
 @pytest.fixture
@@ -323,6 +425,10 @@ def test_a_damaged_object_that_cannot_be_replaced_stays_and_is_reported(node, sh
     assert advice in shipper.info.damage
     assert shipper.shipped_index == 0
     assert name in node.objects
+    rot(node, name)  # That flips the bit back.
+    node.run_s(2)
+    assert shipper.info.damage == ""
+    assert_restorable(node, shipper)
 
 
 @table(
@@ -352,13 +458,14 @@ def test_no_state_names_a_file_that_the_node_cannot_give(node, change, problem):
     assert checked == (set() if change is lack_history else {node.archive.files[0].name})
 
 
-def test_a_target_with_another_key_gets_nothing(node):
+@pytest.mark.parametrize("name", ["n1", "n4"], ids=["the shipper", "another node"])
+def test_a_target_with_another_key_gets_nothing(node, name):
     node.objects[KEY] = b"age1" + b"q" * 58
-    shipper = start(node)
+    shipper = start(node, name=name)
 
-    node.run_s(2)
+    node.run_s(5.5)
 
-    assert "are encrypted for age1" in shipper.info.problem
+    assert "are encrypted for age1" in shipper.info.failure
     assert stored(node, ("log-", "states")) == []
 
 

@@ -20,7 +20,6 @@ from tests.server.cluster import STEADY, backup_to, run_scenario
 from tests.server.restores import RunCluster, target
 from tests.server.rotting_files import IDLE, begin
 from tests.server.sealed_history import SIZES, sealed
-from tests.timers import also_with_real_timers
 from tests.waiting import until
 
 __all__ = ["target"]
@@ -135,25 +134,5 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             needed = shipper.shipping._snapshot_shipper._files
             rot(next(file for file in files("history/*") if f"history/{file.name}" in needed))
             await until(lambda: "Remove it, and this node ships it again" in problem())
-
-    run_scenario(scenario)
-
-
-@also_with_real_timers
-def test_with_keep_the_node_that_ships_removes_what_is_too_old(
-    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(snapshot_shipper, "_SETTLED_S", 0.05)
-    (left_over := target / "parts" / f"1-{'0' * 16}").parent.mkdir()
-    left_over.touch()
-
-    async def scenario() -> None:
-        async with run_cluster(f'{backup_to(target)}keep = "1d"\n') as cluster:
-            # The ledger has no time before its first write, so until then nothing can count as old.
-            await until(lambda: any(target.glob("state*/*")))
-            await asyncio.sleep(0.3)
-            await (await cluster.client(await cluster.leader())).create_accounts("alice")
-
-            await until(lambda: not left_over.exists())
 
     run_scenario(scenario)

@@ -146,6 +146,18 @@ def test_a_listing_renews_the_lease_from_its_start_and_only_if_it_shows_that_lea
     assert tail.listed_at == (pytest.approx(began_at, abs=0.1) if renews else None)
 
 
+def test_a_leader_goes_on_through_many_terms_with_more_entries_than_workers(node, tail):
+    node.before[UPLOAD] = lambda: node.delay_request(0.1)
+    for _ in range(2):
+        next_term(node)
+        for _ in range(6):
+            node.pay(is_applied=False)
+            tail.ship()
+            ship(node, tail, 0.01)
+
+        assert ship(node, tail) == node.raft.commit_index
+
+
 def test_a_target_without_a_backup_is_not_marked(node, tail):
     node.objects.clear()
 

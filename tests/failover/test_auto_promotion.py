@@ -223,6 +223,18 @@ def test_a_whole_silence_must_follow_the_first_proof_that_a_full_target_has_room
     assert standby.decides_within(5)
 
 
+def test_the_room_in_the_target_is_tested_in_each_silence(node):
+    standby = Standby(node)
+    standby.arm()
+    node.run_s(4.5)
+    log_entry(node)
+    fill_target(node)
+
+    node.run_s(SILENCE_S)
+
+    assert "free some space" in standby.promoter.info.held_back
+
+
 @pytest.mark.parametrize("event", [log_entry, pause, disconnect, unready])
 def test_what_happens_during_the_last_test_of_the_target_prevents_the_decision(node, event):
     standby = Standby(node)

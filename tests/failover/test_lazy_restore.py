@@ -14,7 +14,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.admin.node_rebuild import put_aside
-from raftpay.backup import snapshot_shipper
 from raftpay.backup.points import rebuild_before
 from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import open_backups
@@ -361,31 +360,6 @@ def test_the_new_clusters_backup_is_whole_at_once_and_expiry_takes_nothing_that_
             for node in config.nodes.values():
                 (node.data / HISTORY_SOURCE_NAME).write_text(backup.url)
             await until_complete(cluster)
-
-    run_scenario(scenario)
-
-
-@pytest.mark.usefixtures("_impatient")
-def test_a_node_removes_no_object_that_reads_as_damaged_while_it_has_no_copy_of_it(
-    backup: Backup, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(snapshot_shipper, "_CHECK_INTERVAL_S", 0.0)
-    config, _, _ = backup.restore(backing_up_to(backup, backup.url))
-    file = backup.target / next(iter(backup.segment_objects()))
-    intact = file.read_bytes()
-    file.write_bytes(intact[:-1])
-
-    async def scenario() -> None:
-        async with running(config) as (cluster, client):
-            await client.open_books(replaces=BOOTSTRAP_ID)
-            shippers = [node.shipping for node in cluster.nodes.values()]
-            await until(lambda: not file.exists() or any(one.info.damage for one in shippers))
-            assert file.exists()
-
-            file.write_bytes(intact)
-
-            await until_complete(cluster)
-            await until(lambda: not any(one.info.damage for one in shippers))
 
     run_scenario(scenario)
 

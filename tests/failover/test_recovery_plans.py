@@ -4,6 +4,7 @@ import shutil
 from contextlib import closing
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftpay.backup.takeover_records import SuccessorRecord
@@ -26,8 +27,10 @@ from raftpay.failover.quorum_loss import (
     read_plan,
     survey_disks,
     survey_sides,
+    surviving_ledger,
 )
 from raftpay.raft.log import NO_OP, REGULAR
+from raftpay.raft.messages import Watermark
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
 from raftpay.replica.failed_entries import record_failure
@@ -46,8 +49,11 @@ from tests.failover.disks import (
     write_disk,
     write_disks,
 )
-from tests.lone_node import CLUSTER, command
+from tests.lone_node import CLUSTER, command, node
 from tests.tables import expecting, says, table
+from tests.unsynced import without_fsync
+
+__all__ = ["node", "without_fsync"]
 
 COVERED, ABSENT, FURTHER, SOURCE, REPLACED, UNKNOWN = BackupReach
 MAJORITY = Rejected("a majority of the voters. If any is an older copy")
@@ -101,6 +107,38 @@ def test_a_majority_that_stops_at_an_entry_is_told_how_to_leave_it_out(tmp_path)
     with pytest.raises(Rejected, match="--to-index 3"):
         make_plan(paths, SIZES)
     assert make_plan(paths, SIZES, to_index=3).caution == ""
+
+
+@pytest.mark.parametrize(("fork_index", "is_same_disk", "side_count"), [(0, True, 1), (3, True, 2), (3, False, 1)])
+def test_logs_that_no_longer_overlap_have_forked_if_a_node_has_noted_that(
+    node, tmp_path, fork_index, is_same_disk, side_count
+):
+    node.pay()
+    behind = node.copy_to(tmp_path / "n2")
+    node.pay(2)
+    node.take_snapshot()
+    noted = Watermark(node.hard_state.incarnation if is_same_disk else 77, 3, 3, fork_index)
+    node.hard_state.save_watermarks(msgpack.encode({"n2": noted}))
+
+    assert len(survey_sides([behind, node.copy_to(tmp_path / "n1")])) == side_count
+
+
+@pytest.mark.parametrize(("to_index", "refusal"), [(3, Rejected("expected 4 to 6")), (4, None), (6, None)])
+def test_a_disk_is_replayed_from_its_snapshot_on(node, tmp_path, to_index, refusal):
+    node.pay(2)
+    node.take_snapshot()
+    node.journal.committed_index = node.pay()
+    node.pay()
+    found = survey_disks([node.copy_to(tmp_path / "n1")])
+
+    with expecting(refusal), surviving_ledger(found, node.options.sizes, to_index=to_index) as state:
+        assert state.replica.ledger.transfer_count == to_index - 2
+
+
+def test_half_of_the_voters_are_no_majority(tmp_path):
+    found = survey_disks(write_disks(tmp_path, ["11|", "11|"]))
+
+    assert not replace(found, members=found.members | {"n5": found.members["n3"]}).has_majority
 
 
 def damage_hard_state(path):

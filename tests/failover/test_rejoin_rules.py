@@ -8,6 +8,7 @@ from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.config import BackupConfig, StandbyConfig, parse, render_local
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.failover.rejoin import NodeRejoin
+from raftpay.history.missing import is_partial
 from raftpay.protocol import Rejoin
 from raftpay.raft.configurations import Member, bootstrap_id, encode_members
 from raftpay.raft.log import MEMBERS
@@ -16,16 +17,19 @@ from raftpay.storage.directory import DirectorySwap, read_identity
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import (
     is_standby_of,
+    read_history_key,
     read_origin_nodes,
     save_standby_key,
     save_standby_source,
     standby_key_path,
 )
+from tests.backup import ledgers
 from tests.failover.disks import opened
 from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, node
 from tests.tables import expecting, nothing, table
+from tests.unsynced import without_fsync
 
-__all__ = ["node"]
+__all__ = ["node", "without_fsync"]
 
 NEW_MEMBERS = encode_members({"n1": Member("127.0.0.1:1", "", True, 1, 1)})
 NEW = bootstrap_id(NEW_MEMBERS)
@@ -148,6 +152,16 @@ def test_a_refused_step_leaves_the_data_alone(node, host, step, fields, change, 
     assert not host.rejoining.restart.done()
 
 
+def test_a_step_that_is_asked_for_again_sees_what_has_changed(node, host):
+    host.config = replace(host.config, standby=StandbyConfig(URL))
+    host.back_up_rival()
+    assert not host.ask("look").follows
+
+    become_standby(node)
+
+    assert host.ask("look").follows
+
+
 @pytest.mark.parametrize("is_leaderless_standby", [False, True])
 def test_a_node_switches_only_to_the_data_that_all_have_prepared_and_keeps_the_old(node, host, is_leaderless_standby):
     host.back_up_rival()
@@ -220,6 +234,24 @@ def test_the_key_must_fit_the_backup_and_is_saved_only_in_the_last_step(host, tm
         host.ask("commit")
         DirectorySwap(host.data).finish()
         assert standby_key_path(host.disk).read_bytes() == key
+
+
+@pytest.mark.parametrize("step", ["prepare", "prepare_lazily"])
+def test_the_key_for_missing_history_is_saved_only_in_the_last_step_too(node, host, tmp_path, monkeypatch, step):
+    monkeypatch.setattr("raftpay.failover.rejoin._SIZES", ledgers.SIZES)
+    key = host.encrypt()
+    ledgers.back_up(
+        tmp_path / "west", node.backups, map(ledgers.batch, range(11)), snapshot_every=13, has_summaries=True
+    )
+    node.change_epoch(successor=ledgers.BOOTSTRAP_ID)
+    host.ask(step, live=ledgers.BOOTSTRAP_ID, index=13, identity=key)
+    assert list(host.data.rglob("*.identity")) == []
+
+    host.rejoining = None
+    host.ask("commit", live=ledgers.BOOTSTRAP_ID, identity=key)
+    DirectorySwap(host.data).finish()
+
+    assert is_partial(host.disk) == bool(read_history_key(host.disk)) == (step == "prepare_lazily")
 
 
 def test_a_slow_step_goes_on_and_is_not_taken_for_the_answer_to_another(node, host):

@@ -22,8 +22,9 @@ from raftpay_lab.sim.world.disk import SimDisk
 from tests.failover.disks import MEMBERS, new_cluster, opened
 from tests.lone_node import CLUSTER, OLD, URL, node
 from tests.tables import expecting, table
+from tests.unsynced import without_fsync
 
-__all__ = ["node"]
+__all__ = ["node", "without_fsync"]
 
 STANDBY = f'[standby]\nsource = "{URL}"\n'
 

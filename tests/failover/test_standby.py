@@ -131,23 +131,6 @@ def waiting_reads(node: Node) -> list[Iterator[None]]:
     return waiting
 
 
-def test_a_query_that_waited_during_a_switch_is_not_answered_from_the_old_ledger(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, client, standby):
-            leader = await old.leader()
-            waiting = waiting_reads(leader)
-            number = client.send("lookup_transfers", ["t1"])
-            await until(lambda: waiting)
-            await take_over(await standby.client(await standby.leader()))
-            await until(lambda: leader.replica.machine.epoch.successor)
-
-            list(waiting.pop())
-
-            assert (await client.refusal_of(number))[0] == "unavailable"
-
-    run_scenario(scenario)
-
-
 def test_only_a_confirmed_leader_says_whether_the_ledger_is_open(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, _):

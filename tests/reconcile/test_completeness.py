@@ -15,6 +15,9 @@ from raftpay.replica.epochs import Epoch
 from tests.failover.disks import BOOTSTRAP_ID, time_of, write_backup, write_disk
 from tests.lone_node import CLUSTER
 from tests.tables import expecting, says, table
+from tests.unsynced import without_fsync
+
+__all__ = ["without_fsync"]
 
 # Bootstrap ids. The ledger went from the first cluster to the old one, and with a loss to the new one.
 FIRST, OLD, NEW, RIVAL = 1, 2, 3, 4
@@ -189,3 +192,13 @@ def test_a_backup_that_may_have_more_than_the_disks_is_named(tmp_path, backup, n
 
     with old_ledger_in([write_disk(tmp_path / "n1", "1111|")], ancestry, to_index=None, say=pytest.fail) as old:
         assert says("".join(uncompared_backups(old, ancestry, [target.as_uri()], None)), warning)
+
+
+@pytest.mark.parametrize(("forked_from", "is_rolled_back"), [(["n2"], False), ([], True)])
+def test_only_a_rollback_of_this_very_cluster_has_compared_its_backup(tmp_path, forked_from, is_rolled_back):
+    write_backup(tmp_path / "backup", "11111")
+    path = write_disk(tmp_path / "n1", "1111|", forked_from=forked_from)
+    ancestry = new_ledger(is_rolled_back=is_rolled_back)
+
+    with old_ledger_in([path], ancestry, to_index=None, say=pytest.fail) as old:
+        assert uncompared_backups(old, ancestry, [(tmp_path / "backup").as_uri()], None)

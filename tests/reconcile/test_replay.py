@@ -1,5 +1,6 @@
 """`reconcile --apply` on two ledgers with a common past."""
 
+import io
 from contextlib import suppress
 from functools import partial
 
@@ -60,6 +61,7 @@ from tests.reconcile.parted_ledgers import (
     has,
     named,
     parted,
+    plan_of,
     send,
 )
 
@@ -300,3 +302,15 @@ def test_a_lost_token_comes_back_with_its_expiry_and_time_of_creation():
 
     assert new.access["shop"].expires_at == 2**62
     assert new.settings["granted/shop"] == old.settings["granted/shop"]
+
+
+def test_the_plan_that_is_shown_and_the_one_that_is_read_back_are_the_whole_plan(monkeypatch):
+    monkeypatch.setattr(replay, "_EVENTS_MAX", 2)
+    items = list(plan_of(*parted([HOLD, POST, OTHER, FREEZE, GRANT])))
+    file = io.BytesIO()
+
+    shown = list(replay.spool_plan(file, iter(items)))
+
+    assert len(items) == 5
+    assert shown == items
+    assert [item.step for item in replay.read_spooled_plan(file)] == [item.step for item in items]

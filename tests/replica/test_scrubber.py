@@ -174,3 +174,21 @@ def test_damage_is_counted_once_and_repaired_when_a_peer_is_back(node, scrubber)
         assert bool(scrubber.damaged) == (not copies)
 
     assert (scrubber.report.passes, scrubber.report.found, scrubber.report.repaired) == (3, 1, 1)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_file_that_reads_well_or_is_obsolete_at_the_second_look_is_not_damaged(node, scrubber, is_removed):
+    def open_file(opened):
+        looks.append(opened)
+        if len(looks) == 2 and is_removed:
+            node.snapshots.newest = None
+        elif len(looks) == 2:
+            rot(node, opened)  # That flips the bit back.
+        return node.disk.open(opened)
+
+    looks = []
+    node.background.open = open_file
+
+    node.result_of(scrubber.check_now(rot(node, node.snapshots.newest.name)))
+
+    assert (len(looks), scrubber.report.found, node.given_up) == (2, 0, [])

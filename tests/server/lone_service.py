@@ -4,6 +4,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 from msgspec import Raw, msgpack
 
 from raftpay.config import parse, render_local
@@ -46,6 +47,8 @@ class Sent(RpcCall):
     reply = None
 
     def send(self, response):
+        if not self.is_open:
+            pytest.fail(f"a second reply follows {self.outcome}")  # The scheduler would catch a failed assertion.
         super().send(response)
         if not self.is_refused:
             self.outcome = "ok"

@@ -103,6 +103,9 @@ def test_each_write_has_its_own_deadline_and_one_that_was_refused_is_never_logge
     node.run_s(2)
 
     assert (is_logged(node, "first"), is_logged(node, "second")) == (True, False)
+    later = pay(node, "third")
+    node.run_s(TIMEOUT_S)
+    later.assert_is("unknown")
 
 
 @pytest.mark.parametrize(("first", "outcome"), [("made", "ok"), ("refused", "unavailable"), ("unsent", "unavailable")])
@@ -148,6 +151,7 @@ def test_nothing_is_logged_that_a_member_could_not_apply(node, version, outcome)
         "a new term": (raft(term=4), None, "unavailable: leader has changed", "ok"),
         "another leader": (depose, None, "unavailable: leader has changed", "unavailable"),
         "a stop": (lambda node: node.service.group_commit.close(), None, "unavailable: stopping", "unavailable"),
+        "a sudden stop": (lambda node: node.service.group_commit.abandon(), None, "unavailable", "unavailable"),
         "history is missing": (nothing, HistoryMissingError(0, "missing"), "overloaded/history", "ok"),
         "the disk fails": (nothing, StorageError("unreadable"), "unavailable: could not check", "ok"),
     },

@@ -10,6 +10,7 @@ from raftpay.ledger import (
     AccountQuery,
     AccountsQuery,
     Condition,
+    CreateAccounts,
     CreateTransactions,
     CreateTransfers,
     OperatorAction,
@@ -23,6 +24,8 @@ from raftpay.ledger.records import HoldsQuery
 from raftpay.ledger.types import Step
 from raftpay.protocol import OPERATIONS, ExpiringAccess, Role
 from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, known_client, may_relay, token_hash
+from raftpay.server.writes.account_scope import is_visible_to
+from raftpay.server.writes.ownership_marks import _mark, _mark_id
 from raftpay_lab.sim.settings import EPOCH_NS
 from tests.lone_node import OWN, node
 from tests.server.lone_service import ROOT, LoneService
@@ -241,6 +244,7 @@ def paid(node, service):
         "try it with a condition": (transact(OWN_CONDITION, credit_account="loan"), "forbidden: pay 'loan'"),
         "try it with a refund": (settle("received", Flag.REVERSAL | Flag.LINKED), "forbidden: pay 'loan'"),
         "try it with the refund of a transaction": (reverse_transaction(OWN_CONDITION), "forbidden: pay 'loan'"),
+        "pay it in a transaction": (transact(credit_account="loan"), "ok"),
         "retry such a hold": (pay(id="own", credit_account="loan", flags=Flag.PENDING), "ok"),
         "refund": (settle("received", Flag.REVERSAL), "ok"),
         "refund a transaction": (reverse_transaction(), "ok"),
@@ -270,7 +274,10 @@ def paid(node, service):
         "the trial balance": (("trial_balance",), "forbidden: all accounts"),
     },
 )
-def test_what_a_limited_payer_may_ask_for(service, paid, request_, outcome):
+@pytest.mark.parametrize("is_screened", [True, False], ids=["screened", "in Python"])
+def test_what_a_limited_payer_may_ask_for(service, paid, request_, outcome, is_screened, monkeypatch):
+    if not is_screened:
+        monkeypatch.setattr("raftpay.server.service.screened", lambda _ledger, request, _name: request)
     check(service, service.grant(SHOP), request_, outcome)
 
 
@@ -296,6 +303,64 @@ def test_a_limited_caller_cannot_tell_a_foreign_transfer_from_none(service, paid
     assert [one and one["id"] for one in found] == ["sent", "received", None]
     reversal.assert_is("ok")
     assert service.node.ledger.lookup_transfers(["t"]) == [None]
+
+
+def test_a_limited_caller_sees_neither_internal_accounts_nor_the_messages_of_others(node, service):
+    ids = [ISO_ID.format(account) for account in ("raft:own", "bank")]
+    node.apply(
+        CreateAccounts([Account(name, "XXX") for name in (FILES_ACCOUNT, RUNS_ACCOUNT, "raft:own")]),
+        CreateTransfers([Transfer(id_, FILES_ACCOUNT, RUNS_ACCOUNT, 0) for id_ in ids]),
+        CreateTransfers([Transfer(f"{ids[0]}:1", "bank", "ann", 1)]),
+    )
+    limited = service.grant(replace(PAYER, accounts="raft"))
+
+    accounts = service.ask("list_accounts", AccountsQuery(prefix="raft"), by=limited).reply["items"]
+    records = node.ledger.lookup_transfers([*ids, f"{ids[0]}:1"])
+
+    assert any(id_.startswith("raftpay ") for id_ in node.ledger.account_ids)
+    assert [account["id"] for account in accounts] == [FILES_ACCOUNT, RUNS_ACCOUNT, "raft:own"]
+    assert [is_visible_to(record, "raft") for record in records] == [True, False, False]
+
+
+@table(
+    "owner, flags, is_old_token, outcome",
+    {
+        "marked as its own": ("shop:", 0, False, "ok"),
+        "marked as the bank's": ("", 0, True, "forbidden: somebody else"),
+        "marked for a longer prefix": ("shop:till", 0, True, "forbidden: somebody else"),
+        "unmarked, and the token is as old": (None, 0, True, "ok"),
+        "unmarked, and the token is new": (None, 0, False, "forbidden: somebody else"),
+        "unmarked, and it closes the account": (None, Flag.CLOSING_DEBIT, True, "forbidden: somebody else"),
+    },
+)
+def test_who_may_void_a_hold_from_before_callers_were_recorded(node, service, owner, flags, is_old_token, outcome):
+    node.apply(CreateTransfers([Transfer("old", "shop:till", "ann", 1, flags=Flag.PENDING | flags)]))
+    if owner is not None:
+        node.apply(CreateTransfers([_mark(_mark_id(owner, "old", node.ledger.time))]))
+    if is_old_token:
+        service.grant(SHOP)
+    else:
+        service.ask("add_access", "app", Role.PAYER, SHOP.token, "shop:", by=ROOT).assert_is("ok")
+
+    check(service, known_client("app", ""), settle("old", Flag.VOID_PENDING), outcome)
+
+
+@pytest.mark.parametrize(("is_revoked", "outcome"), [(False, "ok"), (True, "not_leader")])
+def test_a_follower_catches_up_before_it_passes_a_handover_on(node, service, is_revoked, outcome):
+    async def pass_on(_successor, caller):
+        assert (caller, is_revoked) == ("app", False)
+        return 4
+
+    node.raft.step_down()
+    node.raft.lead_requests.pass_on = pass_on
+    node.raft.majority_s = 0.5
+    call = service.ask("hand_over", "n3", by=known_client("app", "admin"))
+    if is_revoked:
+        service.grant(REVOKED)
+
+    node.run_s(1)
+
+    call.assert_is(outcome)
 
 
 # ---- granting and revoking

@@ -27,7 +27,6 @@ from tests.server.rotting_files import (
     repaired,
 )
 from tests.server.sealed_history import SIZES, pay, results_of, sealed, statement
-from tests.storage.journal_model import is_intact
 from tests.waiting import until
 
 
@@ -48,25 +47,6 @@ async def passes(node: Node, count: int = 2) -> None:
     """Wait until the node has looked at all of its disk again, from beginning to end."""
     wanted = node.replica.scrubber.report.passes + count
     await until(lambda: node.replica.scrubber.report.passes >= wanted)
-
-
-def test_an_entry_that_rots_is_written_again_from_memory(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(BUSY, start=False) as cluster:
-            await begin(cluster)
-            for node in cluster.nodes.values():
-                before = node.replica.journal.entry(5)
-                name, offset = place_of(node, 5)
-
-                flip(node, name, offset)
-                flip(node, name, place_of(node, 6)[1])
-                await repaired(node)
-
-                assert [is_intact(node.replica.journal, index) for index in (5, 6)] == [True, True]
-                assert node.replica.journal.entry(5) == before
-                assert node.replica.journal.synced_index == node.replica.journal.last_index
-
-    run_scenario(scenario)
 
 
 def test_an_entry_that_is_in_memory_no_more_is_fetched_from_a_peer(run_cluster: RunCluster) -> None:
@@ -210,47 +190,6 @@ def test_a_damaged_segment_of_history_is_fetched_from_a_peer(run_cluster: RunClu
                 assert [finding.problems for finding in found] == [[]] * node.replica.archive.segments
                 assert not list((node.node_config.data / "archive").glob("*.tmp"))
             assert await statement(client) == lines
-
-    run_scenario(scenario)
-
-
-def test_a_peer_whose_copy_is_damaged_too_is_passed_over(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(IDLE, start=False) as cluster:
-            await begin(cluster)
-            await until(sealed(cluster, 3))
-            nodes = list(cluster.nodes.values())
-            file = nodes[0].replica.archive.files[0]
-            before = bytes_of(nodes[0], file.name)
-            # The one that is asked last has the only whole copy.
-            asked = [peer.name for peer in nodes[0].raft.peers()]
-            flip(nodes[0], file.name, 100)
-            flip(cluster.nodes[asked[0]], file.name, 200)
-
-            scrubber = nodes[0].replica.scrubber
-            scrubber._config = type(scrubber._config)(interval_s=0.05, rate_bytes_max=1 << 30)
-            nodes[0].replica.background.rate_bytes_s = 1 << 30
-            scrubber.start()
-            await repaired(nodes[0])
-
-            assert bytes_of(nodes[0], file.name) == before
-
-    run_scenario(scenario)
-
-
-def test_a_file_of_history_that_is_gone_comes_back(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(BUSY, start=False) as cluster:
-            await begin(cluster)
-            await until(sealed(cluster, 3))
-            node = await cluster.leader()
-            file = node.replica.archive.files[0]
-            before = bytes_of(node, file.name)
-
-            node.replica.archive.disk.remove(file.name)
-            await repaired(node)
-
-            assert bytes_of(node, file.name) == before
 
     run_scenario(scenario)
 

@@ -329,23 +329,3 @@ def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
                         await call
 
     run_scenario(scenario)
-
-
-def test_a_caller_cannot_grant_more_rights_than_it_has(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running(tmp_path) as (cluster, admin, tls):
-            addresses = cluster.config.client_addresses
-            for role in (Role.ADMIN, Role.MONITOR):
-                with pytest.raises(Rejected, match="operator is your own name"):
-                    await admin.add_access("operator", role)
-            token = await admin.add_access("ann", Role.ADMIN)
-            async with AsyncClient(addresses, certificate=tls / "any", token=token) as ann:
-                await ann.add_access("bob", Role.ADMIN)
-                await ann.add_access("watch", Role.MONITOR)
-                for role in (Role.PAYER, Role.READER, Role.CONTROLLER):
-                    with pytest.raises(Rejected, match=f"ann may not give the role {role.value}"):
-                        await ann.add_access("mole", role)
-
-            assert [entry.name for entry in await admin.list_access()] == ["ann", "bob", "watch"]
-
-    run_scenario(scenario)

@@ -38,7 +38,7 @@ class Claims:
             raise self.answer.with_traceback(None)
         return self.answer
 
-    take_over = arm = claim_ledger
+    take_over = arm = predecessor = claim_ledger
 
 
 def restored(node, claims, **parts):
@@ -82,6 +82,9 @@ HALF_VOTE = members("voter", "voter", "learner", "learner")
     "make, change, request_, outcome, claim_count, is_open",
     {
         "open": (restored, nothing, OPEN, "ok", 1, True),
+        "preview it": (restored, nothing, ("opening",), "ok", 1, False),
+        "preview it at a follower": (restored, follow, ("opening",), "not_leader", 0, False),
+        "preview it in a standby": (standby, nothing, ("opening",), "invalid: this is a standby", 0, False),
         "open again": (restored, epoch(is_open=True), OPEN, "ok", 0, True),
         "open a test copy": (standby, epoch(is_copy=True), OPEN, "ok", 0, True),
         "open at a follower": (restored, follow, OPEN, "not_leader", 0, False),
@@ -200,6 +203,19 @@ def test_closing_for_a_successor_ends_the_writes_that_wait(node, is_synchronous,
     queued.assert_is("unavailable: taken over")
     assert (node.machine.epoch.is_open, node.machine.epoch.successor) == (False, RIVAL)
     assert node.ledger.lookup_transfers(["late"]) == [None]
+
+
+@pytest.mark.parametrize(("version", "may_write"), [(4, None), (5, False)])
+def test_an_opening_sets_no_field_that_an_older_member_would_drop(node, version, may_write):
+    claims = Claims()
+    claims.bypassed_id = RIVAL
+    node.raft.command_version = version
+
+    standby(node, claims).ask(*PROMOTE).assert_is("ok")
+
+    after = node.machine.epoch
+    assert (after.tracks_loss, after.bypassed_id, after.fork is None) == (False, 0, version == 4)
+    assert is_admitted(after, node.ledger, version) is may_write
 
 
 CLOSE, WAIVE = ("close_loss", OLD), ("waive_loss", OLD, "no disk is left")

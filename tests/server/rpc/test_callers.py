@@ -4,13 +4,16 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
 from raftpay.errors import ProtocolError
-from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import OPERATIONS, LookupRequest, Operations, Role, Write
 from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
+from tests.lone_node import node
 from tests.server.cluster import Cluster, run_scenario
 from tests.server.fake_connections import Collected
+from tests.server.lone_service import LoneService
 from tests.waiting import until
+
+__all__ = ["node"]
 
 WATCHING = {"log_in", "greet", "status", "indicators", "members", "state_digest"}
 READING = WATCHING | {
@@ -71,65 +74,29 @@ MAY = {
 }
 
 
-def test_each_role_may_do_what_it_is_there_for(
-    run_cluster: Callable[..., AbstractAsyncContextManager[Cluster]],
-) -> None:
+def test_each_role_may_do_what_it_is_there_for(node):
     def unread() -> object:
         raise ProtocolError("the request was to be read, so its caller may ask")
 
-    async def scenario() -> None:
-        async with run_cluster(start=False) as cluster:
-            await cluster.start("n1")
-            service = cluster.nodes["n1"].service
+    service = LoneService(node)
 
-            def allowed(caller: Caller) -> set[str]:
-                found = set()
-                for name, operation in OPERATIONS.items():
-                    connection = Collected(caller)
-                    service.begin(RpcCall(connection, 1), operation, unread)
-                    error = connection.only().error
-                    assert error is not None
-                    if error.code != "forbidden":
-                        found.add(name)
-                    else:
-                        role = f"that requires the role {operation.role.value}"
-                        assert error.message == f"{caller.name} may not call {name}: {role}"
-                return found
-
-            assert {role: allowed(known_client("ann", role.value)) for role in Role} == MAY
-            assert allowed(UNAUTHENTICATED) == {"log_in"}
-            assert allowed(LOCAL) == set(OPERATIONS)
-
-    run_scenario(scenario)
-
-
-def test_an_unknown_role_has_the_rights_of_a_monitor() -> None:
-    assert known_client("alice", "auditor").operations == known_client("bob", "monitor").operations
-    assert known_client("carol", "").operations == LOCAL.operations
-
-
-def test_a_query_that_waited_while_access_was_revoked_is_refused(
-    run_cluster: Callable[..., AbstractAsyncContextManager[Cluster]],
-) -> None:
-    async def scenario() -> None:
-        async with run_cluster(start=False) as cluster:
-            await cluster.start("n1")
-            node, connection = cluster.nodes["n1"], Collected(known_client("ann", "reader"))
-
-            node.service.begin(
-                RpcCall(connection, 1), Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local")
-            )
-            node.replica.ledger.apply(Command(1, [AuditEvent("bob", "remove ann", Access("ann", ""))]))
-            await until(lambda: connection.responses)
-
+    def allowed(caller: Caller) -> set[str]:
+        found = set()
+        for name, operation in OPERATIONS.items():
+            connection = Collected(caller)
+            service.begin(RpcCall(connection, 1), operation, unread)
             error = connection.only().error
             assert error is not None
-            assert (error.code, error.message) == (
-                "forbidden",
-                "ann has no access any more: an admin has revoked it",
-            )
+            if error.code != "forbidden":
+                found.add(name)
+            else:
+                role = f"that requires the role {operation.role.value}"
+                assert error.message == f"{caller.name} may not call {name}: {role}"
+        return found
 
-    run_scenario(scenario)
+    assert {role: allowed(known_client("ann", role.value)) for role in Role} == MAY
+    assert allowed(UNAUTHENTICATED) == {"log_in"}
+    assert allowed(LOCAL) == set(OPERATIONS)
 
 
 def test_a_call_is_of_whoever_made_it_though_another_logs_in_on_its_connection() -> None:
@@ -148,11 +115,11 @@ def test_long_queries_wait_within_a_budget_and_short_ones_still_get_in(
     async def scenario() -> None:
         async with run_cluster(start=False) as cluster:
             await cluster.start("n1")
-            node, longest = cluster.nodes["n1"], cluster.config.limits.message_bytes_max
+            first, longest = cluster.nodes["n1"], cluster.config.limits.message_bytes_max
 
             def is_taken(size_bytes: int) -> bool:
                 call = RpcCall(connection, 1, size_bytes)
-                node.service.begin(call, Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local"))
+                first.service.begin(call, Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local"))
                 return call.is_open
 
             for connection in (Collected(), Collected()):
@@ -162,21 +129,17 @@ def test_long_queries_wait_within_a_budget_and_short_ones_still_get_in(
     run_scenario(scenario)
 
 
-def test_every_write_of_a_client_that_knows_another_lineage_is_refused(run_cluster) -> None:
+def test_every_write_of_a_client_that_knows_another_lineage_is_refused(node):
     # These are needed before a restored ledger is opened.
     exempt = {"found", "open_books", "take_over", "add_member", "remove_member", "hand_over", "remove_access"}
     exempt |= {"finish_upgrade", "arm_standby", "rejoin"}
     # A relay goes on after a loss, to tell its receivers.
     exempt |= {"report_relay"}
 
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            service = (await cluster.leader()).service
-            for name, operation in OPERATIONS.items():
-                if isinstance(operation, Write) and name not in exempt:
-                    connection = Collected(LOCAL)
-                    connection.lineage = 7
-                    service.begin(RpcCall(connection, 1), operation, lambda: None)
-                    assert connection.only().error.code == "restored", name
-
-    run_scenario(scenario)
+    service = LoneService(node)
+    for name, operation in OPERATIONS.items():
+        if isinstance(operation, Write) and name not in exempt:
+            connection = Collected(LOCAL)
+            connection.lineage = 7
+            service.begin(RpcCall(connection, 1), operation, lambda: None)
+            assert connection.only().error.code == "restored", name

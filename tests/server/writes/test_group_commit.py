@@ -476,30 +476,6 @@ def test_a_flood_of_reads_does_not_keep_out_the_only_read_of_another_client(run_
     run_scenario(scenario)
 
 
-def test_what_waits_too_long_is_unavailable_before_the_log_and_unknown_in_it(run_cluster: RunCluster) -> None:
-    settings = SLOW + "[limits]\nrequest_timeout_s = 0.2\n[commit]\ncommands_in_flight_max = 1\n"
-
-    async def scenario() -> None:
-        async with run_cluster(settings) as cluster:
-            leader = await cut_off_leader(cluster)
-            client = await cluster.client(leader)
-            in_flight = client.send_transfers(payment("t0"))
-            await until(lambda: len(leader.service.group_commit.proposer.in_flight) == 1)
-            queued = client.send_transfers(payment("t1"))
-
-            assert await client.refusal_of(in_flight) == (
-                "unknown",
-                "in the log, but not committed within 0.2 s (request_timeout_s); it may still be",
-            )
-            assert await client.refusal_of(queued) == (
-                "unavailable",
-                "waited 0.2 s (request_timeout_s) for its place in the log; nothing was written",
-            )
-            assert leader.raft.role == "leader"
-
-    run_scenario(scenario)
-
-
 def test_a_queued_write_whose_caller_has_given_up_or_gone_is_not_logged(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(SLOW) as cluster:
@@ -664,40 +640,6 @@ def submitted(node: Node, *events: Transfer, prefix: str = "") -> Collected:
     request = check_create_transfers(msgspec.msgpack.encode(events))
     node.service.group_commit.submit(RpcCall(connection, 1), request, prefix=prefix)
     return connection
-
-
-def test_a_stop_that_cannot_wait_says_that_a_queued_write_did_not_happen(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster("[commit]\ncommand_events_max = 16\n") as cluster:
-            leader = await cluster.leader()
-            commit = leader.service.group_commit
-            for listener in leader.replica.sealer.on_behind:
-                listener(3600.0)
-            queued = submitted(leader, *(payment(f"t{i}") for i in range(3)))
-
-            commit.close()
-            assert not await commit.drain(0.0)
-            index = leader.raft.last_index
-            commit.record(AuditEvent("admin", "too late"))
-            commit.abandon()
-
-            assert (queued.only().error.code, leader.raft.last_index) == ("unavailable", index)
-
-    run_scenario(scenario)
-
-
-def test_a_stop_that_cannot_wait_leaves_the_outcome_of_a_proposed_write_unknown(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            leader = await cluster.leader()
-            proposed = submitted(leader, payment("t"))
-            leader.service.group_commit._flush()
-
-            leader.service.group_commit.abandon()
-
-            assert proposed.only().error.code == "unknown"
-
-    run_scenario(scenario)
 
 
 def test_a_leader_that_does_not_know_the_time_logs_nothing_and_says_why(

@@ -1,0 +1,119 @@
+"""What `raftpay backup now` takes from a running node's directory, and when a folder is accepted as the target."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftpay.backup import objects, upload
+from raftpay.backup.catalog import link_at
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.bucket import END_MARKER
+from raftpay.backup.stores.store import FolderStore, open_store
+from raftpay.backup.target import BackupTarget
+from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.config import BackupConfig
+from raftpay.errors import CorruptionError, Rejected, StorageError
+from tests.lone_node import CLUSTER, OWN, RIVAL, command, node
+from tests.tables import expecting, table
+from tests.unsynced import without_fsync
+
+__all__ = ["node", "without_fsync"]
+
+
+@pytest.fixture
+def back_up(node, tmp_path):
+    def take(index):
+        node.copy_to(tmp_path / "n1")
+        return take_backup(tmp_path / "n1", node.backups, lambda: AppliedState(OWN, index, ""))
+
+    return take
+
+
+@table(
+    "applied, compacts, start",
+    {
+        "after both snapshots": (21, True, 20),
+        "at the newest": (20, False, 20),
+        "the newest was taken after the node had answered": (19, False, 4),
+        "both were": (3, False, 0),
+        "and the log was compacted": (19, True, CorruptionError("expected 5 to 19")),
+        "the journal does not show the entry yet": (23, False, CorruptionError("expected 21 to 23")),
+    },
+)
+def test_a_state_begins_with_the_newest_snapshot_that_is_not_ahead_of_it(node, back_up, applied, compacts, start):
+    for count in (2, 16):
+        node.pay(count)
+        node.take_snapshot(compacts=compacts)
+    node.pay(2)
+
+    with expecting(start):
+        assert back_up(applied).start == start
+
+    assert len(node.backups.newest_states(CLUSTER, OWN)) == isinstance(start, int)
+    assert f"states/{END_MARKER}" in node.objects
+
+
+def test_only_applied_entries_that_the_backup_lacks_are_added_and_they_are_chained(node, back_up, monkeypatch):
+    monkeypatch.setattr(upload, "BLOCK_BYTES_MAX", 1)
+    node.pay(8)
+    for first, last in [(1, 3), (6, 6), (10, 10)]:
+        node.ship(first, last)
+
+    back_up(8)
+
+    blocks = node.backups.history(CLUSTER).blocks
+    assert [block.last for block in blocks] == [3, 4, 5, 6, 7, 8, 10]
+    assert all(block.before == link_at(node.journal, block.first - 1) for block in blocks)
+
+
+@pytest.mark.parametrize("index", [3, 4])
+def test_another_log_is_not_continued(node, back_up, index):
+    node.put_log(OWN, index, index, payload=command(1))
+
+    with pytest.raises(Rejected, match=f"log entry {index} that this cluster lacks"):
+        back_up(node.pay(2))
+
+
+@pytest.mark.parametrize("place", [0, -1], ids=["the last piece", "an earlier piece"])
+def test_a_file_that_lacks_a_piece_is_uploaded_again_and_no_other(node, monkeypatch, place):
+    monkeypatch.setattr(objects, "PIECE_BYTES", 500)
+    node.pay(3)
+    info = node.take_snapshot()
+    upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, info)
+    whole = dict(node.objects)
+    pieces = sorted(name for name in whole if name.startswith("snapshots-"))
+    del node.objects[pieces[place]]
+    node.route.changes.clear()
+
+    upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, info)
+
+    assert len(pieces) > 1
+    assert (node.objects, sorted(node.route.changes)) == (whole, pieces)
+
+
+@table(
+    "now_there, is_restarted, refusal",
+    {
+        "an empty mount point": (None, False, StorageError("Mount its volume")),
+        "the same after a restart": (None, True, StorageError("Mount its volume")),
+        "another cluster's backup": (RIVAL, True, StorageError("Mount its volume")),
+        "a copy of the backup": (OWN, False, None),
+    },
+)
+def test_another_folder_at_the_same_path_must_have_this_backup(node, tmp_path, now_there, is_restarted, refusal):
+    def start():
+        return BackupTarget(node, CLUSTER, BackupConfig(folder.as_uri()), environment)
+
+    environment = replace(node.environment, open_store=open_store)
+    folder = tmp_path / "target"
+    folder.mkdir()
+    target = start()
+    target.check_writable()
+    assert list(folder.iterdir()) == []
+    folder.rename(tmp_path / "unmounted")
+    folder.mkdir()
+    if now_there:
+        BackupRepository(FolderStore(folder)).add(node.put_state(now_there))
+
+    with expecting(refusal):
+        (start() if is_restarted else target).open()
