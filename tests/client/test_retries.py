@@ -5,6 +5,7 @@ from random import Random
 from raftpay.client import retries
 from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.retries import Retry, RetryState
+from raftpay.errors import OutcomeUnknown
 from raftpay.protocol import RetryKind
 from raftpay.wire.rpc import RpcError
 
@@ -84,3 +85,13 @@ def test_a_rejection_after_a_lost_attempt_says_that_retrying_will_not_help() -> 
     error = retry_state.refused(RpcError("forbidden", "its access was revoked", reason="token")).error
 
     assert error.rejection.code == "token"
+
+
+def test_a_write_whose_answer_cannot_be_read_may_have_happened_whatever_came_before() -> None:
+    unsent, refused = two_seekers()
+    refused.sent()
+    refused.refused(RpcError("overloaded", "busy"))
+
+    for retry_state in (unsent, refused):
+        assert not retry_state.may_have_happened
+        assert isinstance(retry_state.not_understood("garbage"), OutcomeUnknown)
