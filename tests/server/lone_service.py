@@ -9,7 +9,7 @@ from msgspec import Raw, msgpack
 
 from raftpay.config import parse, render_local
 from raftpay.ledger import Account, AccountFlag, AuditEvent, CreateAccounts
-from raftpay.replica.replica import JobRunner
+from raftpay.replica.disk_jobs import JobRunner
 from raftpay.server.protection import Protection
 from raftpay.server.rpc.callers import LOCAL, known_client
 from raftpay.server.rpc.rpc_calls import RpcCall, begin_request
@@ -74,7 +74,7 @@ class LoneService(Service):
         node.scrubber = None
         node.sealer = SimpleNamespace(on_behind=[])
         node.fetcher = SimpleNamespace(read_refusal=str, probe_refusal=str)
-        node.jobs = JobRunner(node.environment.threads(node.loop), node.fetcher, nothing)
+        node.query_jobs = node.write_jobs = JobRunner(node.environment.threads, node.fetcher, nothing)
         node.raft.lead_requests = SimpleNamespace()
         node.raft.health.clients = SimpleNamespace(redirect_count=0)
         node.raft.health.commits = set()
