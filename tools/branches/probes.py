@@ -9,6 +9,7 @@ import re
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
+from typing import cast
 
 
 class Kind(Enum):
@@ -111,15 +112,14 @@ def add_python_probes(node: ast.AST, file: str, probes: ProbeList) -> None:
                     case.body.insert(0, probe(line, Kind.TRUE))
                     # A further case that never matches: its guard returns None.
                     guard = f"__reached__.__setitem__({probes.add(file, line, Kind.FALSE)}, 1)"
-                    cases += parsed_at(line, f"match 0:\n case _ if {guard}: pass").cases
+                    cases += cast(ast.Match, parsed_at(line, f"match 0:\n case _ if {guard}: pass")).cases
             node.cases = cases
 
 
 def parsed_at(line: int, statement: str) -> ast.stmt:
     parsed = ast.parse(statement).body[0]
     for node in ast.walk(parsed):
-        node.lineno = node.end_lineno = line
-        node.col_offset = node.end_col_offset = 0
+        vars(node).update(lineno=line, end_lineno=line, col_offset=0, end_col_offset=0)
     return parsed
 
 

@@ -41,10 +41,12 @@ def blocks() -> Iterator[str]:
     for title, commands in SECTIONS.items():
         yield f"## {title}"
         for name in commands:
-            yield from _command(root.get_command(context, name), name, context)
+            yield from _command(root, name, context)
 
 
-def _command(command: click.Command, name: str, parent: click.Context) -> Iterator[str]:
+def _command(group: click.Group, name: str, parent: click.Context) -> Iterator[str]:
+    command = group.get_command(parent, name)
+    assert command is not None, name
     context = click.Context(command, parent=parent, info_name=name)
     path = f"{_path(parent)} {name}"
     yield f"{'###' if parent.parent is None else '####'} {path}"
@@ -56,11 +58,11 @@ def _command(command: click.Command, name: str, parent: click.Context) -> Iterat
     yield prose(command.epilog, has_fields=False)
     if isinstance(command, click.Group):
         for inner in command.list_commands(context):
-            yield from _command(command.get_command(context, inner), inner, context)
+            yield from _command(command, inner, context)
 
 
 def _path(context: click.Context) -> str:
-    return context.info_name if context.parent is None else f"{_path(context.parent)} {context.info_name}"
+    return str(context.info_name) if context.parent is None else f"{_path(context.parent)} {context.info_name}"
 
 
 def _options(parameters: Sequence[click.Parameter], context: click.Context) -> str:

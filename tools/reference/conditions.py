@@ -3,9 +3,10 @@
 import json
 import re
 import textwrap
+from collections.abc import Iterator
 from pathlib import Path
 
-from raftpay.health.conditions import CONDITIONS
+from raftpay.health.conditions import CONDITIONS, HealthCondition
 
 ALERTS = Path(__file__).resolve().parents[2] / "deploy/alerts.yaml"
 HEAD = """\
@@ -19,7 +20,7 @@ groups:
 """
 
 
-def expression(name):
+def expression(name: str) -> str:
     row = CONDITIONS[name]
     assert row.alert.expression or row.check, f"{name} needs a sign or an expression"
     holds = f'raftpay_condition{{condition="{name}"}} == 1'
@@ -27,11 +28,11 @@ def expression(name):
     return row.alert.expression or (holds if "{node}" in row.title else f"max by (job) ({holds})")
 
 
-def severity(row):
+def severity(row: HealthCondition) -> str:
     return "critical" if row.is_critical else "warning"
 
 
-def alerts():
+def alerts() -> str:
     text = HEAD
     for name, row in CONDITIONS.items():
         summary = row.alert.summary or "{{ $labels.job }}: " + row.title.format(node="{{ $labels.instance }}")
@@ -49,7 +50,7 @@ def alerts():
     return text
 
 
-def blocks():
+def blocks() -> Iterator[str]:
     titles = {name: row.title.format(node="a node") for name, row in CONDITIONS.items()}
     titles = {name: title[0].upper() + title[1:] for name, title in titles.items()}
     yield "| condition | meaning | severity | `status` exits with |\n| --- | --- | --- | --- |\n" + "\n".join(

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from raftpay_cli.root import run
@@ -75,17 +76,17 @@ SCRIPT = """
 MAPS = ("metadata", "rejected_by_result", "errors", "latencies", "peers", "found.members")
 
 
-def blocks():
+def blocks() -> Iterator[str]:
     rows = []
     for name, document in documents():
-        found = {}
+        found: dict[str, dict[str, None]] = {}
         _gather(document, "", found)
         top, *inner = (f"{f'**{path}**: ' * bool(path)}`{'`, `'.join(keys)}`" for path, keys in found.items() if keys)
         rows.append((f"`{name}`", top, "<br>".join(inner)))
     yield table(["command", "keys", "keys of the objects within"], rows)
 
 
-def documents():
+def documents() -> Iterator[tuple[str, object]]:
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         target = Path(folder, "target")
         target.mkdir()
@@ -101,7 +102,7 @@ def documents():
             _document("down")
 
 
-def _document(line):
+def _document(line: str) -> object:
     if "--detach" in line:
         # In a process of its own, because the cluster outlives the command.
         return json.loads(subprocess.check_output([sys.executable, "-m", "raftpay_cli", "--json", *line.split()]))
@@ -111,7 +112,7 @@ def _document(line):
     return json.loads(out.getvalue())
 
 
-def _gather(value, path, found):
+def _gather(value: object, path: str, found: dict[str, dict[str, None]]) -> None:
     if isinstance(value, list):
         for inner in value:
             _gather(inner, f"{path}[]", found)

@@ -29,12 +29,12 @@ NODES = {
 }
 
 
-def pair(name, port):
+def pair(name: str, port: int) -> dict[str, object]:
     return {"name": name, "labels": {"app": name}, "replicas": 2, "port": port, "secret": name}
 
 
 # The templates of each file, and their values.
-FILES = {
+FILES: dict[str, tuple[list[str], dict[str, object]]] = {
     "kubernetes.yaml": (["nodes", "node"], NODES),
     "kubernetes-gateway.yaml": (["gateways", "gateway"], pair("raftpay-gateway", 7300) | {"ca_secret": "raftpay-tls"}),
     "kubernetes-relay.yaml": (["relays", "relay"], pair("raftpay-relay", 9702)),
@@ -42,7 +42,7 @@ FILES = {
 }
 
 
-def generated(name):
+def generated(name: str) -> str:
     """The file as it should be."""
     head, mark, _ = (FOLDER / name).read_text().partition(MARK)
     assert mark, f"{name} lacks the line {MARK}"

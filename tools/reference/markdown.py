@@ -36,10 +36,11 @@ def prose(docstring: str | None, *, has_fields: bool = True) -> str:
 
 def meanings(kind: type[Enum]) -> dict[str, str]:
     """The string below each member of an enum, by the member's name."""
-    body = ast.parse(inspect.getsource(kind)).body[0].body
+    (definition,) = ast.parse(inspect.getsource(kind)).body
+    assert isinstance(definition, ast.ClassDef)
     return {
-        member.targets[0].id: below.value.value
-        for member, below in pairwise(body)
+        ast.unparse(member.targets[0]): ast.literal_eval(below.value)
+        for member, below in pairwise(definition.body)
         if isinstance(member, ast.Assign) and isinstance(below, ast.Expr)
     }
 

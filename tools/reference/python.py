@@ -71,6 +71,7 @@ def _function(function: Any, name: str) -> Iterator[str]:
 def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
     yield f"### {kind.__name__}"
     if issubclass(kind, Exception):
+        assert kind.__base__ is not None
         yield f"Subclass of `{kind.__base__.__name__}`."
     elif kind is raftpay.AsyncClient or ("__init__" in vars(kind) and not issubclass(kind, Enum) and not _fields(kind)):
         yield _code(_signature(kind.__init__, kind.__name__))
@@ -100,7 +101,7 @@ def _methods(kind: type, omitted: frozenset[str]) -> Iterator[str]:
 
 def _fields(kind: type) -> list[str]:
     found = [node for node in _definition(kind).body if isinstance(node, ast.AnnAssign)]
-    return [_with_values(node, kind) for node in found if not node.target.id.startswith("_")]
+    return [_with_values(node, kind) for node in found if not ast.unparse(node.target).startswith("_")]
 
 
 def _signature(function: Any, name: str) -> str:

@@ -31,7 +31,7 @@ def lines(name: str, pattern: str, expected: int) -> Callable[[str], Counts]:
 
 
 def last(pattern: str, output: str) -> str:
-    found = re.findall(pattern, output, re.MULTILINE)
+    found: list[str] = re.findall(pattern, output, re.MULTILINE)
     if not found:
         raise ValueError(f"nothing is like `{pattern}`")
     return found[-1]
