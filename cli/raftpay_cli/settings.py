@@ -108,7 +108,20 @@ class CliSettings:
         """
         from raftpay.admin.discovery import reachable_addresses  # noqa: PLC0415 - as in `cluster`
 
-        return reachable_addresses(self.named_addresses(), cluster_id=self.cluster_id(), certificate=self.certificate())
+        named = self.named_addresses()
+        return self._bind(reachable_addresses(named, cluster_id=self.cluster_id(), certificate=self.certificate()))
+
+    def configured_addresses(self) -> list[str]:
+        """Return the addresses of --address or of the cluster file, for a client, without asking any node."""
+        return self._bind(list(self.named_addresses().values()))
+
+    def _bind(self, addresses: list[str]) -> list[str]:
+        from raftpay.client.connections.given_ledger import BoundAddresses  # noqa: PLC0415 - as in `cluster`
+
+        cluster_id = self.cluster_id()
+        if cluster_id is None:
+            return addresses
+        return BoundAddresses(addresses, cluster_id=cluster_id, path=self.config_path())
 
     def view(self, *, timeout_s: float) -> "ClusterSurvey":
         """Ask all nodes for their current status and member list. Raises ConfigError."""

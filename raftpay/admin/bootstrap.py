@@ -5,7 +5,7 @@ request is safe to repeat, because it does not change a cluster that is already 
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +14,7 @@ from msgspec import Struct
 from raftpay.admin.probe import ask_all, call, probe
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.protocol import BootstrapRequest, Founded, Operations
+from raftpay.protocol import BootstrapRequest, Founded, NodeStatus, Operations
 from raftpay.wire.rpc import decode_value
 
 # How long all nodes must have run before a bootstrap. A forgotten node that still has a ledger dials its peers at least
@@ -75,16 +75,33 @@ def _identify(config: ClusterConfig, addresses: Sequence[str], certificate: Path
     return found
 
 
+def _own_statuses(
+    config: ClusterConfig, addresses: Mapping[str, str], certificate: Path | None
+) -> dict[str, NodeStatus | None]:
+    """Return each node's status, or None if it does not answer or another cluster's node has its address."""
+    seen = ask_all(addresses, lambda address: probe(address, certificate=certificate))
+    foreign = {name: status for name, status in seen.items() if status and status.cluster_id != config.cluster_id}
+    own = seen | dict.fromkeys(foreign)
+    if foreign and not any(own.values()):
+        name = min(foreign)
+        raise ConfigError(
+            f"{addresses[name]}: the node there belongs to the cluster {foreign[name].cluster_id}, not to "
+            f"{config.cluster_id}. Nothing was bootstrapped: use the cluster.toml of the cluster that you mean, or "
+            "stop the one that has taken its ports"
+        )
+    return own
+
+
 def try_bootstrap(
     config: ClusterConfig, *, settled_s: float, through: Sequence[str] = (), certificate: Path | None = None
 ) -> Founded | Unanswered | str:
     """Make one attempt to bootstrap the cluster. If that is not possible yet, return the reason as a string.
 
-    Raises Rejected if the cluster must not be bootstrapped.
+    Raises Rejected if the cluster must not be bootstrapped, and ConfigError if only another cluster's nodes answer.
     """
     certificate = certificate or config.certificate
     addresses = {node.name: node.client for node in config.nodes.values()} | _identify(config, through, certificate)
-    seen = ask_all(addresses, lambda address: probe(address, certificate=certificate))
+    seen = _own_statuses(config, addresses, certificate)
     for status in seen.values():
         if status is not None and status.members_index > 0:
             return Founded(is_new=False, members=sorted({status.name, *(peer.name for peer in status.peers)}))

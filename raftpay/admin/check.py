@@ -6,7 +6,7 @@ every reachable node has reported the same index. On a busy cluster this takes a
 """
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -67,17 +67,23 @@ class ClusterCheck:
         return self.is_balanced and self.has_equal_digests
 
 
-def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificate: Path | None = None) -> ClusterCheck:
+def check_ledgers(
+    addresses: Mapping[str, str], *, deadline_s: float, certificate: Path | None = None, foreign: Collection[str] = ()
+) -> ClusterCheck:
     """Compare the ledgers of the nodes in `addresses`, which maps node names to client addresses.
 
     Nodes that do not answer are left out and reported. Raises NotCommitted if no node answers, or if the nodes do not
     report a common applied index before the deadline. It waits in the same way for a node that is being refilled.
+    `foreign` names the nodes at whose address another cluster answers.
     """
     deadline = time.monotonic() + deadline_s
     pause_count = 0
     nodes = {name: NodeCheck(name, address) for name, address in addresses.items()}
+    for name in nodes.keys() & foreign:
+        nodes[name].problem = "another cluster answers at its address"
+    own = {name: node for name, node in nodes.items() if name not in foreign}
     while True:
-        _look(nodes, min(ANSWER_TIMEOUT_S, deadline_s), certificate)
+        _look(own, min(ANSWER_TIMEOUT_S, deadline_s), certificate)
         reached = [node for node in nodes.values() if node.problem is None]
         if not reached:
             problems = "; ".join(f"{node.name} ({node.address}): {node.problem}" for node in nodes.values())

@@ -102,16 +102,21 @@ def survey_cluster(
     cluster_id: str | None = None,
     timeout_s: float = TIMEOUT_S,
     certificate: Path | None = None,
+    is_strict: bool = False,
 ) -> ClusterSurvey:
     """Query the given nodes and every member that they name, and return the status of all of them.
 
-    `addresses` maps node names to client addresses. If `cluster_id` is given, a node of another cluster is treated as
-    not answering.
+    `addresses` maps node names to client addresses. A node is treated as not answering if its cluster is not
+    `cluster_id`. So is a node with another ledger at an address that was not given, if `is_strict` or behind forwarded
+    ports. Otherwise that node is shown, because a member with the wrong data is a finding.
     """
     names = {address: name for name, address in addresses.items()}
     answers: dict[str, _Answer] = {}
     while unasked := {address: address for address in names if address not in answers}:
         found = ask_all(unasked, lambda address: _ask(address, cluster_id, timeout_s, certificate))
+        if answers and (is_strict or _is_forwarded(answers)):
+            given = [answers[address] for address in addresses.values()]
+            found = {address: _unless_foreign(answer, given) for address, answer in found.items()}
         answers |= found
         for member in (member for answer in found.values() for member in answer.members.members):
             if member.client:
@@ -134,7 +139,9 @@ def reachable_addresses(
     The node that has applied the most entries comes first, and nodes that do not answer come last. Raises ConfigError
     if only nodes of other clusters answer, or if two separately bootstrapped ledgers use the same cluster id.
     """
-    view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate)
+    view = survey_cluster(
+        addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate, is_strict=True
+    )
     foreign = [node for node in view.nodes if node.is_foreign]
     if foreign and all(node.status is None for node in view.nodes):
         raise ConfigError(
@@ -148,14 +155,18 @@ def reachable_addresses(
             f"there are {len(view.ledgers)} ledgers under this name, bootstrapped separately: {groups}. Nothing was "
             "sent: stop the nodes whose ledger is the wrong one, and keep their data"
         )
+    # A client trusts the addresses that it is given, so it must learn by itself those that nobody could check.
+    unchecked = {node.address for node in view.nodes if node.status is None}.difference(addresses.values())
     # Also leave out nodes whose bootstrap id differs from the leader's, because they have some other, old ledger.
-    return [
+    usable = [
         node.address
         for node in sorted(view.nodes, key=_progress, reverse=True)
         if node.is_member
         and not node.is_foreign
         and not (node.status is not None and leading and node.status.founding_id not in {0, *leading})
     ]
+    checked = [address for address in usable if address not in unchecked]
+    return checked or [node.address for node in view.nodes if node.status is not None]
 
 
 def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Path | None) -> _Answer:
@@ -170,6 +181,24 @@ def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Pa
         return _Answer(status, members or _NOBODY)
     except ProtocolError as error:
         return _Answer(None, problem=str(error))
+
+
+def _is_forwarded(answers: Mapping[str, _Answer]) -> bool:
+    """Return whether no node has answered at an address that is on its own member list."""
+    return not any(member.client == address for address, one in answers.items() for member in one.members.members)
+
+
+def _unless_foreign(answer: _Answer, given: Sequence[_Answer]) -> _Answer:
+    """Return the answer from an address that a node has named, unless its ledger is at none of the given addresses."""
+    if answer.status is None:
+        return answer
+    node = greeting_of(answer.status)
+    for own in filter(None, (one.status for one in given)):
+        is_same_ledger = not node.founding_id or own.founding_id in {node.founding_id, *filter(None, node.ancestors)}
+        if is_same_ledger and own.cluster_id == answer.status.cluster_id:
+            return answer
+    problem = f"the node there has another ledger, of a cluster named {answer.status.cluster_id}"
+    return _Answer(None, problem=problem, is_foreign=True)
 
 
 def _progress(node: SurveyedNode) -> int:

@@ -29,6 +29,7 @@ from raftpay.client.arguments import (
 from raftpay.client.connections.attempts import send_with_retries
 from raftpay.client.connections.batchers import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
 from raftpay.client.connections.connection import Connection, SilenceTimeouts
+from raftpay.client.connections.given_ledger import BoundAddresses
 from raftpay.client.connections.leader_probe import LeaderProbe
 from raftpay.client.connections.live_ledger import KnownLedger
 from raftpay.client.connections.pool import ConnectionPool
@@ -222,7 +223,7 @@ class ClientCore:
         self._read = read
         self._addresses: Final = check_addresses(addresses)
         self._router = Router(self._addresses, random.Random())
-        self.known: Final = KnownLedger(lineage)
+        self.known: Final = KnownLedger(lineage, addresses if isinstance(addresses, BoundAddresses) else None)
         self._deadline_s = check_deadline(deadline_s)
         self._silence_s_max = check_deadline(silence_s_max)
         if token and certificate is None:
@@ -256,6 +257,7 @@ class ClientCore:
 
         The cluster file is $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml. With TLS, the client logs in
         with the certificate or token file in $RAFTPAY_CERTIFICATE, or else with the cluster file's own certificate.
+        It skips any node whose cluster id is not that of the file.
 
         Only if there is no such file, the nodes are those of $RAFTPAY_ADDRESSES, separated by commas. The client then
         also takes its token from $RAFTPAY_TOKEN, for which $RAFTPAY_CERTIFICATE is the file of the nodes' CA.

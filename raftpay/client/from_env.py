@@ -1,12 +1,16 @@
 """Finds the arguments of `Client.from_env`: in the cluster file of the `raftpay` command, or else in variables."""
 
+import logging
 import os
 from pathlib import Path
 from typing import Any
 
+from raftpay.client.connections.given_ledger import BoundAddresses
 from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
 from raftpay.errors import ConfigError
 from raftpay.wire.tls import hidden_token
+
+logger = logging.getLogger("raftpay.client")
 
 
 def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:
@@ -21,14 +25,22 @@ def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:
     arguments = options | {"certificate": options.get("certificate") or path_in_variable("RAFTPAY_CERTIFICATE")}
     addresses = options.get("addresses") or os.environ.get("RAFTPAY_ADDRESSES", "").replace(",", " ").split()
     advice = "set RAFTPAY_CONFIG to a cluster file or RAFTPAY_ADDRESSES to the nodes' addresses"
+    if path := path_in_variable("RAFTPAY_CONFIG"):
+        return _with_cluster_file(arguments, path)
     try:
-        path = path_in_variable("RAFTPAY_CONFIG") or default_config_path(advice)
+        path = default_config_path(advice)
     except ConfigError:
         if not addresses:
             raise
-    else:
-        return _with_cluster_file(arguments, path)
-    return arguments | {"addresses": addresses, "token": options.get("token") or _token_in_variable()}
+        return arguments | {"addresses": addresses, "token": options.get("token") or _token_in_variable()}
+    arguments = _with_cluster_file(arguments, path)
+    if not set(addresses).issubset(arguments["addresses"]):
+        logger.warning(
+            "a cluster file overrides the given addresses: remove it to use them file=%s ignored=%s",
+            path.absolute(),
+            addresses,
+        )
+    return arguments
 
 
 def _with_cluster_file(arguments: dict[str, Any], path: Path) -> dict[str, Any]:
@@ -36,7 +48,8 @@ def _with_cluster_file(arguments: dict[str, Any], path: Path) -> dict[str, Any]:
 
     config = load(path)
     certificate = arguments["certificate"] or check_default_certificate(config.certificate)
-    return arguments | {"addresses": config.client_addresses, "certificate": certificate}
+    addresses = BoundAddresses(config.client_addresses, cluster_id=config.cluster_id, path=path)
+    return arguments | {"addresses": addresses, "certificate": certificate}
 
 
 def _token_in_variable() -> str:

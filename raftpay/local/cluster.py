@@ -550,10 +550,15 @@ class LocalCluster:
     def _bootstrap_if_new(self, timeout_s: float) -> None:
         if self._new_path.exists():
             complaint = "the nodes of the new cluster have not connected"
-            self.wait(
-                lambda: isinstance(try_bootstrap(self.config, settled_s=0.0), Founded) or None, timeout_s, complaint
-            )
+            self.wait(self._try_bootstrap, timeout_s, complaint)
             self._new_path.unlink(missing_ok=True)
+
+    def _try_bootstrap(self) -> Founded | None:
+        # If another cluster has the ports, our nodes are about to die, and `wait` reports why.
+        if not any(map(self.probe, self.names)):
+            return None
+        answer = try_bootstrap(self.config, settled_s=0.0)
+        return answer if isinstance(answer, Founded) else None
 
     def _spawn(self, node: ProcessHandle, guarded: int) -> None:
         assert self._lock_file is not None

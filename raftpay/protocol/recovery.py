@@ -116,6 +116,8 @@ class Welcome(EpochInfo, frozen=True):
     leader_address: str | None = None
     # True if this node leads, and is ready for requests.
     is_ready: bool = False
+    # The id in the node's cluster file. Releases before 0.9.0 name it only in their status.
+    cluster_id: str = ""
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ from raftpay.admin.node_rebuild import put_aside
 from raftpay.config import load
 from raftpay.errors import ConfigError
 from raftpay.ledger import AccountRecord, BalanceRecord, Page
+from raftpay.protocol import MemberInfo, MemberList
 from raftpay.server.node import Node
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -105,6 +106,13 @@ def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(in_
             assert refused.exit_code == ExitCode.USAGE
             assert "belongs to the cluster test, not to production. Nothing was sent" in refused.stderr
             assert "belongs to the cluster test, not to production" in seen.stdout
+            for command, code, message in [
+                ("found", ExitCode.USAGE, "not to production. Nothing was bootstrapped"),
+                ("check", ExitCode.NOT_COMMITTED, "another cluster answers"),
+                ("relay resume shop --deadline 1", ExitCode.NOT_COMMITTED, "other.toml is for production"),
+            ]:
+                done = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(other), *command.split()])
+                assert (done.exit_code, message in done.stderr) == (code, True), done.stderr
         finally:
             await cluster.close()
 
@@ -135,6 +143,28 @@ def test_where_two_ledgers_have_one_name_only_one_that_leads_alone_is_sent_anyth
         nodes[2].status = status("n3", founding_id=8, **leads)
         with pytest.raises(ConfigError, match=r"2 ledgers .*: n1; n3\. Nothing was sent"):
             reachable_addresses(addresses, cluster_id="test")
+
+
+class ForwardedNode(OneNode):
+    """Names members whose addresses mean something else on the caller's machine."""
+
+    def __init__(self, members: dict[str, str]) -> None:
+        super().__init__("n1", founding_id=7)
+        self._members = [
+            MemberInfo(name=name, peer="", client=address, is_voter=True, connected=True, match_index=1)
+            for name, address in members.items()
+        ]
+
+    def answer(self, method: str) -> Any:
+        return MemberList(1, None, self._members) if method == "members" else super().answer(method)
+
+
+def test_behind_a_forwarded_port_only_checked_addresses_of_the_given_ledger_are_used() -> None:
+    leads = {"is_ready": True, "has_quorum": True}
+    nearby = OneNode("n1", founding_id=8), OneNode("n2", founding_id=8, **leads), OneNode("n3", founding_id=7)
+    with listening(*nearby) as local, listening(ForwardedNode(local | {"n4": "127.0.0.1:1"})) as given:
+        assert reachable_addresses(given) == [given["n1"], local["n3"]]
+        assert survey_cluster(given).leader is None
 
 
 class LaggingNode(OneNode):

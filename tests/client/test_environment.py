@@ -86,3 +86,21 @@ def test_the_flag_of_an_account_in_a_transfer_gets_a_warning(raftpay_memory):
 def test_an_empty_credential_does_not_fall_back_to_the_operators(name):
     with pytest.raises(ConfigError, match=f"{name}: found an empty string"):
         arguments_from_env({name: ""})
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_logged"),
+    [
+        ({"RAFTPAY_ADDRESSES": "127.0.0.1:9"}, True),
+        ({"RAFTPAY_ADDRESSES": "127.0.0.1:2"}, False),
+        ({"RAFTPAY_ADDRESSES": "127.0.0.1:9", "RAFTPAY_CONFIG": "cluster.toml"}, False),
+        ({}, False),
+    ],
+)
+def test_a_file_that_was_merely_found_wins_and_says_so(tmp_path, monkeypatch, caplog, variables, is_logged):
+    (tmp_path / "cluster.toml").write_text(render_local(cluster_id="a", ports=[(1, 2)]))
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    assert arguments_from_env({})["addresses"] == ["127.0.0.1:2"]
+    assert (f"file={tmp_path / 'cluster.toml'} ignored=['127.0.0.1:9']" in caplog.text) == is_logged

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftpay.client import AsyncClient, OutcomeUnknown
 from raftpay.client.connections.live_ledger import NO_LINEAGE
-from raftpay.errors import BooksRestored
+from raftpay.errors import BooksRestored, NotCommitted
 from raftpay.ledger import Account, Transfer
 from raftpay.protocol import EpochInfo, Welcome
 from tests.client.clock import run_unhurried
@@ -219,6 +219,10 @@ def test_a_client_that_was_given_the_old_lineage_is_told_of_the_loss() -> None:
 def test_a_client_does_not_go_on_in_an_unrelated_ledger() -> None:
     async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
         new.epoch = replace(SUCCESSOR, ancestors=(7,))
+        with pytest.raises(NotCommitted, match="has another ledger"):
+            await client.create_transfer(PAYMENT, deadline_s=0.05)
+        await client._disconnect()
+        await old.stop()
 
         await check_is_told(new, client)
 

@@ -11,6 +11,7 @@ from raftpay.admin.bootstrap import bootstrap_cluster as found_cluster
 from raftpay.admin.first_tokens import grant_first_tokens, read_first_tokens
 from raftpay.admin.probe import TIMEOUT_S
 from raftpay.client import Client
+from raftpay.client.connections.given_ledger import BoundAddresses
 from raftpay.config import BackupConfig
 from raftpay.errors import ClientError, ConfigError, RaftpayError
 from raftpay_cli.command import CliCommand, pass_settings
@@ -43,7 +44,9 @@ def found(settings: CliSettings) -> int:
         _warn_of_earlier_ledgers(settings, config.backup)
     if tokens:
         try:
-            addresses = [*dict.fromkeys([*through, *config.client_addresses])]
+            addresses = BoundAddresses(
+                [*through, *config.client_addresses], cluster_id=config.cluster_id, path=config.path
+            )
             with Client(addresses, certificate=certificate, deadline_s=settings.deadline_s) as client:
                 grant_first_tokens(config, tokens, client)
         except ClientError:

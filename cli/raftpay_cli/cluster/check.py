@@ -151,7 +151,10 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     if not data:
         view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
         outcome = check_ledgers(
-            view.member_addresses, deadline_s=settings.deadline_s, certificate=settings.certificate()
+            view.member_addresses,
+            deadline_s=settings.deadline_s,
+            certificate=settings.certificate(),
+            foreign=[node.name for node in view.nodes if node.is_foreign],
         )
         use_units(partial(_units, settings, outcome))
         directories = view.data_directories(settings.data_directories()) if deep else {}
@@ -171,7 +174,8 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
 
 def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
     """Fetch the number of decimals of each custom currency. The read is local, so that it works without a leader."""
-    with Client([node.address for node in outcome.nodes], certificate=settings.certificate(), read="local") as client:
+    addresses = [node.address for node in outcome.nodes if node.problem is None]
+    with Client(addresses, certificate=settings.certificate(), read="local") as client:
         return client.units()
 
 

@@ -71,7 +71,7 @@ def _seconds(text: str) -> int:
 
 def _now_ns(settings: CliSettings) -> int:
     """Return the ledger's time, or this machine's if the cluster does not answer promptly."""
-    addresses = list(settings.named_addresses().values())
+    addresses = settings.configured_addresses()
     try:
         with Client(addresses, deadline_s=_CLOCK_WAIT_S, certificate=settings.certificate()) as client:
             return client.clock().time

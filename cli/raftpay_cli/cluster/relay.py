@@ -70,7 +70,7 @@ def relay() -> None:
 
 
 def _client(settings: CliSettings) -> AsyncClient:
-    addresses = list(settings.named_addresses().values())
+    addresses = settings.configured_addresses()
     return AsyncClient(addresses, deadline_s=settings.deadline_s, certificate=settings.certificate())
 
 

@@ -86,7 +86,7 @@ def serve(
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key go together: give both")
     tls = HttpsCertificate(tls_cert, tls_key) if tls_cert and tls_key else None
-    addresses = list(settings.named_addresses().values())
+    addresses = settings.configured_addresses()
     limits = Limits(deadline_s=settings.deadline_s, idle_s_max=idle_timeout, wait_s_max=wait_max)
     nodes_ca = server.nodes_ca_of(settings.certificate())
     options = GatewayOptions(addresses, nodes_ca, lineage, limits, prefix, proxies, has_access_log=access_log)

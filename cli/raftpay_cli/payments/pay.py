@@ -250,7 +250,7 @@ def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOpti
     """Add the cluster's currencies and time to the options, if it answers. --check then parses as a real run would."""
     found = None
     with suppress(ConfigError):
-        reach = replace(options, addresses=[*settings.named_addresses().values()], certificate=settings.certificate())
+        reach = replace(options, addresses=settings.configured_addresses(), certificate=settings.certificate())
         found = asyncio.run(try_units_and_clock(reach))
     units, clock = found or ({}, None)
     return replace(options.with_units(units), clock=clock)

@@ -186,6 +186,9 @@ async def _attempt(
         connection = await connections.connect(
             retry_state.address, has_choice=retry_state.has_choice, is_leader=is_leader
         )
+        if not retry_state.is_pinned and (why := chooser.foreign_reason(connection)):
+            await chooser.review_foreign(connection)
+            return retry_state.skip_node(why)
         if not retry_state.is_pinned and chooser.known.is_foreign_copy(connection.epoch):
             if not await chooser.try_adopt_copy(connection):
                 return retry_state.skip_node(COPY_SKIP_REASON)

@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 
 from raftpay.errors import ProtocolError
 from raftpay.futures import resolve
-from raftpay.protocol import Greeting, Operation, Operations, Reply, RequestType, Token, Welcome
+from raftpay.protocol import Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
 from raftpay.wire.lent_socket import LentSocket
 from raftpay.wire.rpc import (
     MESSAGE_ID_MAX,
@@ -119,6 +119,8 @@ class Connection(asyncio.Protocol):
         self.is_lent = False
         # The node's latest handshake reply, which says which ledger it serves.
         self.epoch = Welcome(is_open=False)
+        # The id in the node's cluster file, once `identify` has learned it.
+        self.cluster_id: str | None = None
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(
@@ -244,6 +246,12 @@ class Connection(asyncio.Protocol):
         """Tell the node which ledger the client knows, and return which ledger the node serves."""
         self.epoch = await self._begin(Operations.greet, greeting)
         return self.epoch
+
+    async def identify(self) -> str:
+        """Return the node's cluster id. Call this after `greet`."""
+        if self.cluster_id is None:
+            self.cluster_id = self.epoch.cluster_id or (await self._begin(Operations.status, Request())).cluster_id
+        return self.cluster_id
 
     async def _begin(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
         """Send a login or handshake request, and return its reply. Any failure closes the connection."""

@@ -141,11 +141,11 @@ class LeaderProbe:
         inquiry.pause_count += 1
 
     async def _greet(self, address: str, silent: Connection) -> Welcome | None:
-        """Return whom the node at this address follows, or None if it does not answer or is the silent node itself."""
+        """Return whom the node at this address follows, or None if it is down, foreign or the silent node itself."""
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 connection = await self._connections.connect(address)
-                if connection.peer == silent.peer:
+                if connection.peer == silent.peer or self._chooser.foreign_reason(connection) is not None:
                     return None
                 if connection.epoch.leader_address is None:
                     # An older release names the leader only in its status.

@@ -1,4 +1,7 @@
-"""Sends the handshakes by which a client finds its ledger, and acts on them by the rules of live_ledger.py."""
+"""Sends the handshakes by which a client finds its ledger, and acts on them.
+
+The rules are in given_ledger.py and live_ledger.py.
+"""
 
 import asyncio
 import contextlib
@@ -56,6 +59,51 @@ class LedgerChooser:
         self._search: list[asyncio.Future[Any]] = []
         self._search_end_s = float("-inf")
 
+    def foreign_reason(self, connection: Connection) -> str | None:
+        """Return why this node is not one of the ledger that the client was given, or None if it is."""
+        if self._is_accepted(connection):
+            return None
+        if (reason := self._wrong_id_reason(connection)) is not None:
+            return reason
+        is_given = connection.address in self.given
+        return self.known.clusters.given_ledger.foreign_reason(connection.epoch, is_given=is_given)
+
+    def _is_accepted(self, connection: Connection) -> bool:
+        return connection.epoch.founding_id in self.known.clusters.given_ledger.accepted_ids
+
+    def _wrong_id_reason(self, connection: Connection) -> str | None:
+        bound = self.known.bound
+        if bound is None or connection.cluster_id == bound.cluster_id:
+            return None
+        return (
+            f"the node there belongs to the cluster {connection.cluster_id}, but {bound.path} is for "
+            f"{bound.cluster_id}. Use the file of the cluster that you mean, or stop the one that has taken its ports"
+        )
+
+    async def review_foreign(self, foreign: Connection) -> None:
+        """Renew the evidence against a foreign node, so that the next attempt uses the node if that was outdated."""
+        if self._wrong_id_reason(foreign) is not None:
+            return
+        if foreign.address not in self.given:
+            # The node that has named this address may still have been empty at its last handshake.
+            for connection in list(self._open.values()):
+                if connection.address in self.given and connection.is_idle and not self._is_accepted(connection):
+                    self.ping(connection)
+        elif not await self._try_reach_own_ledger():
+            self.known.clusters.given_ledger.allow_new_ledger()
+
+    async def _try_reach_own_ledger(self) -> bool:
+        """Return whether any node of the client's ledger answers."""
+
+        def is_reached() -> bool:
+            return any(node.founding_id for node in self._greetings())
+
+        if not is_reached():
+            awaited = {self._greet_again(address) for address in self._addresses()}
+            while awaited and not is_reached():
+                _, awaited = await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        return is_reached()
+
     async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
         """Return why a request should go to another cluster instead of this node, or "" if this node is fine.
 
@@ -69,7 +117,7 @@ class LedgerChooser:
         await asyncio.wait([self._greet_again(connection.address)])
         if not clusters.is_live(connection.epoch):
             await self._search_live()
-        why = clusters.skip_reason(connection.epoch, self._greetings())
+        why = self.foreign_reason(connection) or clusters.skip_reason(connection.epoch, self._greetings())
         if not why and self.known.lineage is None:
             why = undecided_reason(connection.epoch, self._greetings())
         if not why:
@@ -88,7 +136,7 @@ class LedgerChooser:
         return list(dict.fromkeys([*self.given, *self.known.clusters.members]))
 
     def _greetings(self) -> list[Welcome]:
-        return [connection.epoch for connection in self._open.values() if connection.is_open]
+        return [one.epoch for one in self._open.values() if one.is_open and self.foreign_reason(one) is None]
 
     async def _search_live(self) -> None:
         """Send a handshake to all known nodes, and wait until one reports the live ledger or the search times out.
@@ -179,6 +227,8 @@ class LedgerChooser:
         """Tell the node which ledger the client uses, in a handshake. Even a standby is told: it may take over."""
         announced = self.known.lineage
         epoch = await connection.greet(self.known.greeting)
+        if self.known.bound is not None and not self._is_accepted(connection):
+            self.known.bound.follow_file(await connection.identify())
         self._meet(connection)
         if announced == self.known.lineage and not self.is_suspect(epoch):
             self._learn_lineage(connection)
@@ -190,7 +240,7 @@ class LedgerChooser:
 
     def _learn_lineage(self, connection: Connection) -> None:
         # A node that knows of a successor takes no payment, although its epoch stays open until its last entry.
-        if connection.epoch.standing == LedgerState.CLOSED.value:
+        if connection.epoch.standing == LedgerState.CLOSED.value or self.foreign_reason(connection) is not None:
             return
         before = self.known.lineage
         self.known.meet(connection.epoch)
@@ -245,6 +295,10 @@ class LedgerChooser:
         return True
 
     def _meet(self, connection: Connection) -> None:
+        if self.foreign_reason(connection) is not None:
+            return
+        is_given = connection.address in self.given
+        self.known.clusters.given_ledger.accept(connection.address, connection.epoch, is_given=is_given)
         self.known.roles = frozenset(connection.epoch.roles)
         # A user who gives a single address wants exactly that node or proxy, so do not track other members.
         if len(self.given) > 1 and connection.epoch.founding_id:

@@ -1,7 +1,7 @@
 """Decides which cluster has the live ledger, when a client's addresses lead to several (a primary and a standby, say).
 
 The gateway, the relay and the commands all use these rules. The rules rely only on the nodes' handshake replies (see
-server/lifecycle.py), which ledger_choice.py collects.
+server/lifecycle.py), which ledger_choice.py collects. Foreign clusters are left out beforehand (given_ledger.py).
 1. A cluster counts as permanently replaced once a ledger restored from it has been opened, even if it never finds out.
 2. Of the other clusters, the one with the best `LedgerState` is used. A test copy never replaces or outranks a cluster.
 3. A node's member list is trusted only if it contains the address at which the node was reached. Otherwise the node may
@@ -21,6 +21,7 @@ from typing import Final
 
 from msgspec.structs import asdict
 
+from raftpay.client.connections.given_ledger import BoundAddresses, GivenLedger
 from raftpay.protocol import EpochInfo, Greeting, NodeStatus, Welcome
 from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState, state_of
 
@@ -71,6 +72,7 @@ class KnownClusters:
     """What the nodes' handshakes have revealed about the clusters. Clients with the same addresses may share one."""
 
     def __init__(self) -> None:
+        self.given_ledger: Final = GivenLedger()
         # The client addresses of the current members of all clusters.
         self.members: list[str] = []
         # The addresses that used to belong to a member, but no longer do.
@@ -144,8 +146,9 @@ COPY_SKIP_REASON: Final = (
 class KnownLedger:
     """Records which ledger a client works with. It lasts for the client's whole life, even in a forked child."""
 
-    def __init__(self, lineage: int | None = None) -> None:
+    def __init__(self, lineage: int | None = None, bound: BoundAddresses | None = None) -> None:
         """Pass `lineage` if an earlier run of the program knew it. The lineage may also be that of a test copy."""
+        self.bound: Final = bound
         # `lineage` identifies the client's ledger. It is None until the client meets an open ledger, because only that
         # can acknowledge payments. `copy` is the lineage of the one test copy that the client may use, if any.
         self.lineage = self.copy = lineage

@@ -69,6 +69,8 @@ class ConnectionPool:
         connection = self._open.get(address)
         if connection is None or not connection.is_open or self.known.lineage is None:
             return None
+        if self.chooser.foreign_reason(connection) is not None:
+            return None
         return None if connection.epoch.is_copy and self.known.is_foreign_copy(connection.epoch) else connection
 
     async def connect(self, address: str, *, has_choice: bool = False, is_leader: bool = False) -> Connection:

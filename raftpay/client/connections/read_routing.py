@@ -162,6 +162,8 @@ class FollowerReads:
         """Return whether the follower keeps up, by checking that it answers an empty linearizable lookup in time."""
         try:
             connection = await self._connections.connect(address)
+            if self._connections.chooser.foreign_reason(connection) is not None:
+                return False
             async with asyncio.timeout(LAG_S_MAX):
                 reply = await connection.ask(Operations.lookup_accounts.name, LookupRequest([]))
         except OSError:

@@ -81,6 +81,7 @@ class StatusReporter:
                 methods=ANNOUNCED_METHODS,
                 leader_address=(self._raft.leader and self.client_address(self._raft.leader)) or "",
                 is_ready=self._raft.is_ready,
+                cluster_id=self._config.cluster_id,
             )
         )
 

@@ -1,0 +1,94 @@
+"""Tells the nodes of the ledger that a client was given from those of a foreign cluster.
+
+An address can lead anywhere. Behind a forwarded port, a follower names its leader as 127.0.0.1:7201, where a local
+cluster may listen. And the port of a stopped node may be taken by another cluster. So every handshake is checked:
+1. If the addresses are from a cluster file, a node must have that file's cluster id. Restores and standbys keep the id.
+2. At an address that the user did not give, a node must belong to a cluster that was met at a given address, or to one
+   that was restored from it.
+3. Once the client has met a live ledger, a node at a given address must share an ancestor with it. That ends when no
+   node of that ledger answers any more, because a development cluster may have been made anew on the same ports.
+
+Nodes before release 0.4.0 name no bootstrap id in their handshake, so only rule 1 applies to them and to their hints.
+live_ledger.py chooses among the clusters that pass.
+"""
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from raftpay.errors import ConfigError
+from raftpay.protocol import Welcome
+from raftpay.protocol.ledger_state import LedgerState, state_of
+
+
+class BoundAddresses(list[str]):
+    """Addresses at which a client accepts only the cluster of the file at `path`."""
+
+    def __init__(self, addresses: Iterable[str], *, cluster_id: str, path: Path) -> None:
+        super().__init__(addresses)
+        self.cluster_id = cluster_id
+        self.path = path.absolute()
+
+    def follow_file(self, found_id: str) -> None:
+        """Accept the id that a node has named if the file has it by now, as after a new `raftpay up`."""
+        if found_id == self.cluster_id:
+            return
+        from raftpay.config import load  # noqa: PLC0415 - most programs need no TOML reader
+
+        with contextlib.suppress(ConfigError):
+            if found_id == load(self.path).cluster_id:
+                self.cluster_id = found_id
+
+
+class GivenLedger:
+    """Remembers which clusters the given addresses have led to, for rules 2 and 3."""
+
+    def __init__(self) -> None:
+        # The bootstrap ids of the clusters that have passed.
+        self.accepted_ids: set[int] = set()
+        # The bootstrap ids of the first live ledger and of its ancestors.
+        self._line: set[int] = set()
+        # The given addresses whose nodes are too old to name a bootstrap id.
+        self._unidentified: set[str] = set()
+
+    def foreign_reason(self, node: Welcome, *, is_given: bool) -> str | None:
+        """Return why this node must get no request, or None if it may."""
+        if node.founding_id in self.accepted_ids or not self.accepted_ids.isdisjoint(node.ancestors):
+            return None
+        if not node.standing or self._unidentified:
+            return None
+        if not is_given:
+            return "another node has named this address, but the node there does not have the ledger that was given"
+        if self._is_unrelated(node):
+            return (
+                "it has another ledger than the one that this client began with, whose nodes still answer. Stop the "
+                "wrong cluster, or give only the addresses of the right one"
+            )
+        return None
+
+    def _is_unrelated(self, node: Welcome) -> bool:
+        """Return whether the node's ledger is known to share no ancestor with the first live ledger."""
+        line = _line_of(node)
+        # An empty node has the id 0, and so has an ancestor that an early release did not record.
+        return bool(self._line) and 0 not in line | self._line and line.isdisjoint(self._line)
+
+    def accept(self, address: str, node: Welcome, *, is_given: bool) -> None:
+        """Record the handshake of a node that is not foreign."""
+        if is_given and not node.standing:
+            self._unidentified.add(address)
+        else:
+            self._unidentified.discard(address)
+        if not node.founding_id:
+            return
+        if not self._line and node.is_open and not node.is_copy and state_of(node) is LedgerState.LIVE:
+            self._line = _line_of(node)
+            self.accepted_ids.clear()
+        self.accepted_ids.add(node.founding_id)
+
+    def allow_new_ledger(self) -> None:
+        """Let the next live ledger at a given address take the place of the first one."""
+        self._line = set()
+
+
+def _line_of(node: Welcome) -> set[int]:
+    return {node.founding_id, *node.ancestors}
