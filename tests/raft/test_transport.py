@@ -305,6 +305,32 @@ def test_peers_that_are_no_longer_wanted_are_hung_up_on_and_others_dialled() -> 
     with_peers(test)
 
 
+def test_a_peer_that_calls_while_a_node_reconnects_is_not_called_a_stranger(monkeypatch, caplog) -> None:
+    async def test(peers: list[Peer]) -> None:
+        node = peers[0].transport
+        on_message = node._on_message
+
+        def reconnect_first(connection, message):
+            asyncio.get_running_loop().call_soon(node.set_peers, node._peers)
+            node.set_peers({})
+            on_message(connection, message)
+
+        monkeypatch.setattr(node, "_on_message", reconnect_first)
+        for is_reconnecting in (True, False):
+            reader, writer = await dial(peers[0])
+            writer.write(encode_frame(encode(hello_from("n2", "n1"))))
+            if is_reconnecting:
+                assert await reader.read() == b""
+                monkeypatch.undo()
+            else:
+                assert await receive(reader) == HelloReply("")
+            writer.close()
+            await writer.wait_closed()
+
+    with_peers(test, started=1)
+    assert "never added" not in caplog.text
+
+
 def test_a_port_in_use_is_named_with_what_to_do() -> None:
     async def run() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -397,6 +397,9 @@ class PeerTransport:
         self._peers: dict[str, str] = {}
         # The addresses of peers that called us but are only in a newer configuration than ours. We dial them to reply.
         self._unlisted: dict[str, str] = {}
+        # The peers that `set_peers` has dropped in this turn of the loop. A node that reconnects names them again in
+        # the next, so they are hung up on, and not told that they are no members.
+        self._just_dropped: set[str] = set()
         self._leaving: set[asyncio.Task[None]] = set()
         # The newest incoming connection from each peer.
         self._incoming: dict[str, _Connection] = {}
@@ -420,6 +423,9 @@ class PeerTransport:
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
         """Set the peers to dial, as a map from name to address. Connections to all other nodes are closed."""
+        if dropped := self._diallers.keys() - peers.keys():
+            self._just_dropped |= dropped
+            asyncio.get_running_loop().call_soon(self._just_dropped.clear)
         self._peers = dict(peers)
         self._unlisted.clear()
         if self._server is not None:
@@ -520,7 +526,7 @@ class PeerTransport:
             return
         if not isinstance(message, Hello):
             raise ProtocolError(f"expected a hello, found {type(message).__name__}")
-        if message.sender in self._cut_from:
+        if message.sender in self._cut_from or message.sender in self._just_dropped:
             connection.close()
             return
         reason = (
