@@ -11,6 +11,7 @@ import copy
 import difflib
 import math
 import re
+import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -19,6 +20,7 @@ import click
 
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
 from raftpay_cli.short_help import ShortHelpCommand, common_options, page
+from raftpay_cli.wrapping import wrapped_for
 
 # For each command, the options that name its target. Giving one twice with different values is an error.
 SUBJECT_OPTIONS: Final = {
@@ -49,7 +51,7 @@ def check_repeats(context: click.Context, words: list[str]) -> None:
 
 
 def warn(message: str) -> None:
-    click.echo(f"Warning: {message}", err=True)
+    click.echo(wrapped_for(sys.stderr, f"Warning: {message}"), err=True)
 
 
 def _all_values(context: click.Context, options: list[click.Option], words: list[str]) -> dict[str, list[object]]:

@@ -24,6 +24,7 @@ from rich.text import Text
 from raftpay.payments import csv_writer
 from raftpay.times import utc_text
 from raftpay_cli.streams import printable
+from raftpay_cli.wrapping import wrapped_for
 
 WIDTH_WITHOUT_TERMINAL: Final = 500
 # A table column that is allowed to wrap is never made narrower than this many characters.
@@ -47,6 +48,7 @@ STYLES: Final = {
 }
 
 
+_SENTENCE_END: Final = re.compile(r"\S\.$")
 _NUMBER: Final = re.compile(r"[-+]?[0-9][0-9.,]*")
 # Matches the characters that may need escaping in a JSON document: all but printable ASCII and newlines. Newlines are
 # exempt because those inside strings are already escaped, and the rest are indentation.
@@ -94,8 +96,9 @@ def console(*, is_error: bool = False, width_min: int = 0) -> Console:
 
 def say(message: str) -> None:
     """Print a progress message on stderr."""
-    # Let the terminal wrap long lines, so that they can be copied in one piece.
-    console(is_error=True).print(_safe(Text(message)), soft_wrap=True)
+    # Break only sentences. Another line may end with a command, which must be copied in one piece.
+    lines = [wrapped_for(sys.stderr, line) if _SENTENCE_END.search(line) else line for line in message.split("\n")]
+    console(is_error=True).print(_safe(Text("\n".join(lines))), soft_wrap=True)
 
 
 def is_confirmed(question: str) -> bool:

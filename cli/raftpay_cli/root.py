@@ -10,6 +10,7 @@ import errno
 import gc
 import importlib
 import importlib.util
+import io
 import os
 import re
 import signal
@@ -28,6 +29,7 @@ from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.short_help import NoCommandError, page
 from raftpay_cli.streams import error_text, printable, secure, write_error_of
+from raftpay_cli.wrapping import wrapped_for
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -162,7 +164,9 @@ def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
             if logs_json:
                 report(error.format_message())
             else:
-                error.show()
+                shown = io.StringIO()
+                error.show(shown)
+                click.echo(wrapped_for(sys.stderr, shown.getvalue()), err=True, nl=False)
             return ExitCode.USAGE
         case RaftpayError():
             report(str(error))
@@ -190,7 +194,8 @@ def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
 def print_error(message: str, *, label: str = "Error:") -> None:
     """Print a message on stderr, after a label that is red on a terminal."""
     shown = click.style(label, fg="red", bold=True) if _is_colourful() else label
-    click.echo(f"{shown} " + printable(message, kept="\n"), err=True)
+    text = wrapped_for(sys.stderr, printable(f"{label} {message}", kept="\n"))
+    click.echo(shown + text.removeprefix(label), err=True)
 
 
 def _log_error(message: str, *, label: str = "Error:") -> None:

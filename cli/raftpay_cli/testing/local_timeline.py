@@ -23,6 +23,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import console, emit, json_text, key_value_table, say, styled_word, table
 from raftpay_cli.settings import CONFIG_NAME, CliSettings
 from raftpay_cli.streams import printable, write_error_of
+from raftpay_cli.wrapping import wrapped_for
 
 if TYPE_CHECKING:
     from raftpay_lab.drills.report import DrillReport
@@ -44,10 +45,13 @@ _HEADS: Final = _ROW.format("time (UTC)", *EVENT_HEADS)
 def _print_event(event: ClusterEvent, *, is_error: bool = False) -> None:
     if event.kind == "line":
         line = f"{event.node}  {event.text}"
+        indent = len(line) - len(event.text)
     else:
         whole_s, ms = divmod(round(event.time_s * 1000), 1000)
         line = _ROW.format(f"{time.strftime('%H:%M:%S', time.gmtime(whole_s))}.{ms:03}", *event_cells(event))
-    console(is_error=is_error).print(Text(printable(line), style=_STYLES.get(event.kind, "")), soft_wrap=True)
+        indent = _HEADS.index(EVENT_HEADS[-1])
+    text = wrapped_for(sys.stderr if is_error else sys.stdout, printable(line), indent=indent)
+    console(is_error=is_error).print(Text(text, style=_STYLES.get(event.kind, "")), soft_wrap=True)
 
 
 @click.command(cls=CliCommand)
