@@ -14,6 +14,7 @@ from typing import Final
 from raftpay.admin.probe import ask, ask_all, probe
 from raftpay.backoff import backoff_s
 from raftpay.errors import NotCommitted, ProtocolError
+from raftpay.health.setup_notes import journal_notes
 from raftpay.ledger.records import CurrencyTotals
 from raftpay.protocol import DigestAt, NodeStatus, Operations, ReadRequest, StateDigest, TrialBalance
 
@@ -34,6 +35,8 @@ class NodeCheck:
     problem: str | None = None
     # True if the node is still fetching history, which the digest says nothing about.
     lacks_history: bool = False
+    # Why the node's ledger is behind its own journal, if it is.
+    notes: list[str] = field(default_factory=list)
 
     @property
     def unbalanced(self) -> list[CurrencyTotals]:
@@ -98,9 +101,11 @@ def check_ledgers(
             raise NotCommitted(f"{name} is still fetching history: wait for `raftpay node ready --name {name}`")
         if time.monotonic() >= deadline:
             seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
+            why = "a node lags far behind, or the cluster is too busy; try again, or use a longer --deadline"
+            if notes := [note for node in reached for note in node.notes]:
+                why = " ".join([*notes, "`raftpay status` says what to do"])
             raise NotCommitted(
-                f"the nodes were not seen at one applied index within {deadline_s:g} s (last: {seen}): "
-                "a node lags far behind, or the cluster is too busy; try again, or use a longer --deadline"
+                f"the nodes were not seen at one applied index within {deadline_s:g} s (last: {seen}): {why}"
             )
         time.sleep(backoff_s(pause_count, _PAUSE_MIN_S, _PAUSE_MAX_S))
         pause_count += 1
@@ -126,4 +131,5 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
         if not isinstance(seen, str):
             digest, node.totals, status = seen
             node.lacks_history = node.lacks_history if status is None else status.history is not None
+            node.notes = [] if status is None else journal_notes([status])
             node.digests[digest.index] = digest.digest

@@ -11,7 +11,14 @@ from raftpay.health.conditions import CONDITIONS, STOPPED
 from raftpay.health.findings import Cause, Diagnosis, Finding
 from raftpay.health.model import WINDOW_S, DecisionTree, default_model
 from raftpay.health.observations import ClusterMoment, ObservedNode
-from raftpay.health.setup_notes import catch_up_notes, leader_notes, margin_notes, quota_notes, zone_notes
+from raftpay.health.setup_notes import (
+    catch_up_notes,
+    journal_notes,
+    leader_notes,
+    margin_notes,
+    quota_notes,
+    zone_notes,
+)
 
 _RULES: Final = (
     availability_rules.find_unreachable,
@@ -148,7 +155,7 @@ def _margin_notes(moment: ClusterMoment) -> list[str]:
 
 
 def _notes(moment: ClusterMoment) -> list[str]:
-    notes = catch_up_notes(moment.statuses)
+    notes = journal_notes(moment.statuses) + catch_up_notes(moment.statuses)
     for node in moment.nodes:
         status = moment.status(node)
         if status is not None and not node.machine and not node.samples:

@@ -9,6 +9,16 @@ def catch_up_notes(statuses: Sequence[NodeStatus]) -> list[str]:
     return [f"{status.name} {status.catch_up.progress}." for status in statuses if status.catch_up is not None]
 
 
+def journal_notes(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Explain why a node shows too few transfers. After a start, only a leader can tell it what is committed."""
+    return [
+        f"{status.name} has yet to apply its journal, which goes up to entry {status.last_index:,}, and waits for a "
+        f"leader to confirm it. Until then its counts and balances are those of entry {status.applied_index:,}."
+        for status in statuses
+        if status.leader is None and status.members_index and status.last_index > status.applied_index
+    ]
+
+
 def margin_notes(voters: Collection[str], statuses: Sequence[NodeStatus]) -> list[str]:
     """Return a note if the voters that can store a payment are a bare majority. A lone node is reported elsewhere."""
     if not any(status.leads for status in statuses):

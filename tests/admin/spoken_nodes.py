@@ -34,6 +34,8 @@ class SpokenNode(socketserver.ThreadingTCPServer):
         }
 
     def answer(self, method: str) -> dict[str, Any]:
+        if method == "status":
+            return dict(msgspec.to_builtins(self.status))
         if method == "trial_balance":
             return {"index": self.digests[0][0], "totals": [self.totals]}
         assert method == "state_digest"
@@ -79,5 +81,5 @@ class OneNode(SpokenNode):
 
     def answer(self, method: str) -> dict[str, Any]:
         if method == "status":
-            return dict(msgspec.to_builtins(self.status))
+            return super().answer(method)
         return {"index": 0, "leader": None, "members": []}

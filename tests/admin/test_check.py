@@ -11,6 +11,7 @@ from raftpay.errors import NotCommitted
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.admin.spoken_nodes import SpokenNode, listening
+from tests.cli.cluster.statuses import status
 
 NOWHERE = "127.0.0.1:1"
 
@@ -126,3 +127,11 @@ def test_the_command_ends_with_1_on_any_difference(second: str, debits: int, sai
     value = json.loads(as_json.stdout)
     assert value["is_good"] is False
     assert value[failing] is False
+
+
+@pytest.mark.parametrize(("leader", "why"), [(None, "n2 has yet to apply its journal"), ("n1", "a node lags")])
+def test_a_node_that_has_restarted_without_a_leader_is_not_said_to_lag(leader, why) -> None:
+    restarted = SpokenNode([(1, "bb")])
+    restarted.status = status("n2", applied_index=1, leader=leader)
+    with listening(SpokenNode([(9, "aa")]), restarted) as addresses, pytest.raises(NotCommitted, match=why):
+        check_ledgers(addresses, deadline_s=0.4)

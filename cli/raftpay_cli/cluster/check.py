@@ -223,10 +223,13 @@ def _node_json(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:
         "digest": outcome.digests[node.name],
         "totals_index": node.totals.index,
         "totals": totals,
+        "notes": node.notes,
     }
 
 
 def _tables(outcome: ClusterCheck) -> Iterator[Table | Text | str]:
+    for node in outcome.nodes:
+        yield from (Text(note, style="yellow") for note in node.notes)
     yield "Trial balance, as each node sums its own accounts"
     yield (
         _totals_table(outcome)

@@ -23,7 +23,14 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Finding
 from raftpay.health.observations import ObservedNode
-from raftpay.health.setup_notes import catch_up_notes, leader_notes, margin_notes, quota_notes, zone_notes
+from raftpay.health.setup_notes import (
+    catch_up_notes,
+    journal_notes,
+    leader_notes,
+    margin_notes,
+    quota_notes,
+    zone_notes,
+)
 from raftpay_cli.cluster.local_advice import with_local_advice
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -110,7 +117,9 @@ def _setup_notes(view: ClusterSurvey) -> list[str]:
     voters = {member.name: member.zone for member in members if member.is_voter}
     statuses = [node.status for node in view.nodes if node.is_member and node.status is not None]
     down = [node.name for node in view.nodes if node.is_down]
-    notes = catch_up_notes(statuses) + margin_notes(voters, statuses) + zone_notes(voters, down)
+    notes = (
+        journal_notes(statuses) + catch_up_notes(statuses) + margin_notes(voters, statuses) + zone_notes(voters, down)
+    )
     return notes + leader_notes(voters, view.leader) + quota_notes(statuses)
 
 

@@ -35,7 +35,9 @@ function verdict() {
   const time = `As of ${clock(seen.at / 1000)}.`;
   if (cluster.id === null) return ["bad", "The cluster does not answer: the gateway reaches none of its nodes.", time];
   if (state.isUnbalanced) return ["loss", "The ledger does not balance.", `Stop payments, and run raftpay check. ${time}`];
-  if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${time}`];
+  const isUnapplied = cluster.leader === null && cluster.nodes.some((node) => node.last_index > node.applied_index);
+  const journal = isUnapplied ? "A node has yet to apply its journal, so the counts may be too low until there is a leader. " : "";
+  if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${journal}${time}`];
   const loss = diagnosis.findings.find((one) => one.condition === "loss_open");
   if (loss) return ["loss", diagnosis.summary, `${loss.effect} ${time}`];
   const critical = diagnosis.findings.find((one) => one.is_critical);
