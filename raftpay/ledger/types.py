@@ -166,7 +166,7 @@ class Account(Struct, metaclass=_AccountMeta, frozen=True, array_like=True, gc=F
 
     id: 1-64 printable ASCII characters without spaces. Any `Id` is a string, or a UUID that stands for its text.
     currency: 1-12 characters from A-Z, 0-9, period, underscore and hyphen.
-    code: a category of your choice, from 0 to 65535.
+    code: a category of your choice, from 0 to 65535. It is not a balance: every account opens with 0.
     flags: a combination of AccountFlag bits.
     reference: free text of up to 140 characters.
     overdraft_limit: how far below zero a DEBITS_MUST_NOT_EXCEED_CREDITS account may go, in minor units. Without that

@@ -10,6 +10,7 @@ import datetime
 import fcntl
 import os
 import select
+import shlex
 import shutil
 import signal
 import subprocess
@@ -542,9 +543,9 @@ class LocalCluster:
         gone = [node for node in self.config.nodes.values() if not (node.data / IDENTITY_NAME).exists()]
         if not self._new_path.exists() and len(gone) > len(self.names) // 2:
             raise LocalClusterError(
-                f"{', '.join(str(node.data) for node in gone)}: no data there, although the cluster of "
-                f"{self.config_path} has been bootstrapped. Put the directories back, or mount them. To start a new "
-                "ledger, choose another directory, or run `raftpay up --found`"
+                f"{', '.join(str(node.data) for node in gone)}: no data there. If this cluster has run before, put "
+                "the directories back, or mount them. To start it with a new, empty ledger, run "
+                f"`raftpay up --found --config {shlex.quote(str(self.config_path))}`"
             )
 
     def _bootstrap_if_new(self, timeout_s: float) -> None:

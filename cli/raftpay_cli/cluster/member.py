@@ -13,10 +13,11 @@ from rich.text import Text
 
 from raftpay.admin.check import ANSWER_TIMEOUT_S
 from raftpay.client import MemberInfo, MemberList
+from raftpay.config import NodeConfig
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.health.setup_notes import margin_notes
 from raftpay.ledger.types import SETTINGS_VERSION
-from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, say, styled_word, table
@@ -45,23 +46,38 @@ def list_members(settings: CliSettings) -> int:
 
 @member.command()
 @click.argument("name")
-@click.option("--peer", required=True, metavar="HOST:PORT", help="Where the other nodes reach it.")
-@click.option("--client", "client_address", required=True, metavar="HOST:PORT", help="Where clients reach it.")
+@click.option("--peer", metavar="HOST:PORT", help="Where the other nodes reach it.  [default: from the file]")
+@click.option(
+    "--client", "client_address", metavar="HOST:PORT", help="Where clients reach it.  [default: from the file]"
+)
 @click.option("--spare", is_flag=True, help="It votes only in place of a voter that is gone.")
 @click.option("--zone", default="", metavar="ZONE", help="Where it stands, for nodes whose file lacks its section.")
 @pass_settings
-def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spare: bool, zone: str) -> int:
+def add(
+    settings: CliSettings, *, name: str, peer: str | None, client_address: str | None, spare: bool, zone: str
+) -> int:
     """Add the node NAME. It receives the log, and votes once it has caught up.
 
-    Start the node before or after this command, with `joins = true` in its section of the cluster.toml. If that section
-    of your own file has `spare = true` or a zone, they count as --spare and --zone.
+    Start the node before or after this command, with `joins = true` in its section of the cluster.toml. That section
+    of your own file gives the defaults of all four options. An option that contradicts it wins, with a warning.
 
     \b
-    raftpay member add n4 --peer 127.0.0.1:7104 --client 127.0.0.1:7204
+    raftpay member add n4
     raftpay node run --config cluster.toml --name n4
     """
     in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
-    spare = spare or (in_file is not None and in_file.spare)
+    if in_file is not None:
+        peer = in_file.peer if peer is None else peer
+        client_address = in_file.client if client_address is None else client_address
+        spare = spare or in_file.spare
+        _warn_of_contradictions(in_file, peer=peer, client=client_address, zone=zone)
+    if peer is None or client_address is None:
+        if settings.given_addresses:
+            raise click.UsageError("with --address no cluster file is read: give both --peer and --client")
+        raise click.UsageError(
+            f"{settings.config_path()} has no section [nodes.{name}]. Add one with `peer`, `client`, `data` and "
+            "`joins = true`, or give both --peer and --client"
+        )
     with open_client(settings) as client:
         # Pass on the zone from our file, because the other hosts' files may not list this node. Skip that if the
         # cluster is too old to record zones.
@@ -73,6 +89,20 @@ def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spa
     then = "waits as a spare" if spare else "votes by itself"
     say(f"Once {name} runs, it catches up and then {then}: watch it with `raftpay member list`.")
     return ExitCode.OK
+
+
+def _warn_of_contradictions(node: NodeConfig, *, peer: str, client: str, zone: str) -> None:
+    options = [("--peer", peer, node.peer), ("--client", client, node.client), ("--zone", zone, node.zone)]
+    differences = [
+        f"{option} is {given}, but [nodes.{node.name}] has {in_file}"
+        for option, given, in_file in options
+        if given and in_file and given != in_file
+    ]
+    if differences:
+        warn(
+            f"{'; '.join(differences)}. The options win. If this adds {node.name} wrongly, run "
+            f"`raftpay member remove {node.name}`, and then `raftpay member add {node.name}`."
+        )
 
 
 @member.command()

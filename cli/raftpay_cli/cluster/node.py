@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -38,6 +39,8 @@ def run(
     On that signal the node hands over leadership and stops cleanly; a second signal ends it at once, which loses
     nothing. It reloads its certificates when they change, and on SIGHUP. A node whose data directory is deleted,
     replaced or unmounted stops with exit code 3.
+
+    Closing its terminal does not stop a node: it runs on, and its log is lost.
     """
     # The imports below take a while. Ignore these signals until the node has its handlers, or they would kill it.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
@@ -53,7 +56,10 @@ def run(
         from raftpay.local.fault_injection import listen_for_faults  # noqa: PLC0415
 
         on_start = listen_for_faults
-    run_node_process(settings.cluster(), name, on_start=on_start, metrics=metrics or "", logs_json=log_format == "json")
+    config = settings.cluster()
+    if sys.stderr.isatty() and log_format != "json" and name in config.nodes:
+        print_error(f"if you close this terminal, the node runs on until `kill {os.getpid()}`.", label="Note:")
+    run_node_process(config, name, on_start=on_start, metrics=metrics or "", logs_json=log_format == "json")
     return ExitCode.OK
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import shlex
 import subprocess
@@ -16,11 +17,13 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.admin.discovery import try_status
+from raftpay.environment import path_in_variable
 from raftpay.errors import LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState, create_owned
 from raftpay.local.control import ControlRequest, send
 from raftpay.local.files import SECRET_NAME
 from raftpay.local.supervisor import Supervisor, SupervisorExit
+from raftpay.log import LineFormatter
 from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
 from raftpay_cli.command import CliCommand, data_option, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -80,6 +83,7 @@ def up(
 
     The first time, DIR/cluster.toml is written with free ports and a new cluster id, and the cluster is bootstrapped.
     After that the file is used as it is, and missing data is an error, never the start of a new ledger.
+    To run the cluster of ./cluster.toml instead, give --config cluster.toml, and --found the first time.
 
     It also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
     Without TLS the dashboard has buttons that start a load, and kill, pause, slow, cut off or wipe a node.
@@ -112,6 +116,9 @@ def up(
     from raftpay.local.relay import LocalRelay  # noqa: PLC0415
     from raftpay_lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
 
+    # Python prints the warnings of the gateway and the relay, but would leave out their time and their fields.
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(LineFormatter())
     gateway = LocalGateway(cluster, port=http_port, lineage=lineage)
     tester = DashboardTester(cluster)
     relay = LocalRelay(cluster, webhook, say=say)
@@ -148,9 +155,17 @@ def _check_not_running(directory: Path) -> None:
         send(directory, ControlRequest("list"))
     except LocalClusterError:
         return
+    option = "" if _is_found_by_default(directory) else f" --config {shlex.quote(str(directory / CONFIG_NAME))}"
     raise LocalClusterError(
-        f"a local cluster is already running in {directory}: see it with `raftpay status`, stop it with `raftpay down`"
+        f"a local cluster is already running in {directory}: see it with `raftpay status{option}`, stop it with "
+        f"`raftpay down{option}`"
     )
+
+
+def _is_found_by_default(directory: Path) -> bool:
+    """Return whether all commands reach the cluster in this directory without an option or a variable."""
+    is_overridden = Path(CONFIG_NAME).is_file() or path_in_variable("RAFTPAY_CONFIG") is not None
+    return directory.absolute() == Path(DATA_DEFAULT).absolute() and not is_overridden
 
 
 def _show_ready(
@@ -203,8 +218,15 @@ def _show_ready(
 
 
 def _next_steps(directory: Path, *, ending: str) -> str:
-    lines = ["Try, in another terminal:"]
-    if directory != Path(DATA_DEFAULT).absolute():
+    lines = []
+    if Path(CONFIG_NAME).is_file() and not Path(CONFIG_NAME).samefile(directory / CONFIG_NAME):
+        lines.append(
+            f"This is not the cluster of ./{CONFIG_NAME}, which commands in this folder use unless RAFTPAY_CONFIG is "
+            f"set. To start that one for the first time, run `raftpay up --config {CONFIG_NAME} --found`. If it has "
+            "run before, leave out --found."
+        )
+    lines.append("Try, in another terminal:")
+    if not _is_found_by_default(directory):
         lines.append(f"  export RAFTPAY_CONFIG={shlex.quote(str(directory / CONFIG_NAME))}")
     lines += [
         "  raftpay status",

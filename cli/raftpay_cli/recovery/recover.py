@@ -36,8 +36,9 @@ from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
 from raftpay_cli.recovery.backup import identity_option
+from raftpay_cli.recovery.in_place import check_directories, move_advice
 from raftpay_cli.recovery.restore import advice, check_none_runs, disarm_for, restored_facts, where_restored
-from raftpay_cli.settings import CliSettings
+from raftpay_cli.settings import CONFIG_NAME, CliSettings
 
 _UNAPPLIED_SHOWN: Final = 20
 
@@ -118,7 +119,8 @@ def plan(
 ) -> int:
     """Find the best surviving disk, and list the in-doubt transfers.
 
-    Give all data directories that are left, or copies of them. Nothing in them is changed.
+    Give all data directories that are left, or copies of them. Nothing in them is changed. To recover in place,
+    first move them aside, such as n1 to n1-old: the plan records their paths, and `apply` needs empty directories.
     """
     targets = [target for target in (url, _configured(settings)) if target]
     if not rolled_back:
@@ -135,7 +137,7 @@ def plan(
         raise ConfigError(f"{out} cannot be written: {error.strerror}. Name another file with --out") from error
     settings.mark_done(f"The plan is written to {out}.")
     emit(msgspec.to_builtins(made), is_json=settings.is_json, table=lambda: _tables(made))
-    for line in _next_steps(made, out, identity):
+    for line in _next_steps(settings, made, out, identity):
         say(line)
     return ExitCode.OK
 
@@ -160,6 +162,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
         check_none_runs(settings.named_addresses())
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
+    check_directories(planned, file, config, identity)
     targets = [url, *(one.target for one in planned.backups), _configured(settings)]
     for target in dict.fromkeys(filter(None, targets)):
         with suppress(ConfigError, StorageError):
@@ -192,13 +195,18 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     return ExitCode.OK
 
 
-def _configured(settings: CliSettings) -> str | None:
-    """Return the backup target named in the cluster file, or None. Making a plan does not require a cluster file."""
+def _try_cluster(settings: CliSettings) -> ClusterConfig | None:
+    """Making a plan does not require a cluster file."""
     try:
-        backup = settings.cluster().backup
+        return settings.cluster()
     except ConfigError:
         return None
-    return None if backup is None else backup.target
+
+
+def _configured(settings: CliSettings) -> str | None:
+    """Return the backup target named in the cluster file, or None."""
+    config = _try_cluster(settings)
+    return None if config is None or config.backup is None else config.backup.target
 
 
 def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
@@ -229,7 +237,7 @@ def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
     )
 
 
-def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
+def _next_steps(settings: CliSettings, made: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
     if made.history_source:
         yield (
             f"The best disk lacks some history. The new nodes will fetch it from {made.history_source}. If that is "
@@ -260,10 +268,15 @@ def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterato
             "that program, or revoke its access before `raftpay open`."
         )
     key = f" --identity {shlex.quote(str(identity))}" if identity else ""
-    yield (
-        "If you accept that, make sure that every old node is permanently stopped, then run "
-        f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml{key}` with the file of the new cluster."
-    )
+    apply_with = f"raftpay recover apply {shlex.quote(str(out))} --config"
+    stop = "If you accept that, make sure that every old node is permanently stopped"
+    config = _try_cluster(settings)
+    if config is not None and (moves := move_advice(made, out, config, identity)):
+        yield f"{stop}. To recover into the directories of another cluster file, run `{apply_with} FILE{key}`."
+        yield moves
+        return
+    path = CONFIG_NAME if config is None else shlex.quote(str(settings.config_path()))
+    yield f"{stop}, then run `{apply_with} {path}{key}` with the file of the new cluster."
 
 
 def _reconcile_steps(made: RecoveryPlan, identity: Path | None) -> Iterator[str]:

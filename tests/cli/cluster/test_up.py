@@ -269,9 +269,8 @@ def test_data_that_is_gone_is_an_error_and_no_new_ledger_unless_asked_for() -> N
     refused = raftpay("up")
 
     assert refused.returncode == ExitCode.NODE_FAILED
-    assert "n3: no data there, although" in refused.stderr
-    assert "has been bootstrapped. Put the directories back, or mount them" in refused.stderr
-    with run_up("--found") as up:
+    assert "n3: no data there. If this cluster has run before, put the directories back" in refused.stderr
+    with run_up(*refused.stderr.split("`")[1].removeprefix("raftpay up").split()) as up:
         up.wait_ready()
 
 
