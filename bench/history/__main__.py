@@ -64,6 +64,7 @@ def _grow(site: Site, transfers: int, is_merging: Callable[[], bool]) -> None:
                 return
             if goal in moments and moments[goal] not in site.progress.moments:
                 site.mark(moments[goal])
+            site.save()
             if paid := wallet.transfer_count - before:
                 each_us = (nodes_s(cluster) - before_s) / paid * 1e6
                 say(f"{wallet.transfer_count:,} transfers: {each_us:.0f} µs of CPU each, peak {site.memory_mb()} MB")
