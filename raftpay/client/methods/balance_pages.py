@@ -12,14 +12,15 @@ the number of passes depends on the groups, and not on the rows.
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
+from functools import reduce
 from heapq import merge
-from itertools import groupby, islice, takewhile
-from operator import add, itemgetter
+from itertools import groupby, islice, starmap, takewhile
+from operator import itemgetter
 from statistics import median_low
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from raftpay.ledger.reports import GroupTotals, SumPart
 from raftpay.protocol import BalancesRequest
@@ -63,7 +64,7 @@ class BalancePages:
         self.request: BalancesRequest | None = request
         self._sizes = sizes
         self._ready = deque(first_page)
-        self._unsorted: dict[tuple[str, str], list[int]] = {}
+        self._unsorted: dict[tuple[str, str], _Line] = {}
         self._runs: list[list[_Block]] = []
         self._silent_parts = 0
 
@@ -75,7 +76,8 @@ class BalancePages:
         assert self.request is not None
         self.request = replace(self.request, progress=part.progress)
         for line in part.lines:
-            self._unsorted[line[:2]] = list(map(add, line[2:], self._unsorted.get(line[:2], (0,) * 5)))
+            known = self._unsorted.get(key := line[:2])
+            self._unsorted[key] = line if known is None else _added(known, line)
         if part.progress is None:
             yield from self._end_pass(self.request)
             return
@@ -94,18 +96,18 @@ class BalancePages:
         return sum(len(block.data) for run in self._runs for block in run)
 
     def _store_run(self) -> None:
-        self._runs.append([*self._blocks_of([(*key, *self._unsorted[key]) for key in sorted(self._unsorted)])])
+        self._runs.append([*self._blocks_of(sorted(self._unsorted.values()))])
         self._unsorted = {}
 
-    def _blocks_of(self, lines: Iterable[tuple[object, ...]]) -> Iterator[_Block]:
+    def _blocks_of(self, lines: Iterable[_Line]) -> Iterator[_Block]:
         rest = iter(lines)
         while some := [*islice(rest, self._sizes.block_lines)]:
-            yield _Block(str(some[0][0]), zlib.compress(msgspec.json.encode(some), 1))
+            yield _Block(some[0][0], zlib.compress(msgspec.json.encode(some), 1))
 
     def _make_room(self, request: BalancesRequest, *, is_correcting: bool) -> Iterator[list[GroupTotals]]:
         if is_correcting:
             merged = list[_Block]()
-            for block in self._blocks_of(map(astuple, self._take_totals())):
+            for block in self._blocks_of(self._take_totals()):
                 merged.append(block)
                 is_line_due = len(merged) % _BLOCKS_PER_LINE == 0
                 yield [self._ready.popleft()] if is_line_due and self._ready else []
@@ -116,18 +118,18 @@ class BalancePages:
             self._runs = [[block for block in run if block.first_name <= until] for run in self._runs]
             self.request = replace(request, until=until)
 
-    def _take_totals(self) -> Iterator[GroupTotals]:
+    def _take_totals(self) -> Iterator[_Line]:
         """Merge the runs, and forget each block once it has been read."""
         lines = merge(*map(_take_lines, self._runs))
         self._runs = []
         # A group can be in several runs, because a node sends its corrections and back-dated transfers separately.
-        return (_total_of(list(same)) for _, same in groupby(lines, _key_of))
+        return (reduce(_added, same) for _, same in groupby(lines, _key_of))
 
     def _end_pass(self, request: BalancesRequest) -> Iterator[list[GroupTotals]]:
         self._store_run()
         until = request.until
         size = self._sizes.page_lines
-        complete = takewhile(lambda total: not until or total.group <= until, self._take_totals())
+        complete = takewhile(lambda total: not until or total.group <= until, starmap(GroupTotals, self._take_totals()))
         while page := list(islice(complete, size)):
             self._ready += page
             yield from self._give_out(keep=size)
@@ -145,7 +147,5 @@ def _take_lines(run: list[_Block]) -> Iterator[_Line]:
         yield from _decode(zlib.decompress(run.pop().data))
 
 
-def _total_of(lines: list[_Line]) -> GroupTotals:
-    if len(lines) == 1:
-        return GroupTotals(*lines[0])
-    return GroupTotals(*lines[0][:2], *map(sum, zip(*(line[2:] for line in lines), strict=True)))
+def _added(a: _Line, b: _Line) -> _Line:
+    return a[0], a[1], a[2] + b[2], a[3] + b[3], a[4] + b[4], a[5] + b[5], a[6] + b[6]

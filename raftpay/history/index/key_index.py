@@ -166,9 +166,9 @@ class KeyIndex(RunSet):
         """
 
         def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
-            unread = list[IndexRun]()
+            unread: list[IndexRun] = []
 
-            def ask_one(run: IndexRun) -> Iterable[Found]:
+            def ask_one(run: IndexRun) -> "Iterable[Found]":
                 try:
                     return ask(run) if run.head.first < segments else ()
                 except PageDamagedError:

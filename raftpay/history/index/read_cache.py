@@ -65,7 +65,7 @@ class ReadCache:
 
     def do(self, work: Callable[[], Answer]) -> Slices[Answer]:
         """Return the result of `work`: at once if all its data is cached, or else after some background jobs."""
-        missed = set[Miss]()
+        missed: set[Miss] = set()
         unopened: Sequence[Miss] = ()
         while True:
             if not unopened and self.lock.acquire(blocking=False):
@@ -120,7 +120,7 @@ class ReadCache:
     def each(self, read: Callable[[Item], Answer], items: Iterable[Item]) -> list[Answer]:
         """Return `read(item)` for each item. It goes on after a miss, so that the disk works on all items at once."""
         answers = []
-        misses = list[Miss]()
+        misses: list[Miss] = []
         for item in items:
             try:
                 answers.append(read(item))

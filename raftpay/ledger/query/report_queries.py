@@ -276,7 +276,8 @@ class PartialSum:
             lookups = self._limit * (1 + math.log(count / self._limit))
             if lookups * _READ_ROWS_PER_LOOKUP < later_rows:
                 return True
-        return count * _LISTED_ROWS_PER_LOOKUP < later_rows
+        listed_rows = later_rows * len(names) // len(sample)
+        return count < listed_rows // _LISTED_ROWS_PER_LOOKUP + later_rows // _ROWS_PER_LOOKUP
 
     def _has_fewer_accounts(self, lookups_max: int) -> Slices[bool]:
         first = self._accounts.start
