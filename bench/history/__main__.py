@@ -33,6 +33,8 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.atomic_files import temporary_name
 from raftpay_lab.drills.load import run_load
 
+# A smaller merge ends too soon to be measured.
+_MERGED_SEGMENTS_MIN: Final = 64
 _READERS: Final = 4
 _READING_S: Final = 20.0
 _RETRIES: Final = 50
@@ -44,7 +46,7 @@ _SEGMENT_ROWS: Final = WindowSizes().segment_entries + 8190
 def _largest_merge(site: Site, transfers: int) -> str:
     """Return the name of the largest file that the index will have."""
     segments = (transfers + site.wallet.customers) // _SEGMENT_ROWS - KeyIndex.unmerged - 1
-    width = KeyIndex.fan_in
+    width = _MERGED_SEGMENTS_MIN
     while width * KeyIndex.fan_in <= segments:
         width *= KeyIndex.fan_in
     return run_name(range(width))
@@ -83,14 +85,23 @@ def build(site: Site, transfers: int) -> None:
 
 
 def measure_merge(site: Site, name: str) -> None:
-    """The nodes were killed as the merge began, so they begin it anew."""
+    """The nodes were killed as the merge began. They first come to rest with too little space for it."""
+    with site.mounted(is_slow=False):
+        for volume in site.volumes:
+            (volume.folder / temporary_name(name)).unlink(missing_ok=True)
+            volume.fill_up(free_bytes=site.size_bytes("index/ids-*.run") * 3 // 2)
+    with site.running(is_slow=True):
+        site.wait_for_backup()
+        site.settle()
+    with site.running(is_slow=True):
+        calm = measure_calm(site)
+        for volume in site.volumes:
+            volume.clear_filling()
     with site.running(is_slow=True):
         began_s = time.monotonic()
-        site.wait_for_backup()
         busy = measure_until(site, lambda: all((volume.folder / name).exists() for volume in site.volumes))
         what = f"a merge of {site.size_bytes(name) / 1e6:,.0f} MB in {time.monotonic() - began_s:.0f} s"
-        site.settle()
-        say(f"during {what} (goal: p99 at most 3 times):{busy.against(measure_calm(site))}")
+    say(f"during {what} (goal: p99 at most 3 times):{busy.against(calm)}")
 
 
 def _read_old_history(site: Site, address: str) -> None:

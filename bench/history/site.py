@@ -181,7 +181,6 @@ class Site:
     def wait_for_backup(self) -> None:
         with self.client() as client:
             client.create_transfers(self.batch(1), wait_for_backup=True).raise_for_refusal()
-        wait_quiet(self.cluster)
 
     def client(self) -> Client:
         return Client(self.cluster.addresses, deadline_s=DEADLINE_S, certificate=self.cluster.config.certificate)

@@ -9,6 +9,7 @@ import errno
 import multiprocessing
 import os
 import select
+import shutil
 import signal
 import struct
 import subprocess
@@ -26,6 +27,7 @@ BYTES_PER_S: Final = 125e6
 # An idle volume saves up this much of its rates.
 _BURST_S: Final = 0.05
 _OPERATION_BYTES_MAX: Final = 256 << 10
+_FILLING: Final = "filling"
 
 # From linux/fuse.h, linux/sched.h and linux/prctl.h.
 _FORGET, _GETATTR, _OPEN, _READ, _WRITE, _STATFS, _RELEASE = 2, 3, 14, 15, 16, 17, 18
@@ -67,6 +69,13 @@ class Volume:
     def reads(self) -> int:
         """The number of reads so far, while the volume was slow."""
         return int(self._reads.value)
+
+    def fill_up(self, *, free_bytes: int) -> None:
+        self.clear_filling()
+        _run("fallocate", "--length", shutil.disk_usage(self.folder).free - free_bytes, self.folder / _FILLING)
+
+    def clear_filling(self) -> None:
+        (self.folder / _FILLING).unlink(missing_ok=True)
 
     @contextmanager
     def mounted(self, *, is_slow: bool) -> Iterator[None]:
