@@ -5,8 +5,10 @@ until there is space. If rows arrive faster than they are sealed, a leader slows
 not run out.
 """
 
+import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
@@ -32,6 +34,10 @@ _DISTANCE_S_MAX: Final = 0.15
 _METADATA_BYTES_MAX: Final = 116 << 20
 # It also stops at this many rows, which a node reaches if it seals more slowly than the delays let rows pass.
 _ROWS_MAX: Final = 750_000
+# After each step of a merge, the disk is left to payments for this many times as long as the step took. A step that has
+# queued behind other work would give too long a rest.
+_REST_PER_STEP: Final = 5
+_REST_S_MAX: Final = 0.5
 
 
 class Sealer:
@@ -141,13 +147,29 @@ class Sealer:
 
     def maintain_indexes(self) -> None:
         """Build, merge and repair the indexes and summaries while they need it, in turns with other work."""
-        for index in self._archive.indexes:
-            if not self._is_indexing and index.has_work:
-                self._is_indexing = True
-                self._background.run(index.work(), self._indexing_done)
-        if not self._is_indexing and self._archive.summaries.has_work:
-            self._is_indexing = True
-            self._background.run(self._archive.summaries.work(self._archive.segments), self._indexing_done)
+        if self._is_indexing:
+            return
+        due = [index for index in self._archive.indexes if index.has_work]
+        urgent = [index for index in due if not index.is_in_large_merge]
+        summaries = self._archive.summaries
+        self._is_indexing = True
+        if urgent:
+            self._background.run(urgent[0].work(), self._indexing_done)
+        elif summaries.has_work:
+            self._background.run(summaries.work(self._archive.segments), self._indexing_done)
+        elif due:
+            # The index by account goes first. Its merges are shorter, and it takes in no new segments meanwhile.
+            self._background.run(due[-1].work(1), partial(self._rest, self._clock()))
+        else:
+            self._is_indexing = False
+
+    def _rest(self, began_s: float, error: StorageError | None) -> None:
+        """All nodes merge at the same time, so at full speed every payment's fsync would queue behind a merge."""
+        if error is None:
+            rest_s = min(_REST_PER_STEP * (self._clock() - began_s), _REST_S_MAX)
+            asyncio.get_running_loop().call_later(rest_s, self._indexing_done, None)
+        else:
+            self._indexing_done(error)
 
     def _indexing_done(self, error: StorageError | None) -> None:
         self._is_indexing = False

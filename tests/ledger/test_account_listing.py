@@ -208,6 +208,7 @@ def test_a_rare_prefix_is_listed_and_summed_without_reading_the_other_accounts(m
 def test_sums_that_skip_accounts_are_right_at_any_time_while_payments_go_on(monkeypatch, lookup_work):
     monkeypatch.setattr(id_order, "BLOCK_ACCOUNTS", 3)
     monkeypatch.setattr(report_queries, "_LOOKUP_WORK", lookup_work)
+    monkeypatch.setattr(report_queries, "_ROWS_PER_LOOKUP", lookup_work)
     pair, dice = Pair(), Random(5)
     for _ in range(8):
         go_on(pair, dice)

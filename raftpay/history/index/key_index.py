@@ -254,8 +254,11 @@ class KeyIndex(RunSet):
         self._waiting[head.first] = head
         self._append()
         self.retry_deferred()
+        # Steps that were done since the last segment count, so a large merge hurries only if it falls behind.
+        owed = 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES) - self._step_count
         with suppress(DiskFullError, CorruptionError):
-            yield from self.work(PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES), fan_in=fan_in)
+            yield from self.work(PIECE_STEPS + max(0, owed), fan_in=fan_in)
+        self._step_count = 0
 
     def _use(self, runs: Sequence[IndexRun]) -> None:
         self._bounds = widest(run.head.bounds for run in runs)

@@ -46,6 +46,8 @@ class RunSet(ABC):
     width = 1
     fan_in = 4
     unmerged = 0
+    # A merge of this many segments would keep a disk busy for seconds.
+    large_segments = 64
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
         self._disk = disk
@@ -64,6 +66,8 @@ class RunSet(ABC):
         # `_deferred` has the segment ranges of the tasks that failed and wait for `retry_deferred`.
         self._tasks: list[tuple[range, Steps]] = []
         self._deferred: set[range] = set()
+        # The number of steps that `work` has done. A subclass may reset it.
+        self._step_count = 0
         # The names of the damaged index files that a read or merge found. `on_repaired` is called only for these.
         self._found_in_use: set[str] = set()
 
@@ -150,6 +154,11 @@ class RunSet(ABC):
     def has_work(self) -> bool:
         return bool(self._tasks) or self._next_task(self.fan_in) is not None
 
+    @property
+    def is_in_large_merge(self) -> bool:
+        """Whether the work in progress is long, and need not hurry."""
+        return not self.damaged and any(len(span) >= self.large_segments for span, _ in self._tasks[-1:])
+
     def distrust(self, name: str) -> None:
         """Mark the index file with this name as damaged, if it exists, so that `work` rebuilds it."""
         with self._read_cache.lock:
@@ -171,11 +180,13 @@ class RunSet(ABC):
                 self._tasks.append(task)
             if not self._tasks:
                 return
-            span, rest = self._tasks.pop()
+            span, rest = self._tasks[-1]
+            self._step_count += 1
             try:
-                if next(rest, _END) is not _END:
-                    self._tasks.append((span, rest))
+                if next(rest, _END) is _END:
+                    self._tasks.pop()
             except StorageError:
+                self._tasks.pop()
                 self._deferred.add(span)
                 raise
             yield
