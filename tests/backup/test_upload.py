@@ -53,8 +53,21 @@ def test_a_state_begins_with_the_newest_snapshot_that_is_not_ahead_of_it(node, b
     assert f"states/{END_MARKER}" in node.objects
 
 
-def test_only_applied_entries_that_the_backup_lacks_are_added_and_they_are_chained(node, back_up, monkeypatch):
-    monkeypatch.setattr(upload, "BLOCK_BYTES_MAX", 1)
+@pytest.mark.parametrize("dropped", [0, 1])
+def test_the_journal_must_have_the_first_entry_after_the_snapshot(node, back_up, dropped):
+    node.pay(20, is_applied=False)
+    start = node.journal.segments[0].last_index - dropped
+    node.raft.release(start)
+    node.take_snapshot()
+    node.journal.compact_to(start + dropped)
+
+    with expecting(CorruptionError(f"expected {start + 1} to") if dropped else None):
+        assert back_up(22).start == start
+
+
+@pytest.mark.parametrize(("bytes_max", "ends"), [(1, [3, 4, 5, 6, 7, 8, 10]), (9999, [3, 5, 6, 8, 10])])
+def test_only_applied_entries_that_the_backup_lacks_are_added_and_chained(node, back_up, monkeypatch, bytes_max, ends):
+    monkeypatch.setattr(upload, "BLOCK_BYTES_MAX", bytes_max)
     node.pay(8)
     for first, last in [(1, 3), (6, 6), (10, 10)]:
         node.ship(first, last)
@@ -62,7 +75,7 @@ def test_only_applied_entries_that_the_backup_lacks_are_added_and_they_are_chain
     back_up(8)
 
     blocks = node.backups.history(CLUSTER).blocks
-    assert [block.last for block in blocks] == [3, 4, 5, 6, 7, 8, 10]
+    assert [block.last for block in blocks] == ends
     assert all(block.before == link_at(node.journal, block.first - 1) for block in blocks)
 
 

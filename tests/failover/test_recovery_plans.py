@@ -7,6 +7,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import (
     ConfigError,
@@ -22,6 +23,7 @@ from raftpay.failover.quorum_loss import (
     check_backup,
     check_backups,
     execute_plan,
+    lineage_start,
     make_plan,
     obstacles,
     read_plan,
@@ -49,7 +51,7 @@ from tests.failover.disks import (
     write_disk,
     write_disks,
 )
-from tests.lone_node import CLUSTER, command, node
+from tests.lone_node import CLUSTER, OWN, command, node
 from tests.tables import expecting, says, table
 from tests.unsynced import without_fsync
 
@@ -348,6 +350,15 @@ def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index,
     disk = RealDisk(tmp_path / "new/n1")
     assert (epoch.is_open, epoch.time, sum(epoch.fork)) == (False, time_of(3), shared)
     assert (read_restore_point(disk), may_be_standby(disk)) == (point, False)
+
+
+def test_without_the_other_side_of_a_fork_readers_rewind_no_further_than_to_the_last_loss(node):
+    node.pay()
+    fork = node.ledger.changes.end
+    node.restore(lineage=OWN)
+    node.change_epoch(is_open=True, fork=fork)
+
+    assert lineage_start(RebuiltLedger(CLUSTER, OWN, node.pay(), 1, 0, node)) == fork
 
 
 @pytest.mark.parametrize("changed", ["n1", "n2", "the backup", "the digest"])

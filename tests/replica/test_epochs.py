@@ -1,12 +1,15 @@
 """Epochs in the replicated state: a closed ledger, turns from one epoch to the next, and their record in snapshots."""
 
+import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import Account, Ledger
-from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
+from raftpay.raft.log import REGULAR
+from raftpay.replica.epochs import Epoch, EpochChange, advance, encode_epoch_change, encode_followed, is_known
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.server.writes.requests import build_command, check_create_accounts
 from tests.replica.data_directory import packed
+from tests.tables import table
 
 CLOSED = Epoch().restored(7, lineage=8, index=30, time=4)
 
@@ -55,3 +58,43 @@ def test_a_snapshot_has_the_epoch_whatever_its_chunks() -> None:
         other = LedgerStateMachine(restored := Ledger())
         other.load(whole[start : start + size] for start in range(0, len(whole), size))()
         assert (other.epoch, restored.state_digest()) == (CLOSED, ledger.state_digest())
+
+
+@table(
+    "epoch, index, is_applied",
+    {
+        "the next one": (CLOSED, 31, True),
+        "one that an earlier leader has copied": (CLOSED, 30, False),
+        "one after a gap": (CLOSED, 32, False),
+        "after the promotion": (replace(CLOSED, is_open=True), 31, False),
+        "after it was replaced in turn": (replace(CLOSED, successor=9), 31, False),
+        "in a ledger that began empty": (replace(CLOSED, origin=None), 31, False),
+    },
+)
+def test_a_standby_applies_each_entry_of_its_primary_once_and_in_order(epoch, index, is_applied):
+    command = opening(5, "a")
+
+    after = advance(epoch, encode_followed(index, REGULAR + command))
+
+    assert after == ((replace(epoch, index=index), command) if is_applied else (epoch, None))
+
+
+def test_a_standby_ignores_what_follows_the_closing_entry_as_its_primary_does():
+    replaced = Epoch(is_open=False, successor=8)
+    closing = encode_epoch_change(EpochChange(Epoch(), replaced, build_command(5, [])))
+
+    epoch, _ = advance(CLOSED, encode_followed(31, REGULAR + closing))
+
+    assert is_known(closing, 1)
+    assert epoch.origin == replaced
+    assert advance(epoch, encode_followed(32, REGULAR + opening(6, "a"))) == (replace(epoch, index=32), None)
+
+
+@pytest.mark.parametrize(("was_copy", "is_copy"), [(False, False), (False, True), (True, False)])
+def test_whatever_is_restored_from_a_test_copy_is_one_too(was_copy, is_copy):
+    fork = Ledger().changes.start
+
+    epoch = Epoch(is_copy=was_copy).restored(7, lineage=8, index=30, time=4, is_copy=is_copy, fork=fork)
+
+    assert (epoch.number, epoch.is_copy) == (2, was_copy or is_copy)
+    assert epoch.fork == (None if epoch.is_copy else fork)

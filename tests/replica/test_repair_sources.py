@@ -26,6 +26,7 @@ class Peer:
     forked = ()
     are_all_running = has_log = True
     is_old_copy = False
+    term = PEERS_TERM
     # The beginnings of the names of the files that it lacks, and of those that it has with a wrong content.
     lacking = wrong = ()
 
@@ -41,7 +42,7 @@ class Peer:
     wait_for_news = staticmethod(pause)
 
     def term_of(self, _peer):
-        return PEERS_TERM
+        return self.term
 
     async def fetch(self, _peer, name, _size_max, take):
         if name.startswith(self.lacking):
@@ -91,6 +92,7 @@ def ledger(_node, disk):
         "tables": ([tables], {}, 3),
         "tables that are wrong there": ([tables], {"wrong": "tables"}, NO_COPY),
         "the snapshot": ([snapshot], {}, PEERS_TERM),
+        "the snapshot, in the term of this node's vote": ([snapshot], {"term": 3}, 3),
         "the snapshot with its tables": ([snapshot, tables], {}, PEERS_TERM),
         "a snapshot that is wrong there": ([snapshot], {"wrong": "snapshots"}, NO_COPY),
         "a snapshot that is gone there": ([snapshot], {"lacking": "snapshots"}, NO_COPY),
@@ -127,3 +129,4 @@ def test_a_node_starts_only_with_all_that_it_had_and_in_the_term_of_a_fetched_sn
             apply_entry(later, replica.machine)
         assert replica.ledger.state_digest() == node.ledger.state_digest()
         assert replica.hard_state.term == outcome
+        assert replica.hard_state.voted_for == (None if outcome == PEERS_TERM else "n2")
