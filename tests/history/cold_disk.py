@@ -7,7 +7,6 @@ import pytest
 
 from raftpay import native
 from raftpay.history.index import pages, read_cache
-from raftpay.history.index.misses import Uncached
 from raftpay.ledger.slices import DiskJob
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import PAGE_BYTES
@@ -21,26 +20,31 @@ class ColdDisk:
     """A miss asks the disk for its pages. A wait for any of them takes one round trip, which delivers all asked for."""
 
     def __init__(self, monkeypatch):
-        self.evict()
+        self.forget_pages()
+        self.reads = self.round_trips = 0
         self.on_wait = lambda: None
         monkeypatch.setattr(native.sealing, "gather", self._gather)
         monkeypatch.setattr(native.sealing, "probe", lambda *_: None)
-        monkeypatch.setattr(read_cache, "wait_for", self._wait_for)
+        monkeypatch.setattr(read_cache, "fetch", self._fetch)
         monkeypatch.setattr(pages, "advise_needed", lambda file, size, offset: self._is_cached(file, offset, size))
 
-    def evict(self):
-        self._cached, self._asked = set(), set()
-        self.reads = self.round_trips = 0
-
     def _is_cached(self, descriptor, offset, size):
+        if descriptor < 0:
+            return False
         file = os.fstat(descriptor).st_ino
         wanted = {(file, page) for page in range(offset // PAGE_BYTES, (offset + size - 1) // PAGE_BYTES + 1)}
         self.reads += not wanted <= self._asked
         self._asked |= wanted
         return wanted <= self._cached
 
-    def _wait_for(self, misses):
-        pieces = [(one.descriptor, at, one.size_bytes) for one in misses if type(one) is Uncached for at in one.offsets]
+    def forget_pages(self):
+        self._cached, self._asked = set(), set()
+
+    def _fetch(self, misses):
+        self._wait_for([(miss.file.fileno(), at, miss.size_bytes) for miss in misses for at in miss.offsets])
+        return [self._gather(miss.file.fileno(), miss.offsets, miss.size_bytes, False) for miss in misses]
+
+    def _wait_for(self, pieces):
         if False in [self._is_cached(*piece) for piece in pieces]:
             self.on_wait()
             self.round_trips += 1
@@ -48,17 +52,18 @@ class ColdDisk:
 
     def _gather(self, descriptor, offsets, size, may_wait):
         if may_wait:
-            self._wait_for([Uncached(descriptor, offsets, size)])
+            self._wait_for([(descriptor, offset, size) for offset in offsets])
         if all(self._is_cached(descriptor, offset, size) for offset in offsets):
             return b"".join(os.pread(descriptor, size, offset) for offset in offsets)
         return None
 
 
-def run_jobs(slices):
+def run_jobs(slices, after_job=lambda: None):
     """Run a query as the event loop does."""
     try:
         while True:
             if isinstance(step := next(slices), DiskJob):
                 run_steps(step.steps)
+                after_job()
     except StopIteration as end:
         return end.value

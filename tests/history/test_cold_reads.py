@@ -113,11 +113,22 @@ def test_the_reads_of_a_write_go_out_together(ledger, disk, transfers, reads_min
         lambda queries: queries.query_transfers(TransferQuery(reference="order 5")),
     ],
 )
-def test_a_query_keeps_nobody_out_while_it_waits(ledger, disk, ask):
-    cold = run_jobs(ask(ledger.queries))
+def test_a_query_keeps_nobody_out_while_it_waits_even_if_its_pages_are_evicted_at_once(ledger, disk, ask):
+    cold = run_jobs(ask(ledger.queries), after_job=disk.forget_pages)
 
     assert disk.round_trips > 0
     assert cold == run_jobs(ask(ledger.queries))
+
+
+def test_a_read_ends_although_it_needs_more_files_than_may_be_open(aged, disk, monkeypatch):
+    ledger, archive = aged
+    monkeypatch.setattr(archive, "open_max", 2)
+    disk.on_wait = lambda: None
+    ids = [id_of(number * ROWS) for number in range(8)]
+
+    found = run_jobs(ledger.queries.lookup_transfers(ids), after_job=disk.forget_pages)
+
+    assert [one.id for one in found] == ids
 
 
 def test_a_read_ends_although_the_kernel_never_admits_to_having_its_pages(ledger, monkeypatch):
@@ -171,4 +182,4 @@ def test_an_old_list_looks_accounts_up_side_by_side_and_in_short_parts(ledger, d
 def test_many_pieces_that_lie_close_together_are_read_as_one_range(size_bytes, requests):
     offsets = tuple(Random(1).sample(range(0, size_bytes, 64), 1000))
 
-    assert len(misses._requests_for(misses.Uncached(0, offsets, 64))) == requests
+    assert len(misses._requests_for(misses.Uncached(None, offsets, 64))) == requests

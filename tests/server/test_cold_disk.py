@@ -8,7 +8,7 @@ from raftpay.ledger.slices import DiskJob, ReadWait, as_disk_job
 from tests.history.cold_disk import ColdDisk, needs_cached_reads
 from tests.server.cluster import run_scenario
 from tests.server.rotting_files import IDLE, begin
-from tests.server.sealed_history import EXISTS, results_of, sealed
+from tests.server.sealed_history import EXISTS, pay, results_of, sealed
 from tests.waiting import until
 
 pytestmark = needs_cached_reads
@@ -26,6 +26,8 @@ def test_payments_and_balances_pass_queries_that_hang_on_the_disk(run_cluster, m
             client = await begin(cluster)
             await until(sealed(cluster, 4))
             leader = await cluster.leader()
+            await until(lambda: len(leader.replica.ledger.boundaries) == 1)
+            await pay(client, 400, 402, per_request=1)
             disk = ColdDisk(monkeypatch)
             try:
                 for reader in (client, await cluster.client(leader)):
@@ -53,8 +55,11 @@ def test_a_backlog_of_refunds_is_read_at_once(run_cluster, monkeypatch):
             await until(sealed(cluster, 4))
             leader = await cluster.leader()
             follower = next(node for node in cluster.nodes.values() if node is not leader)
-            await until(lambda: follower.raft.applied_index == leader.raft.commit_index)
             await until(lambda: len(follower.replica.ledger.boundaries) == 1)
+            # Sealed rows leave memory only with the following commands.
+            await pay(client, 400, 416, per_request=1)
+            await until(lambda: follower.raft.applied_index == leader.raft.commit_index)
+            assert follower.replica.ledger.tables.transfers.firsts[0] >= 300
             resume = follower.raft.pause_applying()
             for number in range(0, 300, 10):
                 assert await results_of(client, Transfer.refund(f"r{number}", f"t{number}", 1)) == [0]

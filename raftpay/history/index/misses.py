@@ -1,17 +1,16 @@
 """What a read found missing in the kernel's page cache, and how a thread waits for that without holding a lock.
 
-The bytes that a wait reads are thrown away, so it does no harm if a file has been closed meanwhile. A wait reports no
-error either: the read meets it again.
+A file may be closed during a wait, which may then read any bytes. That does no harm, because they are kept for that
+file object alone, and nobody reads a closed one. A wait reports no error either: the read meets it again.
 """
 
 from array import array
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftpay import native
-from raftpay.errors import StorageError
+from raftpay.storage.disk import RealFile
 from raftpay.storage.syscalls import ADVISED_BYTES_MAX, advise_needed
 
 # If the pieces of a file are closer than this on average, it is faster to read all that lies between them too. A
@@ -24,7 +23,7 @@ _FEW_PIECES: Final = 32
 class Uncached(NamedTuple):
     """Pieces of an open file, of which at least one is not in the page cache."""
 
-    descriptor: int
+    file: RealFile
     offsets: tuple[int, ...]
     size_bytes: int
 
@@ -40,18 +39,21 @@ class Unopened:
 Miss = Uncached | Unopened
 
 
-def wait_for(misses: Sequence[Miss]) -> None:
-    """Ask the disk for all that was missed, and block until it is cached."""
+def fetch(misses: Sequence[Uncached]) -> list[bytes | None]:
+    """Ask the disk for all that was missed, and then wait for the bytes of each miss."""
     for miss in misses:
-        if isinstance(miss, Uncached):
-            for offset, size_bytes in _requests_for(miss):
-                advise_needed(miss.descriptor, size_bytes, offset)
-    for miss in misses:
-        if isinstance(miss, Uncached):
-            native.sealing.gather(miss.descriptor, array("q", miss.offsets), miss.size_bytes, may_wait=True)
-        else:
-            with suppress(StorageError):
-                miss.open_and_close()
+        for offset, size_bytes in _requests_for(miss):
+            advise_needed(miss.file.fileno(), size_bytes, offset)
+    return [*map(_try_read, misses)]
+
+
+def _try_read(miss: Uncached) -> bytes | None:
+    """Return None if the read fails, or if the file system would report every other page as a miss too."""
+    descriptor = miss.file.fileno()
+    offsets = array("q", miss.offsets)
+    data = native.sealing.gather(descriptor, offsets, miss.size_bytes, may_wait=True)
+    is_seen_cached = native.sealing.gather(descriptor, offsets[-1:], 1, may_wait=False) is not None
+    return data if is_seen_cached else None
 
 
 def _requests_for(miss: Uncached) -> list[tuple[int, int]]:

@@ -11,14 +11,15 @@ without compiled code, and on a file system that cannot tell what it has cached.
 import threading
 from array import array
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftpay import native
+from raftpay.errors import StorageError
 from raftpay.history.files import try_open_derived
-from raftpay.history.index.misses import Miss, Uncached, Unopened, wait_for
+from raftpay.history.index.misses import Miss, Uncached, Unopened, fetch
 from raftpay.ledger.slices import Answer, DiskJob, ReadWait, Slices, as_disk_job
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealDisk, RealFile
 
@@ -34,6 +35,8 @@ _MISSES_MAX: Final = 32
 
 Place = TypeVar("Place")
 Item = TypeVar("Item")
+# Each miss of a function, with the bytes that were read for it. They are kept, because the kernel may evict them again.
+_Missed = dict[Miss, bytes | None]
 
 
 class _WouldWaitError(Exception):
@@ -59,18 +62,18 @@ class ReadCache:
         self.lock = threading.Lock()
         # False during an attempt, which must not wait for the disk.
         self.may_wait = True
-        # What the earlier attempts of the running function have missed, and the files that this attempt may open.
-        self._missed: Collection[Miss] = ()
-        self._openable: Collection[Miss] = ()
+        # What the earlier attempts of the running function have missed, and whether this one runs in a thread.
+        self._missed: _Missed = {}
+        self._may_open = False
 
     def do(self, work: Callable[[], Answer]) -> Slices[Answer]:
         """Return the result of `work`: at once if all its data is cached, or else after some background jobs."""
-        missed: set[Miss] = set()
-        unopened: Sequence[Miss] = ()
+        missed: _Missed = {}
+        unopened: Sequence[Unopened] = ()
         while True:
             if not unopened and self.lock.acquire(blocking=False):
                 try:
-                    outcome = self._attempt(work, missed, openable=())
+                    outcome = self._attempt(work, missed, may_open=False)
                 finally:
                     self.lock.release()
             else:
@@ -78,33 +81,34 @@ class ReadCache:
                 outcome = yield from as_disk_job(attempt, DiskJob if unopened else ReadWait)
             if not isinstance(outcome, _WouldWaitError):
                 return outcome
-            if missed.issuperset(outcome.misses):
+            if not outcome.misses or any(miss in missed for miss in outcome.misses):
                 return (yield from as_disk_job(partial(self._run_waiting, work)))
-            missed.update(outcome.misses)
             unopened = [miss for miss in outcome.misses if isinstance(miss, Unopened)]
+            missed.update(dict.fromkeys(unopened))
             if uncached := [miss for miss in outcome.misses if isinstance(miss, Uncached)]:
-                yield from as_disk_job(partial(wait_for, uncached), ReadWait)
+                fetched = yield from as_disk_job(partial(fetch, uncached), ReadWait)
+                missed.update(zip(uncached, fetched, strict=True))
 
-    def _attempt(
-        self, work: Callable[[], Answer], missed: Collection[Miss], *, openable: Collection[Miss]
-    ) -> Answer | _WouldWaitError:
+    def _attempt(self, work: Callable[[], Answer], missed: _Missed, *, may_open: bool) -> Answer | _WouldWaitError:
         self.may_wait = False
         self._missed = missed
-        self._openable = openable
+        self._may_open = may_open
         try:
             return work()
         except _WouldWaitError as error:
             return _WouldWaitError(error.misses)  # This has no traceback, which would keep the attempt's data alive.
         finally:
             self.may_wait = True
-            self._missed = self._openable = ()
+            self._missed = {}
 
     def _attempt_in_thread(
-        self, work: Callable[[], Answer], missed: Collection[Miss], unopened: Sequence[Miss]
+        self, work: Callable[[], Answer], missed: _Missed, unopened: Sequence[Unopened]
     ) -> Answer | _WouldWaitError:
-        wait_for(unopened)
+        for file in unopened:
+            with suppress(StorageError):
+                file.open_and_close()
         with self.lock:
-            return self._attempt(work, missed, openable=missed)
+            return self._attempt(work, missed, may_open=True)
 
     def _run_waiting(self, work: Callable[[], Answer]) -> Answer:
         with self.lock:
@@ -143,7 +147,7 @@ class ReadCache:
         """Call this before opening a file. It aborts an attempt, unless that is in a thread and the file is cached."""
         if not (native.IS_COMPILED and isinstance(disk, RealDisk)):
             self.before_waiting()
-        elif not self.may_wait and file not in self._openable:
+        elif not self.may_wait and not (self._may_open and file in self._missed):
             raise _WouldWaitError([file])
 
     def open(self, disk: Disk, name: str) -> DiskFile | None:
@@ -160,11 +164,13 @@ class ReadCache:
     def gather(self, file: DiskFile, offsets: "array[int]", size: int) -> bytes:
         """Read and join `size` bytes from each offset. Abort an attempt unless the kernel has them cached."""
         if native.IS_COMPILED and isinstance(file, RealFile):
+            if self._missed and (data := self._missed.get(Uncached(file, tuple(offsets), size))) is not None:
+                return data
             data = native.sealing.gather(file.fileno(), offsets, size, self.may_wait)
             if data is not None:
                 return data
             if not self.may_wait:
-                raise _WouldWaitError([Uncached(file.fileno(), tuple(offsets), size)])
+                raise _WouldWaitError([Uncached(file, tuple(offsets), size)])
         self.before_waiting()
         return b"".join([file.pread(size, offset) for offset in offsets])
 
