@@ -264,6 +264,12 @@ class ClientCore:
         """
         return cls(**arguments_from_env(options))
 
+    def __copy__(self) -> Self:
+        """Return a client with the same parts. It keeps this one alive, because they refer to it only weakly."""
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self), _original=self)
+        return copied
+
     async def __aenter__(self) -> Self:
         self._open_session()
         return self

@@ -91,7 +91,7 @@ def hidden_token(token: str) -> str:
     """
     if not token or not isinstance(token, str):
         return token
-    token = _HiddenToken(token)
+    token = _HiddenToken(str.__str__(token))  # `str()` of an enum's member would be its name.
     if token.isspace():
         raise ConfigError("token: found only white space, expected what `raftpay access add` has given")
     return token
