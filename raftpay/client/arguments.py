@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from raftpay.addresses import split_address
-from raftpay.client.call_site import warn_caller
+from raftpay.client.log import warn
 from raftpay.client.outcomes import ACCOUNT_RESULTS, TRANSFER_RESULTS, ResultKind, ResultTable
 from raftpay.errors import Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Transaction, Transfer, TransferFlag, command_codec
@@ -220,7 +220,7 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
             check_fields(event, f"{kind.name}[{first + index}].")
         raise
     if all_flags and kind.struct is Transfer:
-        _warn_of_account_flags(events)
+        warn_of_account_flags(events)
     is_import = all_flags & kind.imported
     more = successors_max(events) if all_flags & CONTINUING and kind.struct is Transfer else 0
     return body, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED), more
@@ -286,10 +286,10 @@ def _advice(value: object, where: str) -> str:
     return ". Convert it with to_nanoseconds()" if isinstance(value, datetime) and where.endswith("timestamp") else ""
 
 
-def _warn_of_account_flags(transfers: Sequence[Transfer]) -> None:
+def warn_of_account_flags(transfers: Sequence[object]) -> None:
     """Warn if a transfer was given an AccountFlag, because the ledger would read its bit as some TransferFlag."""
     if AccountFlag in map(type, map(_flags_of, transfers)):
-        warn_caller("a Transfer has an AccountFlag, which means something else there: use TransferFlag")
+        warn("a Transfer has an AccountFlag, which means something else there: use TransferFlag")
 
 
 def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:

@@ -6,7 +6,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from raftpay.client.arguments import invalid
-from raftpay.client.call_site import warn_caller
+from raftpay.client.log import warn
 from raftpay.ledger import TIME_MAX, AccountQuery, BalancesQuery, TransferQuery
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -42,7 +42,7 @@ def time_bound(time: int | datetime, field: str, *, is_end: bool) -> int:
     if isinstance(time, datetime):
         return min(max(_since_epoch(time, field) + 999 * is_end, 0), TIME_MAX)
     if type(time) is int and (time in _SECONDS or time in _MILLISECONDS):
-        warn_caller(f"{field} is in nanoseconds, so {time} is on 1 January 1970. Pass a datetime")
+        warn(f"{field} is in nanoseconds, so {time} is on 1 January 1970. Pass a datetime")
     return time
 
 

@@ -19,6 +19,7 @@ from raftpay.client.arguments import check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, ReadOptions
 from raftpay.client.blocking.direct import DirectCalls, result_of
 from raftpay.client.blocking.runner import ClientCall, LoopRunner
+from raftpay.client.datetimes import in_nanoseconds, time_bound
 from raftpay.client.from_env import arguments_from_env
 from raftpay.client.methods.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.methods.creation import EventCreation
@@ -40,6 +41,7 @@ from raftpay.ledger import (
     CreateTransferResult,
     GroupTotals,
     HoldsQuery,
+    Page,
     Transaction,
     Transfer,
     TransferQuery,
@@ -324,6 +326,31 @@ class Client:
             ask = partial(AsyncClient._ask, operation=Operations.balances, request=request, **how)
             yield from filter(None, pages.take(self._run(ask, how.get("deadline_s"))))
 
+    # These convert their times in the caller's thread, because that may warn.
+
+    def account_transfers(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
+        """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
+        query = in_nanoseconds(query)
+        return self._run(lambda inner: inner.account_transfers(query, **how), how.get("deadline_s"))
+
+    def account_balances(self, query: AccountQuery, **how: Unpack[ReadOptions]) -> Page[BalanceRecord]:
+        """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
+        query = in_nanoseconds(query)
+        return self._run(lambda inner: inner.account_balances(query, **how), how.get("deadline_s"))
+
+    def balance_at(self, account_id: Id, time: int | datetime, **how: Unpack[ReadOptions]) -> BalanceRecord | None:
+        """Return the balances of an account at a time (a datetime, or nanoseconds), or None if it did not exist."""
+        time = time_bound(time, "time", is_end=True)
+        return self._run(lambda inner: inner.balance_at(account_id, time, **how), how.get("deadline_s"))
+
+    def query_transfers(self, query: TransferQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
+        """Return one page of the transfers that match the query.
+
+        A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
+        """
+        query = in_nanoseconds(query)
+        return self._run(lambda inner: inner.query_transfers(query, **how), how.get("deadline_s"))
+
     value_transfers = _blocking(AsyncClient.value_transfers)
     related_transfers = _blocking(AsyncClient.related_transfers)
     clock = _blocking(AsyncClient.clock)
@@ -340,10 +367,6 @@ class Client:
     lookup_transfers = _blocking(AsyncClient.lookup_transfers, may_be_direct=True)
     lookup_refusals = _blocking(AsyncClient.lookup_refusals, may_be_direct=True)
     audit_subjects = _blocking(AsyncClient.audit_subjects)
-    account_transfers = _blocking(AsyncClient.account_transfers)
-    account_balances = _blocking(AsyncClient.account_balances)
-    balance_at = _blocking(AsyncClient.balance_at)
-    query_transfers = _blocking(AsyncClient.query_transfers)
     open_holds = _blocking(AsyncClient.open_holds)
     list_accounts = _blocking(AsyncClient.list_accounts)
     trial_balance = _blocking(AsyncClient.trial_balance)

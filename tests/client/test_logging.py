@@ -1,11 +1,20 @@
 """What a client logs, and when it stays silent."""
 
 import logging
+import subprocess
+import sys
+import threading
+import warnings
+from contextlib import contextmanager
+from pathlib import Path
 
-from raftpay import AsyncClient
-from tests.client.background import transfer
+import pytest
+
+from raftpay import Account, AccountFlag, AccountQuery, AsyncClient, Client, Transfer, TransferQuery
+from tests.client.background import LIMIT_S, background, transfer
 from tests.client.clock import run_unhurried
 from tests.client.peer import hang_up_before, peers, refuse
+from tests.waiting import wait_until
 
 
 def test_only_trouble_is_logged_and_below_the_default_level(caplog):
@@ -26,3 +35,102 @@ def test_only_trouble_is_logged_and_below_the_default_level(caplog):
         assert [record.levelname for record in caplog.records] == ["INFO", "DEBUG", "DEBUG", "INFO"]
 
     run_unhurried(scenario())
+
+
+@contextmanager
+def log_filter(caplog, check):
+    caplog.set_level(logging.DEBUG, "raftpay.client")
+    caplog.handler.addFilter(check)
+    try:
+        yield
+    finally:
+        caplog.handler.removeFilter(check)
+
+
+def test_a_filter_that_raises_costs_an_async_client_no_call(caplog):
+    async def scenario():
+        async with peers(1) as (node,), AsyncClient([node.address]) as client:
+            node.script.append(hang_up_before)
+            assert await client.create_transfer(transfer("t"))
+
+    with log_filter(caplog, lambda record: record.request_id):
+        run_unhurried(scenario())
+
+
+def test_a_filter_that_blocks_and_then_raises_costs_no_call_and_no_other_line(caplog):
+    is_free = threading.Event()
+
+    def block(record):
+        assert is_free.wait(LIMIT_S)
+        return record.levelno == logging.INFO or record.request_id
+
+    with log_filter(caplog, block), background() as peer, Client([peer.node.address]) as client:
+        for id_ in ("t1", "t2"):
+            peer.node.script.append(hang_up_before)
+            assert client.create_transfer(transfer(id_))
+        assert caplog.messages == []
+
+        is_free.set()
+
+        wait_until(lambda: caplog.text.count("connection lost") == 2)
+
+
+def test_what_asyncio_logs_in_the_thread_of_a_client_is_handled_in_another(caplog):
+    async def complain(_client):
+        logging.getLogger("asyncio").error("a callback has failed")
+
+    threads = []
+    with (
+        log_filter(caplog, lambda _: threads.append(threading.current_thread().name)),
+        Client(["127.0.0.1:1"]) as client,
+    ):
+        client._run(complain, LIMIT_S)
+        wait_until(lambda: threads)
+
+    assert threads == ["raftpay-log"]
+
+
+SECONDS = 1_893_456_000
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("create_transfer", [Transfer("t", "a", "b", 1, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)]),
+        ("account_transfers", [AccountQuery("a", time_to=SECONDS)]),
+        ("account_balances", [AccountQuery("a", time_to=SECONDS)]),
+        ("query_transfers", [TransferQuery(time_from=SECONDS)]),
+        ("balance_at", ["a", SECONDS]),
+    ],
+)
+def test_a_warning_is_shown_once_and_in_the_thread_of_the_caller(raftpay_memory, method, arguments):
+    threads = []
+    with warnings.catch_warnings(action="always"):
+        warnings.showwarning = lambda *_: threads.append(threading.current_thread())
+        getattr(raftpay_memory, method)(*arguments)
+
+    assert threads == [threading.current_thread()]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", ["threads", "gevent", "eventlet"])
+def test_a_program_that_logs_pays_through_a_failover(own_cluster, library):
+    leader = own_cluster.wait_ready()
+    with Client(own_cluster.addresses) as client:
+        assert client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+    program = [Path(__file__).with_name("logging_program.py"), library, *own_cluster.addresses]
+
+    with subprocess.Popen(
+        [sys.executable, *program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as payer:
+        try:
+            assert payer.stdout.readline() == "paid\n"
+            own_cluster.kill(leader)
+            printed, _ = payer.communicate("\n", timeout=3 * LIMIT_S)
+        finally:
+            payer.kill()
+            own_cluster.start_node(leader)
+
+    assert payer.returncode == 0
+    assert printed.startswith("paid again\n")
+    assert "connection lost" in printed

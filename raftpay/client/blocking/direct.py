@@ -7,9 +7,10 @@ So routing, retries and errors are decided by the same code as for an AsyncClien
 
 import time
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from raftpay.client.arguments import Event, EventBatch, check_deadline, encode_ids
+from raftpay.client.arguments import Event, EventBatch, check_deadline, encode_ids, warn_of_account_flags
 from raftpay.client.async_client import AsyncClient
 from raftpay.client.blocking.loan import Loan
 from raftpay.client.blocking.runner import ClientCall, LoopRunner, unknown_outcome
@@ -61,6 +62,9 @@ class DirectCalls(AsyncClient):
         deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
         loan = self._runner.try_loan()
         if loan is None or wait_for_backup or (batch := _try_encode(creation, events)) is None:
+            if creation is self.transfer_creation and isinstance(events, (list, tuple)):
+                with suppress(AttributeError):  # The loop rejects what is not a transfer.
+                    warn_of_account_flags(events)
             options = {"sent_before": sent_before, "wait_for_backup": wait_for_backup}
             return self._runner.run(lambda client: client._create(creation, events, deadline_s, **options), deadline_s)
         attempt = DirectAttempt(batch, time.monotonic())

@@ -7,6 +7,7 @@ A caller under gevent or eventlet waits in a way that lets other greenlets run. 
 4. A child process never touches or frees its parent's loop, because both share one epoll instance and the sockets.
 5. The thread ends before the interpreter shuts down. Otherwise it could crash a program that has succeeded.
 6. In uWSGI's master, it ends after each call. A worker that was forked while it held the interpreter's lock would hang.
+7. The thread runs no log handler, and shows no warning (log.py).
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from raftpay.client.async_client import CLOSED, AsyncClient
 from raftpay.client.blocking.loan import Lender, Loan
-from raftpay.client.call_site import BLOCKING_CALL_SITE, find_call_site
+from raftpay.client.log import LogQueue
 from raftpay.client.retries import SEND_AGAIN
 from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.futures import cancel_and_wait
@@ -133,6 +134,7 @@ class LoopRunner:
         self._stopping: asyncio.Future[None]
         self._is_closed = False
         self._lender: Final = Lender()
+        self._log: Final = LogQueue()
 
     def try_loan(self) -> Loan | None:
         """Return the loan with which the caller may make an attempt in its own thread, if there is one."""
@@ -169,6 +171,8 @@ class LoopRunner:
             if ends_thread or thread_id in _exiting:
                 self.stop()
                 self.join()
+            else:
+                self._log.write_in_background()
 
     def close(self) -> None:
         """Refuse further calls, and tell the thread to exit. This does not wait, so a finalizer may call it."""
@@ -181,8 +185,13 @@ class LoopRunner:
         self._call_soon(self._take)
 
     def join(self) -> None:
-        if real_thread_id() != self._thread_id:
-            self._join(2 * CLOSE_TIMEOUT_S)
+        if real_thread_id() == self._thread_id:
+            return
+        self._join(2 * CLOSE_TIMEOUT_S)
+        if _exiting or _is_lone_uwsgi_master():
+            self._log.write()  # No other thread may run now (rules 5 and 6).
+        else:
+            self._log.write_in_background()
 
     def _submit(self, job: _Job) -> None:
         self._lender.note_waiting_thread()
@@ -220,7 +229,7 @@ class LoopRunner:
                 if self._is_closed:
                     self._refuse_all()
                 else:
-                    with contextlib.closing(new_loop()) as loop:
+                    with self._log.collecting(), contextlib.closing(new_loop()) as loop:
                         loop.run_until_complete(self._serve())
             except OSError as error:
                 self._refuse_all(f"the client cannot start its event loop: {error}")
@@ -272,12 +281,11 @@ class LoopRunner:
 class _CrossThreadCall(Generic[T]):
     """Passes one call to the event loop and its result back, at half the cost of asyncio.run_coroutine_threadsafe."""
 
-    __slots__ = ("_begin", "_call", "_error", "_site", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
+    __slots__ = ("_begin", "_call", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
 
     def __init__(self, call: ClientCall[T], begin: Callable[[ClientCall[T]], asyncio.Task[T]]) -> None:
         self._call = call
         self._begin = begin
-        self._site = find_call_site()
         self._waiter = new_waiter()
         self._task: asyncio.Task[T] | None = None
         self._error: BaseException | None = None
@@ -287,8 +295,6 @@ class _CrossThreadCall(Generic[T]):
     def start(self) -> None:
         if self.is_abandoned:
             return
-        # The new task takes a copy of the context.
-        BLOCKING_CALL_SITE.set(self._site)
         try:
             self._task = self._begin(self._call)
         except TypeError as error:  # The caller's arguments do not match the method's signature.

@@ -18,6 +18,7 @@ from raftpay.client.connections.connection import Connection, OnReply, ReplyOrEr
 from raftpay.client.connections.live_ledger import COPY_SKIP_REASON
 from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.routing import Destination, Router
+from raftpay.client.log import log
 from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
 from raftpay.errors import detached
 from raftpay.futures import resolve
@@ -25,8 +26,6 @@ from raftpay.protocol import Welcome
 from raftpay.protocol.recovery import TIME_LEFT
 from raftpay.wire.names import DnsPendingError
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
-
-logger = logging.getLogger("raftpay.client")
 
 # Builds a request's parameters anew for each attempt, since a retry leaves out the events of callers that gave up.
 MakeParams = Callable[[], Params]
@@ -128,8 +127,12 @@ async def send_with_retries(
                 return step
             if isinstance(step, GiveUp):
                 raise detached(step.error)
-            logger.debug(
-                "retrying method=%s pause_s=%.3f reason=%s", retry_state.method, step.pause_s, retry_state.last_failure
+            log(
+                logging.DEBUG,
+                "retrying method=%s pause_s=%.3f reason=%s",
+                retry_state.method,
+                step.pause_s,
+                retry_state.last_failure,
             )
             if step.lacks_time:
                 shed()

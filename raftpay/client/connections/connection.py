@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, cast
 
+from raftpay.client.log import log
 from raftpay.errors import ProtocolError
 from raftpay.futures import resolve
 from raftpay.protocol import Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
@@ -30,8 +31,6 @@ from raftpay.wire.rpc import (
     decode_value,
     encode_request,
 )
-
-logger = logging.getLogger("raftpay.client")
 
 # The size limit of a response. It fits the longest linked chain, even if every event has the largest metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -303,7 +302,13 @@ class Connection(asyncio.Protocol):
             self._held.popitem()[1].cancel()
         why = self._close_reason or (str(error) if error else "the node closed the connection")
         if is_loss:
-            logger.info("connection lost address=%s unanswered=%d reason=%s", self.address, len(self._unanswered), why)
+            log(
+                logging.INFO,
+                "connection lost address=%s unanswered=%d reason=%s",
+                self.address,
+                len(self._unanswered),
+                why,
+            )
         unanswered = self._unanswered
         self._unanswered = {}
         for on_reply in unanswered.values():
@@ -346,7 +351,7 @@ class Connection(asyncio.Protocol):
         if self._is_ping_due(silent_s):
             timeouts.ping(self)
         if silent_s >= timeouts.suspicion_s:
-            logger.debug("waiting for a node address=%s silent_s=%.1f", self.address, silent_s)
+            log(logging.DEBUG, "waiting for a node address=%s silent_s=%.1f", self.address, silent_s)
             timeouts.on_silence(self)
         self._watch_after(timeouts.next_look_s(silent_s))
 

@@ -21,13 +21,12 @@ from raftpay.client.connections.connection import Connection, ReplyOrError
 from raftpay.client.connections.deadlines import DeadlineTimer
 from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.routing import Destination, Router
+from raftpay.client.log import log
 from raftpay.client.retries import RetryState, is_final
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.futures import cancel_and_wait, resolve
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind, Scan
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
-
-logger = logging.getLogger("raftpay.client")
 
 # Probe a follower that has answered no pending query for this long. Waiting for SUSPICION_S (core.py) would be too
 # late: a follower that is busy with a long query would then be mistaken for a silent node.
@@ -112,7 +111,9 @@ class FollowerReads:
             self._have_answered.add(address)
             # After "forbidden", ask the leader: the follower may not have applied a recent grant of access yet.
             return None if reply.error is not None and reply.error.code == "forbidden" else reply
-        logger.debug("retrying method=%s reason=%s: this follower lags or has failed", retry_state.method, address)
+        log(
+            logging.DEBUG, "retrying method=%s reason=%s: this follower lags or has failed", retry_state.method, address
+        )
         self.avoid(address)
         return None
 

@@ -13,10 +13,9 @@ from typing import Final, Protocol
 
 from raftpay.client.arguments import parse_address
 from raftpay.client.connections.live_ledger import KnownClusters
+from raftpay.client.log import log
 from raftpay.errors import Rejected
 from raftpay.protocol import Read, ReadRequest, Write
-
-logger = logging.getLogger("raftpay.client")
 
 # The most addresses that a client remembers, counting those it was given and those that nodes have named.
 ADDRESSES_MAX: Final = 16
@@ -114,7 +113,12 @@ class Router:
         """Record that the node at this address has just replied as leader, and wake the requests that wait for one."""
         self.leader = address
         if self._last_found not in (address, None):
-            logger.info("requests for the leader go to another node address=%s before=%s", address, self._last_found)
+            log(
+                logging.INFO,
+                "requests for the leader go to another node address=%s before=%s",
+                address,
+                self._last_found,
+            )
         self._last_found = address
         self._wake_waiting()
 

@@ -1,0 +1,108 @@
+"""The client's log lines and warnings. Both run the application's code, which must cost no call.
+
+A log handler or filter may raise, block, or take a lock of gevent or eventlet that no other real thread may touch. So
+the blocking Client's thread only queues its lines. When a call ends, its caller starts an ordinary thread, which is a
+greenlet under those libraries, and that one hands them to `logging`. An AsyncClient logs on the application's own loop.
+"""
+
+import logging
+import os
+import sys
+import threading
+import time
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Final
+
+from raftpay.wire.loop_thread import real_lock, real_thread_id
+
+_logger: Final = logging.getLogger("raftpay.client")
+_asyncio_logger: Final = logging.getLogger("asyncio")
+
+# While a handler blocks, only this many of the newest lines are kept.
+LINES_MAX: Final = 1000
+# A caller waits this long for the lines, so that with a healthy handler they come before its own.
+WRITE_WAIT_S: Final = 0.05
+
+
+class LogQueue:
+    """The lines that one client's thread has logged, and that the application has not seen yet."""
+
+    def __init__(self) -> None:
+        self.lines: Final[deque[Callable[[], None]]] = deque(maxlen=LINES_MAX)
+        # Whoever writes lines holds this lock. Nobody ever waits for it.
+        self._writing = real_lock()
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Queue what the client and asyncio log in the current thread."""
+        _asyncio_logger.addFilter(_divert_asyncio_record)
+        _queues[real_thread_id()] = self
+        try:
+            yield
+        finally:
+            _queues.pop(real_thread_id(), None)
+
+    def write_in_background(self) -> None:
+        if not self.lines or self._writing.locked():
+            return
+        # A thread may fail to start, and gevent's hub cannot wait. The lines are then left for the next call.
+        with suppress(Exception):
+            writer = threading.Thread(target=self.write, name="raftpay-log", daemon=True)
+            writer.start()
+            writer.join(WRITE_WAIT_S)
+
+    def write(self) -> None:
+        while self.lines and self._writing.acquire(blocking=False):
+            try:
+                with suppress(Exception):  # The application's filters and handlers may raise anything.
+                    self.lines.popleft()()
+            finally:
+                self._writing.release()
+
+
+# The queue of each running client thread, by the thread's id. A forked child has none of these threads.
+_queues: Final[dict[int, LogQueue]] = {}
+os.register_at_fork(after_in_child=_queues.clear)
+
+
+def log(level: int, message: str, *args: object) -> None:
+    # Unlike `isEnabledFor`, this takes no lock.
+    if level < _logger.getEffectiveLevel():
+        return
+    line = partial(_emit, level, message, args, time.time())
+    if (queue := _queues.get(real_thread_id())) is not None:
+        queue.lines.append(line)
+        return
+    with suppress(Exception):  # As in `LogQueue.write`.
+        line()
+
+
+def _emit(level: int, message: str, args: tuple[object, ...], time_s: float) -> None:
+    if _logger.isEnabledFor(level):
+        record = _logger.makeRecord(_logger.name, level, __file__, 0, message, args, None)
+        record.created = time_s
+        record.msecs = time_s % 1 * 1000
+        _logger.handle(record)
+
+
+def _divert_asyncio_record(record: logging.LogRecord) -> bool:
+    queue = _queues.get(real_thread_id())
+    if queue is not None:
+        queue.lines.append(partial(_asyncio_logger.handle, record))
+    return queue is None
+
+
+def warn(message: str) -> None:
+    """Warn of an argument, at the application's line."""
+    if real_thread_id() in _queues:
+        return  # The blocking Client has checked this argument in the caller's thread.
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("raftpay."):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, stacklevel=level)
