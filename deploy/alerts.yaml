@@ -11,7 +11,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: the nodes have different payments"
+          summary: "{{ $labels.job }}: the log has forked"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#log_forked"
       - alert: RaftpayEntryFailed
         expr: >-

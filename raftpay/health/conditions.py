@@ -69,14 +69,16 @@ class HealthCondition:
 # The conditions are listed from most to least urgent, and findings are sorted in this order.
 CONDITIONS: Final = {
     "log_forked": HealthCondition(
-        "the nodes have different payments",
+        "the log has forked",
         Alert("LogForked", "30s"),
-        "Keep every data directory as it is, because each side may have the only copy of its payments. Stop all "
-        'nodes, and merge the two sides as the runbook says under "The log has forked".',
+        "Keep every data directory. See what each side has with `raftpay sql --data DIR 'SELECT time, id, amount, "
+        "caller FROM transfers ORDER BY time DESC LIMIT 20'`. If the smaller side has no real client's payment that "
+        "the other lacks, stop its nodes, run `raftpay node rebuild --name NAME --force` for each, and start them. "
+        'If it has any, or you are not sure, change nothing: follow the runbook under "The log has forked".',
         when="A node's disk was replaced by an older copy, and that node helped to elect a leader before it met a "
         "node that knew better.",
         effect="Each side may lack acknowledged payments, so neither takes new ones.",
-        exit_code=1,
+        exit_code=3,
         is_critical=True,
         check=lambda status: status.fork,
     ),

@@ -33,8 +33,8 @@ def roll_back(site, *names):
         (site.folder / f"{name}-snapshot").rename(site.data(name))
 
 
-def recover(site):
-    directories = {"n3-old": " ".join(f"{name}-old" for name in site.names[2:])}
+def recover(site, *names):
+    directories = {"n1-old n2-old n3-old": " ".join(f"{name}-old" for name in names or site.names)}
     key = {} if site.target else {" --identity backup.identity": ""}
     plan, apply = lines_of(HEADING, **directories, **key)
     run(plan)
@@ -76,7 +76,7 @@ def test_the_sides_of_a_fork_are_merged_for_the_receiver_too(make_site, has_back
         wait_until(lambda: "later-1" in site.receiver.ids, "the receiver has the later payments")
     site.start("n1")
 
-    assert "rebuild" not in wait_for_status("log_forked", "payments_refused")
+    assert wait_for_status("log_forked", "payments_refused", "change nothing").count("rebuild") == 1
     assert attempt("raftpay --deadline 2 transfer show earlier-1").exit_code == ExitCode.NOT_COMMITTED
     site.kill("n1")
     assert "may have the only copy" in said(f"raftpay node rebuild --name n1 --config {site.folder}/n1/cluster.toml")
@@ -86,6 +86,92 @@ def test_the_sides_of_a_fork_are_merged_for_the_receiver_too(make_site, has_back
     site.repeat_and_waive()
 
     site.check_books()
+
+
+def boot_copies_in_isolation(site):
+    """Leave all nodes down. n2 and n3 have copies that elected a leader, and their own disks are put aside."""
+    run("raftpay member lead n1")
+    for name in ("n2", "n3"):
+        snapshot(site, name)
+    site.pay("real")
+    site.wait_for_backup()
+    site.wait_for_receiver()
+    site.kill(*site.names, "relay")
+    for name in ("n2", "n3"):
+        shutil.copytree(site.data(name), site.folder / f"{name}-own")
+    roll_back(site, "n2", "n3")
+    if site.target:
+        site.cut_off_backup()
+    site.start("n2", "n3")
+    if site.target:
+        wait_for_status("payments_refused")
+    else:
+        run("raftpay transfer bank ann 1.00 --id trial")
+        for name in ("n2", "n3"):
+            run(f"raftpay node ready --name {name}")
+    site.kill("n2", "n3")
+    if site.target:
+        site.bring_back_backup()
+
+
+def put_back_own_disk(site, name):
+    site.data(name).rename(site.folder / f"{name}-stray")
+    (site.folder / f"{name}-own").rename(site.data(name))
+
+
+def latest_transfers(directory):
+    (query,) = lines_of("The log has forked", DIR=directory)
+    return run(query)
+
+
+def drop_stray_copy(site, name):
+    (rebuild,) = lines_of("Drop a stray copy", n3=name, **{"/var/lib/raftpay": site.folder / name})
+    run(rebuild)
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+def test_a_stray_copy_costs_one_command(make_site, has_backup):
+    site = make_site(has_backup=has_backup).found()
+    boot_copies_in_isolation(site)
+    put_back_own_disk(site, "n2")
+    site.start(*site.names)
+    site.start_relay()
+    assert "different payments" not in wait_for_status("log_forked", "payments_refused", "node rebuild")
+    assert attempt("raftpay status").exit_code == ExitCode.NODE_FAILED
+    assert "real" in latest_transfers(site.data("n1"))
+    assert "real" not in latest_transfers(site.data("n3"))
+
+    site.kill("n3")
+    drop_stray_copy(site, "n3")
+    site.start("n3")
+    (kept,) = site.data("n3").parent.glob("data-n3.aside-*")
+    assert ("just-before-n3" if has_backup else "trial") in latest_transfers(kept)
+
+    site.check_books()
+    assert "trial" not in site.receiver.ids
+
+
+@pytest.mark.parametrize(("is_rebuilt", "has_backup"), [(False, True), (True, False)])
+def test_nothing_is_lost_if_the_real_side_is_the_minority(make_site, is_rebuilt, has_backup):
+    site = make_site(has_backup=has_backup).found()
+    boot_copies_in_isolation(site)
+    site.start(*site.names)
+    wait_for_status("n1 has another log than n2, n3", "change nothing")
+    site.start_relay()
+    assert "real" in latest_transfers(site.data("n1"))
+
+    if is_rebuilt:  # The operator has overlooked which side is the larger.
+        site.kill("n2", "n3")
+        for name in ("n2", "n3"):
+            drop_stray_copy(site, name)
+        site.start("n2", "n3")
+        wait_for_status("n2 waits", "n3 waits", "no_quorum")
+    site.stop_old_cluster()
+    recover(site, "n1")
+    site.repeat_and_waive()
+
+    site.check_books()
+    assert "trial" not in site.receiver.ids
 
 
 def test_payments_that_only_the_backup_has_come_back(site):

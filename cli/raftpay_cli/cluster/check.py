@@ -89,7 +89,7 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
         yield Text(
             "The history has changed: a disk has damaged it, or somebody has altered it. Keep the data directories as "
             "they are until you know which. A running node repairs damage on its disk when it scrubs. Unless "
-            "`raftpay doctor` says that the nodes have different payments, `raftpay node rebuild` rebuilds a node from "
+            "`raftpay doctor` says that the log has forked, `raftpay node rebuild` rebuilds a node from "
             "the others.",
             style="bold red",
         )

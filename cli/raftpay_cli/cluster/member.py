@@ -223,7 +223,7 @@ def lead(settings: CliSettings, name: str) -> int:
     """Make the node NAME the leader, for example before work on the present leader's machine.
 
     Any node passes the request on, so you need not reach the leader. Payments wait for a moment, and none is lost.
-    Leadership moves on by itself if NAME is sick, or outside the cluster's `leader_zone`.
+    Leadership moves on by itself if NAME is sick, still catching up, or outside the cluster's `leader_zone`.
     """
     with open_client(settings) as client:
         term = client.hand_over(name)

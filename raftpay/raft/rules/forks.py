@@ -5,7 +5,7 @@ Say n1 and n2 commit entries 4 to 200 while n3 is down. Then n2 is restored from
 1. If n1 runs, its hello shows what it has committed. No node then supports a candidate whose log ends before that.
 2. If n1 is down, n2 and n3 elect a leader, and commit other entries from 4 on. The log has *forked*. When n1 returns,
    both sides see that in each other's outline (outline.py). They record it durably, and ignore each other's messages.
-   So each side keeps its payments until an operator merges them. Neither takes payments or answers current reads.
+   So each side keeps its payments until an operator decides. Neither takes payments or answers current reads.
 3. If the outlines share no index, only one side may see the fork. Its next hello tells the other.
 
 A record ends when the peer comes with a new data directory, or with a log that agrees.
