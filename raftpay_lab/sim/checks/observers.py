@@ -41,6 +41,16 @@ WAITS_S: Final = (0.0, 0.3, 3.0)
 _EVENTS_PROPERTY: Final = "the events are those of the log"
 
 
+def precedes_opening(change: Change, losses: list[Loss]) -> bool:
+    """Return whether a restored ledger recorded this admin action before it was opened. Each takes one nanosecond.
+
+    If that ledger wrongly expected to have lost nothing, the action had a cursor of the old lineage. Its reader is then
+    rewound like all others, and reads it again.
+    """
+    is_still = any(0 < change.time - loss.time == change.sequence - loss.sequence for loss in losses)
+    return change.kind == "admin.acted" and is_still
+
+
 class ChangeReader:
     """A simulated client that follows the ledger's change events, and checks them with a `LedgerMirror`."""
 
@@ -109,7 +119,8 @@ class ChangeReader:
         count = len(self._seen)
         for undone in self._undone:
             for now in logged[undone.sequence - 1 : undone.sequence]:
-                if now.cursor == undone.cursor or replace(now, cursor=undone.cursor) == undone:
+                is_same = replace(now, cursor=undone.cursor) == undone
+                if now.cursor == undone.cursor or (is_same and not precedes_opening(now, self._losses)):
                     raise self._trace.violated(_EVENTS_PROPERTY, f"{undone} was called lost, but there is {now}")
         if logged[:count] != self._seen or any(change.kind != "hold.expired" for change in logged[count:]):
             wrong = next((one for one, other in zip(self._seen, logged, strict=False) if one != other), None)

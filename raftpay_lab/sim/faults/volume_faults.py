@@ -153,8 +153,8 @@ class VolumeFaults:
             or process.raft.leader != leader.name
         ):
             return False
-        if process.loop.busy_s > POLL_S:
-            return False  # A stall can outlast the end of the faults, and a stalled node cannot tell anyone.
+        if process.loop.busy_s > POLL_S or process.loop.is_paused:
+            return False  # A stall or a suspend can outlast the end of the faults, and such a node cannot tell anyone.
         # The copy can be recognised as old only if the membership still lists its incarnation.
         is_same = is_counted(process.raft.members, member.name, volume.incarnation)
         assert isinstance(process.raft, WatchedRaft)

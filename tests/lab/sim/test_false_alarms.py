@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raftpay import Account, CreateTransferResult, Transfer
-from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
+from raftpay.ledger import Change, Command, CreateAccounts, CreateTransfers, Ledger, Loss
 from raftpay.ledger.change_feed import PackedPage
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations, PackedChangesRequest
@@ -20,6 +20,7 @@ from raftpay.replica.epochs import Epoch
 from raftpay.server.queries.change_feed import changes_after
 from raftpay_lab.sim.checks.linearizability import RecordedQuery, _meaning
 from raftpay_lab.sim.checks.message_checks import STEP_DOWN_SLACK_S, TimingChecker
+from raftpay_lab.sim.checks.observers import precedes_opening
 from raftpay_lab.sim.faults.slow_nodes import APART_S, StepAsideChecker, work
 from raftpay_lab.sim.faults.volume_faults import NOTICED_S
 from raftpay_lab.sim.scenarios.request_generators import ApplicationGenerator
@@ -129,6 +130,22 @@ def test_a_page_of_events_means_the_same_however_it_is_packed():
     assert _meaning(recorded, packed) != _meaning(recorded, msgspec.msgpack.encode(incomplete))
 
 
+@pytest.mark.parametrize(
+    ("kind", "sequence", "time", "may_be_read_again"),
+    [
+        ("admin.acted", 12, 1002, True),
+        ("admin.acted", 12, 5000, False),
+        ("admin.acted", 10, 1000, False),
+        ("transfer.made", 11, 1001, False),
+    ],
+)
+def test_only_an_admin_action_before_the_opening_may_come_again_after_a_rewind(kind, sequence, time, may_be_read_again):
+    loss = Loss(rewind_to="a-10-0", sequence=10, time=1000, lineage="b")
+    change = Change(sequence=sequence, cursor="", kind=kind, time=time, by="ann")
+
+    assert precedes_opening(change, [loss]) == may_be_read_again
+
+
 def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before(idle):
     process, invariants = leader_of(idle.members).process, idle.invariants
     raft = process.raft
@@ -173,6 +190,10 @@ def test_an_older_copy_is_put_back_only_if_the_node_that_knows_can_tell(idle):
     idle.workload.start()
     idle._wait(2.0)
     assert volumes._knows(leader, copied, older)
+
+    resume = leader.process.loop.suspend(stops_boot_clock=True)
+    assert not volumes._knows(leader, copied, older)
+    resume()
 
     leader.process.loop.deliver(leader.process.loop.spend, 0.1)
     idle._wait(0.01)
