@@ -132,16 +132,16 @@ bench: .venv ## Measure throughput and latency
 	$(BIN)/python -m bench $(ARGS)
 
 # Checks, restores, exports and a standby, at 3 and at 30 million transfers.
-bench-chores: .venv ## Measure the memory and the time of the chores
+bench-chores: .venv ## Measure the memory and the time of the chores (as root)
 	$(BIN)/python -m bench.chores $(ARGS)
 
 # Each operation's most expensive request, again and again, on nodes of 1 GB beside a bystander.
 bench-costs: .venv ## Measure the most expensive requests
 	$(BIN)/python -m bench.costs $(ARGS)
 
-# Millions of transfers: rate, memory, disk, restarts, a node that lost its disk. Then `raftpay sql` over thousands of files.
-bench-history: .venv ## Measure a ledger with millions of transfers
-	$(BIN)/python -m bench.history
+# Millions of transfers: memory, disk, a merge, a month end, a restart and a restore. Then `raftpay sql` over thousands of files.
+bench-history: .venv ## Measure a ledger with millions of transfers (as root)
+	$(BIN)/python -m bench.history $(ARGS)
 	$(BIN)/python -m bench.old_ledger_sql
 
 # A wallet's requests against raftpay and PostgreSQL. It fetches PostgreSQL and wrk if they are missing. See ARGS=--help.
