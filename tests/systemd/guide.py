@@ -79,7 +79,7 @@ def backup_upkeep() -> str:
 
 
 def rebuild_n3() -> str:
-    return commands("node rebuild --config /var/lib/raftpay/cluster.toml --name n3")
+    return commands("node rebuild --config /var/lib/raftpay/cluster.toml --name n3\n")
 
 
 def pause() -> str:

@@ -217,7 +217,7 @@ UNDETECTABLE: Final = (
         "rot",
         "a peer's copy of a file of history is compared before it is taken",
         "the same file has to be damaged on two nodes of five; and what was taken is read again",
-        ("tests/server/test_scrubbing.py::test_a_peer_whose_copy_is_damaged_too_is_passed_over",),
+        ("tests/replica/test_scrubber.py::test_only_an_intact_copy_repairs_a_file",),
     ),
     UndetectableMutant(
         "rebuild",
