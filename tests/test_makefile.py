@@ -33,7 +33,11 @@ def test_the_demo_does_not_wait_for_the_compiler():
     assert not compiles("demo")
 
 
-@pytest.mark.parametrize("target", ["compile", *(name for name in TARGETS if name.startswith(("bench", "test")))])
+# test-pythons runs other interpreters, which cannot load what this one compiles.
+COMPILING = [name for name in TARGETS if name.startswith(("compile", "bench", "test")) and name != "test-pythons"]
+
+
+@pytest.mark.parametrize("target", COMPILING)
 def test_benchmarks_and_tests_compile_the_ledger_first(target):
     assert compiles(target)
 
