@@ -44,7 +44,7 @@ pytest.register_assert_rewrite(
     "tests.storage.sample_snapshots",
 )
 
-pytest_plugins = ["tests.tiers", "tests.server.fixtures", "tests.backup.s3_server"]
+pytest_plugins = ["tests.tiers", "tests.event_loops", "tests.server.fixtures", "tests.backup.s3_server"]
 
 # When all stop at once nobody is left to hand leadership to; the leader need not look for long.
 QUICK = "[raft]\ntransfer_timeout_s = 0.2\n"

@@ -8,7 +8,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 def exists(check):
     file, _, name = check.partition("::")
-    return (ROOT / file).is_file() and f"\ndef {name}(" in (ROOT / file).read_text()
+    return (ROOT / file).is_file() and f"def {name}(" in (ROOT / file).read_text()
 
 
 def test_every_guarantee_names_tests_that_exist():

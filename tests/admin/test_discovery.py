@@ -21,7 +21,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.admin.spoken_nodes import OneNode, listening
 from tests.cli.cluster.statuses import status
-from tests.server.cluster import STEADY, Cluster, cluster_text, run_scenario
+from tests.server.cluster import STEADY, Cluster, cluster_text
 from tests.server.joining import client_of, with_n4
 from tests.waiting import until
 
@@ -55,68 +55,64 @@ async def answer(path: Path, *words: str) -> Any:
     return json.loads(done.stdout)
 
 
-def test_commands_find_the_members_in_force_through_an_old_file(in_process_nodes, tmp_path: Path) -> None:
+async def test_commands_find_the_members_in_force_through_an_old_file(in_process_nodes, tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     path.write_text(cluster_text(STEADY + SMALL))
 
-    async def scenario() -> None:
-        async with changed_cluster(path) as cluster:
-            seen = await answer(path, "status")
-            table = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(path), "status"])
-            members = await answer(path, "member", "list")
-            checked = await answer(path, "check", "--deep")
-            paid = await answer(path, "transfer", "alice", "bob", "1.00")
-            leaders = [(await answer(path, "member", "lead", name))["leader"] for name in ("n3", "n4")]
-            await cluster.close_node(cluster.nodes["n2"])
-            aside = await asyncio.to_thread(put_aside, cluster.config, "n2", leader_within_s=20)
+    async with changed_cluster(path) as cluster:
+        seen = await answer(path, "status")
+        table = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(path), "status"])
+        members = await answer(path, "member", "list")
+        checked = await answer(path, "check", "--deep")
+        paid = await answer(path, "transfer", "alice", "bob", "1.00")
+        leaders = [(await answer(path, "member", "lead", name))["leader"] for name in ("n3", "n4")]
+        await cluster.close_node(cluster.nodes["n2"])
+        aside = await asyncio.to_thread(put_aside, cluster.config, "n2", leader_within_s=20)
 
-            assert seen["leader"] == "n4"
-            assert leaders == ["n3", "n4"]
-            assert {node["name"]: node["is_member"] for node in seen["nodes"]} == {
-                "n1": False,
-                "n2": True,
-                "n3": True,
-                "n4": True,
-            }
-            assert "3 of 3 nodes up, n4 leads" in table.stdout
-            assert "no member" in table.stdout
-            assert f"Not in {path}: n4" in table.stdout
-            assert (members["leader"], [one["name"] for one in members["members"]]) == ("n4", ["n2", "n3", "n4"])
-            assert sorted(node["name"] for node in checked["nodes"]) == ["n2", "n3", "n4"]
-            assert sorted(node["name"] for node in checked["history"]["nodes"]) == ["n2", "n3", "n4"]
-            assert paid["result"] == "created"
-            assert aside is not None
-
-    run_scenario(scenario)
+        assert seen["leader"] == "n4"
+        assert leaders == ["n3", "n4"]
+        assert {node["name"]: node["is_member"] for node in seen["nodes"]} == {
+            "n1": False,
+            "n2": True,
+            "n3": True,
+            "n4": True,
+        }
+        assert "3 of 3 nodes up, n4 leads" in table.stdout
+        assert "no member" in table.stdout
+        assert f"Not in {path}: n4" in table.stdout
+        assert (members["leader"], [one["name"] for one in members["members"]]) == ("n4", ["n2", "n3", "n4"])
+        assert sorted(node["name"] for node in checked["nodes"]) == ["n2", "n3", "n4"]
+        assert sorted(node["name"] for node in checked["history"]["nodes"]) == ["n2", "n3", "n4"]
+        assert paid["result"] == "created"
+        assert aside is not None
 
 
-def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(in_process_nodes, tmp_path: Path) -> None:
+async def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(
+    in_process_nodes, tmp_path: Path
+) -> None:
     path, other = tmp_path / "cluster.toml", tmp_path / "other.toml"
     path.write_text(cluster_text(SMALL))
     other.write_text(path.read_text().replace('id = "test"', 'id = "production"'))
 
-    async def scenario() -> None:
-        cluster = Cluster(load(path))
-        try:
-            await cluster.start("n1")
-            words = ["--config", str(other), "transfer", "alice", "bob", "1.00", "EUR"]
-            refused = await asyncio.to_thread(CliRunner().invoke, root, words)
-            seen = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(other), "status"])
+    cluster = Cluster(load(path))
+    try:
+        await cluster.start("n1")
+        words = ["--config", str(other), "transfer", "alice", "bob", "1.00", "EUR"]
+        refused = await asyncio.to_thread(CliRunner().invoke, root, words)
+        seen = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(other), "status"])
 
-            assert refused.exit_code == ExitCode.USAGE
-            assert "belongs to the cluster test, not to production. Nothing was sent" in refused.stderr
-            assert "belongs to the cluster test, not to production" in seen.stdout
-            for command, code, message in [
-                ("found", ExitCode.USAGE, "not to production. Nothing was bootstrapped"),
-                ("check", ExitCode.NOT_COMMITTED, "another cluster answers"),
-                ("relay resume shop --deadline 1", ExitCode.NOT_COMMITTED, "other.toml is for production"),
-            ]:
-                done = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(other), *command.split()])
-                assert (done.exit_code, message in done.stderr) == (code, True), done.stderr
-        finally:
-            await cluster.close()
-
-    run_scenario(scenario)
+        assert refused.exit_code == ExitCode.USAGE
+        assert "belongs to the cluster test, not to production. Nothing was sent" in refused.stderr
+        assert "belongs to the cluster test, not to production" in seen.stdout
+        for command, code, message in [
+            ("found", ExitCode.USAGE, "not to production. Nothing was bootstrapped"),
+            ("check", ExitCode.NOT_COMMITTED, "another cluster answers"),
+            ("relay resume shop --deadline 1", ExitCode.NOT_COMMITTED, "other.toml is for production"),
+        ]:
+            done = await asyncio.to_thread(CliRunner().invoke, root, ["--config", str(other), *command.split()])
+            assert (done.exit_code, message in done.stderr) == (code, True), done.stderr
+    finally:
+        await cluster.close()
 
 
 def test_without_any_answer_the_addresses_of_the_file_are_all_there_is() -> None:

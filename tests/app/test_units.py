@@ -13,7 +13,6 @@ from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.app.entrances import run
 from tests.cli.payments.commands import answer, open_account, raftpay
 from tests.conftest import own_cluster
-from tests.server.cluster import run_scenario
 from tests.server.tls_cluster import level, running
 
 cluster = own_cluster
@@ -88,18 +87,15 @@ def test_what_is_no_unit_of_ones_own_is_refused(unit, client):
         client.set_unit(*unit)
 
 
-def test_a_limited_token_reads_units_but_records_none(tmp_path):
-    async def scenario():
-        async with running(tmp_path) as (cluster, admin, tls):
-            await admin.set_unit("USDC", 6)
-            token = await admin.add_access("shop", Role.CONTROLLER, accounts="shop")
-            await level(cluster)
-            async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as shop:
-                with pytest.raises(Rejected, match="concerns all accounts"):
-                    await shop.set_unit("BTC", 8)
-                assert await shop.units() == {"USDC": 6}
-
-    run_scenario(scenario)
+async def test_a_limited_token_reads_units_but_records_none(tmp_path):
+    async with running(tmp_path) as (cluster, admin, tls):
+        await admin.set_unit("USDC", 6)
+        token = await admin.add_access("shop", Role.CONTROLLER, accounts="shop")
+        await level(cluster)
+        async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as shop:
+            with pytest.raises(Rejected, match="concerns all accounts"):
+                await shop.set_unit("BTC", 8)
+            assert await shop.units() == {"USDC": 6}
 
 
 def test_the_files_of_a_lost_payment_pay_the_same_minor_units(client):

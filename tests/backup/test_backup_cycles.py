@@ -14,7 +14,6 @@ from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.background import StepThread
 from tests.garbage import no_cycles
 from tests.scripted_s3 import ScriptedS3, error
-from tests.server.cluster import run_scenario
 
 pytestmark = pytest.mark.medium
 
@@ -33,21 +32,18 @@ def fail(*_):
 
 
 @pytest.mark.parametrize("kind", WORKERS)
-def test_calls_that_succeed_fail_or_hang(kind, monkeypatch):
+async def test_calls_that_succeed_fail_or_hang(kind, monkeypatch):
     monkeypatch.setattr(worker, "_PATIENCE_S", 0.01)
 
-    async def scenario():
-        calling = WORKERS[kind]()
-        is_over = threading.Event()
-        with no_cycles():
-            for work in (bytes, fail, lambda: parallel_map(fail, range(3)), is_over.wait):
-                with suppress(StorageError, TimeoutError):
-                    async with asyncio.timeout(0.1):
-                        await calling.run(work)
-            is_over.set()
-            await calling.stop()
-
-    run_scenario(scenario)
+    calling = WORKERS[kind]()
+    is_over = threading.Event()
+    with no_cycles():
+        for work in (bytes, fail, lambda: parallel_map(fail, range(3)), is_over.wait):
+            with suppress(StorageError, TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await calling.run(work)
+        is_over.set()
+        await calling.stop()
 
 
 def use(store):

@@ -34,7 +34,7 @@ def ships(node: Node) -> bool:
 
 
 @pytest.mark.long
-def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster, tmp_path: Path) -> None:
+async def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster, tmp_path: Path) -> None:
     target = tmp_path / "target"
     target.mkdir()
     backups = BackupRepository(FolderStore(target))
@@ -42,38 +42,35 @@ def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster,
     def saved() -> BackupHistory:
         return backups.history("test")
 
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{backup_to(target)}") as cluster:
-            leader = await cluster.leader()
-            followers = await cluster.followers()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            await pay(client, "t1", "t2")
-            await until(lambda: saved_states(backups) and saved().end >= leader.raft.applied_index)
-            first, second = sorted(followers, key=ships, reverse=True)
-            assert [ships(node) for node in (first, second, leader)] == [True, False, False]
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as cluster:
+        leader = await cluster.leader()
+        followers = await cluster.followers()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        await pay(client, "t1", "t2")
+        await until(lambda: saved_states(backups) and saved().end >= leader.raft.applied_index)
+        first, second = sorted(followers, key=ships, reverse=True)
+        assert [ships(node) for node in (first, second, leader)] == [True, False, False]
 
-            await cluster.close_node(first)
-            await pay(client, "t3")
-            await until(lambda: second.name in {state.node for state in saved_states(backups)})
+        await cluster.close_node(first)
+        await pay(client, "t3")
+        await until(lambda: second.name in {state.node for state in saved_states(backups)})
 
-            # A volume that is not mounted any more.
-            target.rename(tmp_path / "away")
-            # The write under way, if there is one, fails in words of its own.
-            await until(lambda: f"there is no folder {target}" in second.service.reporter.shipping().problem)
-            await pay(client, "t4")
-            (tmp_path / "away").rename(target)
-            await until(lambda: saved().end >= leader.raft.applied_index)
+        # A volume that is not mounted any more.
+        target.rename(tmp_path / "away")
+        # The write under way, if there is one, fails in words of its own.
+        await until(lambda: f"there is no folder {target}" in second.service.reporter.shipping().problem)
+        await pay(client, "t4")
+        (tmp_path / "away").rename(target)
+        await until(lambda: saved().end >= leader.raft.applied_index)
 
-            await until(lambda: not second.service.reporter.shipping().problem)
-            with rebuild_ledger(backups, saved().recipe(saved().end), tmp_path, WindowSizes()) as rebuilt_state:
-                assert None not in rebuilt_state.replica.ledger.lookup_transfers(["t1", "t2", "t3", "t4"])
-                assert rebuilt_state.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
-
-    run_scenario(scenario)
+        await until(lambda: not second.service.reporter.shipping().problem)
+        with rebuild_ledger(backups, saved().recipe(saved().end), tmp_path, WindowSizes()) as rebuilt_state:
+            assert None not in rebuilt_state.replica.ledger.lookup_transfers(["t1", "t2", "t3", "t4"])
+            assert rebuilt_state.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
 
 
-def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
+async def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
     run_cluster: RunCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_shipper, "_STUCK_S", 0.2)
@@ -82,30 +79,27 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
     def full(*_: object) -> None:
         raise DiskFullError("no room")
 
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:
-            leader = await cluster.leader()
-            chosen = min(await cluster.followers(), key=lambda node: node.name)
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            await until(lambda: saved_states(backups) and ships(chosen))
+    async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:
+        leader = await cluster.leader()
+        chosen = min(await cluster.followers(), key=lambda node: node.name)
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        await until(lambda: saved_states(backups) and ships(chosen))
 
-            stand_in = leader.shipping
-            assert stand_in is not None
-            # Its state is still on its way when the follower is back.
-            monkeypatch.setattr(stand_in._snapshot_shipper, "_digest", asyncio.Event().wait)
-            with monkeypatch.context() as patch:
-                patch.setattr(chosen.replica.journal, "append", full)
-                await pay(client, "t1")
-                await until(lambda: backups.history("test").end >= leader.raft.applied_index)
+        stand_in = leader.shipping
+        assert stand_in is not None
+        # Its state is still on its way when the follower is back.
+        monkeypatch.setattr(stand_in._snapshot_shipper, "_digest", asyncio.Event().wait)
+        with monkeypatch.context() as patch:
+            patch.setattr(chosen.replica.journal, "append", full)
+            await pay(client, "t1")
+            await until(lambda: backups.history("test").end >= leader.raft.applied_index)
 
-            for number in itertools.count():
-                await pay(client, f"later{number}")
-                if not ships(leader):
-                    break
-            assert not stand_in.info.problem
-
-    run_scenario(scenario)
+        for number in itertools.count():
+            await pay(client, f"later{number}")
+            if not ships(leader):
+                break
+        assert not stand_in.info.problem
 
 
 def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluster, tmp_path: Path) -> None:
@@ -146,37 +140,32 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
     run_scenario(scenario)
 
 
-def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluster, tmp_path: Path) -> None:
+async def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluster, tmp_path: Path) -> None:
     """Otherwise the backup would be stalled at that entry until a scrub came by."""
     target, away = tmp_path / "target", tmp_path / "away"
     target.mkdir()
     backups = BackupRepository(FolderStore(target))
 
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{IDLE}{backup_to(target)}") as cluster:
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            target.rename(away)
-            await pay(client, "t1")
-            rotten, name = leader.raft.applied_index, min(node.name for node in await cluster.followers())
-            await pay(client, "t2")
-            await until(lambda: cluster.nodes[name].raft.applied_index > rotten)
-            # After a start it has the entry on its disk only.
-            await cluster.close_node(cluster.nodes[name])
-            await cluster.start(name)
-            chosen = cluster.nodes[name]
-            await until(
-                lambda: chosen.raft.applied_index > rotten and [*filter(ships, cluster.nodes.values())] == [chosen]
-            )
-            flip(chosen, *place_of(chosen, rotten))
+    async with run_cluster(f"{STEADY}{IDLE}{backup_to(target)}") as cluster:
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        target.rename(away)
+        await pay(client, "t1")
+        rotten, name = leader.raft.applied_index, min(node.name for node in await cluster.followers())
+        await pay(client, "t2")
+        await until(lambda: cluster.nodes[name].raft.applied_index > rotten)
+        # After a start it has the entry on its disk only.
+        await cluster.close_node(cluster.nodes[name])
+        await cluster.start(name)
+        chosen = cluster.nodes[name]
+        await until(lambda: chosen.raft.applied_index > rotten and [*filter(ships, cluster.nodes.values())] == [chosen])
+        flip(chosen, *place_of(chosen, rotten))
 
-            away.rename(target)
+        away.rename(target)
 
-            await until(lambda: saved_states(backups) and backups.history("test").end > rotten)
-            await until(lambda: is_intact(chosen.replica.journal, rotten))
-
-    run_scenario(scenario)
+        await until(lambda: saved_states(backups) and backups.history("test").end > rotten)
+        await until(lambda: is_intact(chosen.replica.journal, rotten))
 
 
 class Unreliable(FolderStore):

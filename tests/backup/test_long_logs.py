@@ -24,7 +24,6 @@ from raftpay.failover.standby import StandbyFollower
 from raftpay.failover.takeover import Takeover
 from raftpay.replica.epochs import Epoch
 from raftpay.storage.journal import Entry
-from tests.server.cluster import run_scenario
 
 CLUSTER, BOOTSTRAP_ID = "pay-1", 7
 # Entries after the newest snapshot, and between two states.
@@ -167,20 +166,17 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
 
 
 @pytest.mark.parametrize("is_chained", [True, False], ids=["format 2", "format 1"])
-def test_a_million_blocks_take_at_most_twice_the_requests_and_memory_of_a_thousand(
+async def test_a_million_blocks_take_at_most_twice_the_requests_and_memory_of_a_thousand(
     tmp_path: Path, is_chained: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(standby, "_CLOSING_S_MAX", 0.0)
 
-    async def scenario() -> None:
-        short = await costs(tmp_path / "short", 1000, is_chained=is_chained)
-        long = await costs(tmp_path / "long", 1_000_000, is_chained=is_chained)
+    short = await costs(tmp_path / "short", 1000, is_chained=is_chained)
+    long = await costs(tmp_path / "long", 1_000_000, is_chained=is_chained)
 
-        for name, (requests, memory) in long.items():
-            assert requests <= 2 * short[name][0], name
-            assert memory <= 2 * short[name][1], name
-
-    run_scenario(scenario)
+    for name, (requests, memory) in long.items():
+        assert requests <= 2 * short[name][0], name
+        assert memory <= 2 * short[name][1], name
 
 
 @pytest.mark.parametrize("first", [996, 300])

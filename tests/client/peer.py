@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from raftpay import AsyncClient
 from raftpay.ledger import Account, CreateAccountResult, CreateTransferResult, Transfer
 from raftpay.protocol import EpochInfo
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
@@ -222,6 +223,12 @@ async def peers(count: int = 1, tls: ssl.SSLContext | None = None) -> AsyncItera
     finally:
         for node in nodes:
             await node.stop()
+
+
+@asynccontextmanager
+async def node_and_client() -> AsyncIterator[tuple[Peer, AsyncClient]]:
+    async with peers() as (node,), AsyncClient([node.address]) as client:
+        yield node, client
 
 
 async def free_address() -> str:

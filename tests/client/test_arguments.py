@@ -1,6 +1,5 @@
 """What the wire cannot carry is refused before anything is sent, and the refusal names the field."""
 
-import asyncio
 from collections.abc import Callable
 from decimal import Decimal
 
@@ -82,15 +81,12 @@ def changed(**fields: object) -> Transfer:
         (lambda c: c.state_digest(index=-1), "index: Expected `int` >= 0"),
     ],
 )
-def test_a_wrong_argument_is_refused_by_its_name_and_nothing_is_sent(call: Call, words: str) -> None:
-    async def test() -> None:
-        async with peers() as (node,), AsyncClient([node.address]) as client:
-            with pytest.raises(Rejected, match=words):
-                await call(client)
+async def test_a_wrong_argument_is_refused_by_its_name_and_nothing_is_sent(call: Call, words: str) -> None:
+    async with peers() as (node,), AsyncClient([node.address]) as client:
+        with pytest.raises(Rejected, match=words):
+            await call(client)
 
-            assert node.connections_made == 0
-
-    asyncio.run(test())
+        assert node.connections_made == 0
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,7 @@ from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.connections import batchers
 from raftpay.client.connections.batchers import BatchedCall, take_together
 from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
-from tests.client.clock import run, run_unhurried
-from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
+from tests.client.peer import Arrival, Peer, hang_up_after, node_and_client, peers, refuse, stay_silent
 from tests.client.samples import transfer
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
@@ -45,8 +44,9 @@ def release(node: Peer) -> None:
         arrival.answer()
 
 
-def test_what_waits_while_requests_are_in_flight_travels_in_the_next_one() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_what_waits_while_requests_are_in_flight_travels_in_the_next_one() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         waiting = [asyncio.create_task(client.create_transfers([transfer(number)])) for number in range(64)]
         await asyncio.wait(waiting, timeout=0)
@@ -57,11 +57,10 @@ def test_what_waits_while_requests_are_in_flight_travels_in_the_next_one() -> No
         assert node.batches() == [["h0"], ["h1"], [f"t{number}" for number in range(64)]]
         assert all(one.are_ok and len(one) == 1 for one in outcomes)
 
-    run(test)
 
-
-def test_tasks_that_wake_together_share_a_request() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_tasks_that_wake_together_share_a_request() -> None:
+    async with node_and_client() as (node, client):
         await client.create_transfers([transfer(0), transfer(1)])
 
         async def pay(task: int) -> None:
@@ -74,11 +73,10 @@ def test_tasks_that_wake_together_share_a_request() -> None:
         assert len(node.created) == 642
         assert len(node.arrivals) <= 21
 
-    run(test)
 
-
-def test_each_call_gets_its_own_results_and_times() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_each_call_gets_its_own_results_and_times() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         first = asyncio.create_task(client.create_transfers([transfer(1), transfer(2)]))
         second = asyncio.create_task(client.create_transfers([transfer(2), transfer(3), transfer(1)]))
@@ -91,8 +89,6 @@ def test_each_call_gets_its_own_results_and_times() -> None:
         assert [outcome.result for outcome in await second] == [EXISTS, CREATED, EXISTS]
         times = [outcome.timestamp for outcome in [*await first, *await second]]
         assert times == list(range(times[0], times[0] + 5))
-
-    run(test)
 
 
 @pytest.mark.parametrize(
@@ -107,8 +103,9 @@ def test_each_call_gets_its_own_results_and_times() -> None:
         (0, TransferFlag.IMPORTED, True),
     ],
 )
-def test_only_an_open_chain_or_an_import_travels_alone(first: int, last: int, is_alone: bool) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_only_an_open_chain_or_an_import_travels_alone(first: int, last: int, is_alone: bool) -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         calls = [[transfer(1)], [transfer(2)], [transfer(3, first), transfer(4, last)], [transfer(5)], [transfer(6)]]
         waiting = [asyncio.create_task(client.create_transfers(call)) for call in calls]
@@ -120,11 +117,10 @@ def test_only_an_open_chain_or_an_import_travels_alone(first: int, last: int, is
         apart, together = [["t1", "t2"], ["t3", "t4"], ["t5", "t6"]], [["t1", "t2", "t3", "t4", "t5", "t6"]]
         assert node.batches()[2:] == (apart if is_alone else together)
 
-    run(test)
 
-
-def test_no_more_than_two_requests_are_in_flight() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_no_more_than_two_requests_are_in_flight() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         waiting = [
             asyncio.create_task(client.create_transfers([transfer(99), transfer(number, TransferFlag.LINKED)]))
@@ -147,11 +143,11 @@ def test_no_more_than_two_requests_are_in_flight() -> None:
 
         assert most == 2
 
-    run(test)
 
+@pytest.mark.unhurried
+async def test_a_call_that_a_node_rejects_takes_no_other_with_it() -> None:
+    async with node_and_client() as (node, client):
 
-def test_a_call_that_a_node_rejects_takes_no_other_with_it() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
         def reject_t2(arrival: Arrival) -> None:
             if any(event.id == "t2" for event in arrival.params[0]):
                 arrival.refuse("invalid", "t2 is not to its liking")
@@ -170,11 +166,11 @@ def test_a_call_that_a_node_rejects_takes_no_other_with_it() -> None:
         assert [bool(one.are_ok) for one in results if not isinstance(one, Rejected)] == [True] * 5
         assert node.created == ["h0", "h1", "t0", "t1", "t3"]
 
-    run(test)
 
+@pytest.mark.unhurried
+async def test_a_rejection_after_a_lost_attempt_spares_the_others_and_denies_nothing() -> None:
+    async with node_and_client() as (node, client):
 
-def test_a_rejection_after_a_lost_attempt_spares_the_others_and_denies_nothing() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
         def forbid_t3(arrival: Arrival) -> None:
             if any(event.id == "t3" for event in arrival.params[0]):
                 arrival.refuse("forbidden")
@@ -195,11 +191,10 @@ def test_a_rejection_after_a_lost_attempt_spares_the_others_and_denies_nothing()
         with pytest.raises(OutcomeUnknown, match="forbidden"):
             await forbidden
 
-    run(test)
 
-
-def test_callers_of_one_request_each_get_an_error_of_their_own() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_callers_of_one_request_each_get_an_error_of_their_own() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         waiting = [asyncio.create_task(client.create_transfers([transfer(number)])) for number in range(3)]
         await asyncio.wait(waiting, timeout=0)
@@ -212,11 +207,10 @@ def test_callers_of_one_request_each_get_an_error_of_their_own() -> None:
         assert [type(error) for error in errors] == [OutcomeUnknown] * 3
         assert len({id(error) for error in errors}) == 3
 
-    run(test)
 
-
-def test_deadlines_pass_in_their_own_order_whatever_that_of_the_calls() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_deadlines_pass_in_their_own_order_whatever_that_of_the_calls() -> None:
+    async with node_and_client() as (node, client):
         await client.create_transfer(transfer(0), deadline_s=3600)
         node.usual = stay_silent
         late, middle, early = (
@@ -230,11 +224,10 @@ def test_deadlines_pass_in_their_own_order_whatever_that_of_the_calls() -> None:
         assert "within 0.3 s" in str(middle.exception())
         assert late.cancel()
 
-    run(test)
 
-
-def test_each_call_keeps_its_own_deadline() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_each_call_keeps_its_own_deadline() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         node.script.append(stay_silent)
         hasty = asyncio.create_task(client.create_transfers([transfer(1)], deadline_s=0.4))
@@ -250,11 +243,10 @@ def test_each_call_keeps_its_own_deadline() -> None:
         assert node.batches()[-1] == ["t1", "t2"]
         assert [outcome.result for outcome in await patient] == [CREATED]
 
-    run(test)
 
-
-def test_a_call_that_was_never_sent_did_not_happen() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_a_call_that_was_never_sent_did_not_happen() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
 
         with pytest.raises(NotCommitted, match="not sent within"):
@@ -265,11 +257,10 @@ def test_a_call_that_was_never_sent_did_not_happen() -> None:
 
         assert node.created == ["h0", "h1", "t2"]
 
-    run(test)
 
-
-def test_what_a_caller_gave_up_is_not_sent_again() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_what_a_caller_gave_up_is_not_sent_again() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         node.script.append(stay_silent)
         left = asyncio.create_task(client.create_transfers([transfer(1)]))
@@ -287,12 +278,11 @@ def test_what_a_caller_gave_up_is_not_sent_again() -> None:
         assert left.cancelled()
         assert node.batches()[2:] == [["t1", "t2"], ["t2"]]
 
-    run(test)
-
 
 @pytest.mark.parametrize("is_sent", [False, True])
-def test_a_cancelled_call_leaves_nothing_behind(is_sent: bool) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_a_cancelled_call_leaves_nothing_behind(is_sent: bool) -> None:
+    async with node_and_client() as (node, client):
         node.script.append(stay_silent)
         before = asyncio.all_tasks()
         call = asyncio.create_task(client.create_transfers([transfer(1)]))
@@ -311,11 +301,10 @@ def test_a_cancelled_call_leaves_nothing_behind(is_sent: bool) -> None:
         assert all(one.are_ok for one in outcomes)
         assert asyncio.all_tasks() - before == set()
 
-    run(test)
 
-
-def test_a_list_over_the_limit_is_sent_in_parts_one_after_the_other() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_a_list_over_the_limit_is_sent_in_parts_one_after_the_other() -> None:
+    async with node_and_client() as (node, client):
         transfers = [transfer(number) for number in range(2 * BATCH_EVENTS_MAX + 5)]
 
         outcomes = await client.create_transfers(transfers)
@@ -327,23 +316,21 @@ def test_a_list_over_the_limit_is_sent_in_parts_one_after_the_other() -> None:
         assert outcomes[BATCH_EVENTS_MAX].timestamp > outcomes[BATCH_EVENTS_MAX - 1].timestamp
         assert [outcome.timestamp for outcome in outcomes] == [outcomes[i].timestamp for i in range(len(outcomes))]
 
-    run(test)
 
-
-def test_a_list_of_exactly_the_limit_is_one_request_even_if_linked() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_a_list_of_exactly_the_limit_is_one_request_even_if_linked() -> None:
+    async with node_and_client() as (node, client):
         transfers = [transfer(number, TransferFlag.LINKED) for number in range(BATCH_EVENTS_MAX)]
 
         await client.create_transfers(transfers)
 
         assert len(node.arrivals) == 1
 
-    run(test)
-
 
 @pytest.mark.parametrize("flag", [TransferFlag.LINKED, TransferFlag.IMPORTED])
-def test_events_that_share_their_fate_are_never_split(flag: TransferFlag) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_events_that_share_their_fate_are_never_split(flag: TransferFlag) -> None:
+    async with node_and_client() as (node, client):
         transfers = [transfer(number) for number in range(BATCH_EVENTS_MAX)] + [transfer(-1, flag)]
 
         with pytest.raises(Rejected, match=f"transfers: more than {BATCH_EVENTS_MAX}"):
@@ -351,11 +338,10 @@ def test_events_that_share_their_fate_are_never_split(flag: TransferFlag) -> Non
 
         assert node.arrivals == []
 
-    run(test)
 
-
-def test_events_too_long_for_one_request_are_sent_in_parts() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_events_too_long_for_one_request_are_sent_in_parts() -> None:
+    async with node_and_client() as (node, client):
         transfers = [Transfer(f"t{n}", "a", "b", 1, reference="x" * (EVENTS_BYTES_MAX // 3)) for n in range(5)]
 
         outcomes = await client.create_transfers(transfers)
@@ -364,11 +350,10 @@ def test_events_too_long_for_one_request_are_sent_in_parts() -> None:
         assert node.created == [f"t{n}" for n in range(5)]
         assert len(node.arrivals) == 3
 
-    run(test)
 
-
-def test_calls_that_exceed_the_size_limit_together_get_separate_requests() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_calls_that_exceed_the_size_limit_together_get_separate_requests() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         calls = [[Transfer(f"t{n}", "a", "b", 1, reference="x" * (EVENTS_BYTES_MAX // 3))] for n in range(5)]
         waiting = [asyncio.create_task(client.create_transfers(call)) for call in calls]
@@ -379,12 +364,13 @@ def test_calls_that_exceed_the_size_limit_together_get_separate_requests() -> No
 
         assert [len(ids) for ids in node.batches()[2:]] == [2, 2, 1]
 
-    run(test)
-
 
 @pytest.mark.parametrize("trouble", [refuse("unavailable"), refuse("invalid"), hang_up_after])
-def test_when_a_part_fails_after_others_took_effect_the_outcome_is_unknown(trouble: Callable[[Arrival], None]) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_when_a_part_fails_after_others_took_effect_the_outcome_is_unknown(
+    trouble: Callable[[Arrival], None],
+) -> None:
+    async with node_and_client() as (node, client):
         transfers = [transfer(number) for number in range(BATCH_EVENTS_MAX + 5)]
         node.script.append(lambda arrival: arrival.answer())
         node.usual = trouble
@@ -397,21 +383,19 @@ def test_when_a_part_fails_after_others_took_effect_the_outcome_is_unknown(troub
         assert again.are_ok
         assert node.created == [one.id for one in transfers]
 
-    run(test)
 
-
-def test_nothing_is_sent_for_an_empty_list() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_nothing_is_sent_for_an_empty_list() -> None:
+    async with node_and_client() as (node, client):
         outcomes = await client.create_transfers([])
 
         assert (list(outcomes), node.arrivals) == ([], [])
         assert outcomes.are_ok
 
-    run(test)
 
-
-def test_accounts_and_transfers_do_not_wait_for_each_other() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_accounts_and_transfers_do_not_wait_for_each_other() -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
 
         outcomes = await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
@@ -421,13 +405,12 @@ def test_accounts_and_transfers_do_not_wait_for_each_other() -> None:
         assert outcomes.are_ok
         assert node.batches("create_accounts") == [["a", "b"]]
 
-    run(test)
 
-
-def test_a_client_with_too_much_waiting_refuses_more(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.unhurried
+async def test_a_client_with_too_much_waiting_refuses_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batchers, "WAITING_EVENTS_MAX", 10)
 
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         holding = await held(node, client)
         waiting = asyncio.create_task(client.create_transfers([transfer(number) for number in range(8)]))
         await asyncio.wait([waiting], timeout=0)
@@ -440,11 +423,10 @@ def test_a_client_with_too_much_waiting_refuses_more(monkeypatch: pytest.MonkeyP
 
         assert len(node.created) == 20
 
-    run(test)
 
-
-def test_closing_tells_each_call_whether_it_may_have_taken_effect() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+@pytest.mark.unhurried
+async def test_closing_tells_each_call_whether_it_may_have_taken_effect() -> None:
+    async with node_and_client() as (node, client):
         sent = await held(node, client)
         waiting = asyncio.create_task(client.create_transfers([transfer(1)]))
         query = asyncio.create_task(client.lookup_accounts(["a"]))
@@ -460,99 +442,89 @@ def test_closing_tells_each_call_whether_it_may_have_taken_effect() -> None:
         with pytest.raises(Rejected, match="closed"):
             await client.create_transfers([transfer(2)])
 
-    run(test)
 
-
-def test_calls_are_taken_in_order_and_within_the_limits() -> None:
+async def test_calls_are_taken_in_order_and_within_the_limits() -> None:
     dice = random.Random(7)
 
-    async def test() -> None:
-        loop = asyncio.get_running_loop()
-        for _ in range(300):
-            calls = []
-            for is_alone in dice.choices([True, False], [1, 4], k=dice.randrange(12)):
-                count, more = dice.choice([(1, 0), (5, 0), (4000, 0), (8190, 0), (3000, 3000)])
-                calls.append(BatchedCall(EventBatch(b"", count, is_alone, more), is_alone, 1, 1, loop.create_future()))
-            for call in calls:
-                if dice.random() < 0.1:
-                    call.done.cancel()
-            queue, groups = deque(calls), []
-            while group := take_together(queue):
-                groups.append(group)
+    loop = asyncio.get_running_loop()
+    for _ in range(300):
+        calls = []
+        for is_alone in dice.choices([True, False], [1, 4], k=dice.randrange(12)):
+            count, more = dice.choice([(1, 0), (5, 0), (4000, 0), (8190, 0), (3000, 3000)])
+            calls.append(BatchedCall(EventBatch(b"", count, is_alone, more), is_alone, 1, 1, loop.create_future()))
+        for call in calls:
+            if dice.random() < 0.1:
+                call.done.cancel()
+        queue, groups = deque(calls), []
+        while group := take_together(queue):
+            groups.append(group)
 
-            assert [call for group in groups for call in group] == [c for c in calls if not c.done.done()]
-            assert all(sum(c.batch.count + c.batch.more for c in group) <= BATCH_EVENTS_MAX for group in groups)
-            assert all(len(group) == 1 for group in groups if any(call.is_alone for call in group))
-
-    asyncio.run(test())
+        assert [call for group in groups for call in group] == [c for c in calls if not c.done.done()]
+        assert all(sum(c.batch.count + c.batch.more for c in group) <= BATCH_EVENTS_MAX for group in groups)
+        assert all(len(group) == 1 for group in groups if any(call.is_alone for call in group))
 
 
-def test_transactions_share_requests_as_far_as_their_legs_fit() -> None:
+async def test_transactions_share_requests_as_far_as_their_legs_fit() -> None:
     def made(arrival) -> None:
         count = len(msgspec.msgpack.decode(arrival.params[0]))
         arrival.answer_with((1, bytes(count), [Receipt(7)] * count))
 
-    async def test() -> None:
-        async with peers() as (node,), AsyncClient([node.address]) as client:
-            node.usual = made
-            sales = [Transaction(f"x{n}", [Transfer("", "a", "b", 1)] * 200) for n in range(60)]
+    async with peers() as (node,), AsyncClient([node.address]) as client:
+        node.usual = made
+        sales = [Transaction(f"x{n}", [Transfer("", "a", "b", 1)] * 200) for n in range(60)]
 
-            single = await asyncio.gather(*map(client.create_transaction, sales))
-            listed = await client.create_transactions(sales)
+        single = await asyncio.gather(*map(client.create_transaction, sales))
+        listed = await client.create_transactions(sales)
 
-            assert [len(msgspec.msgpack.decode(one.params[0])) for one in node.arrivals] == [40, 20, 30, 30]
-            assert [outcome.timestamp for outcome in (*single, *listed)] == [7] * 120
-
-    asyncio.run(test())
+        assert [len(msgspec.msgpack.decode(one.params[0])) for one in node.arrivals] == [40, 20, 30, 30]
+        assert [outcome.timestamp for outcome in (*single, *listed)] == [7] * 120
 
 
 @pytest.mark.parametrize(("count", "is_answered"), [(3, True), (3, False), (batchers.LINGER_EVENTS_MAX, False)])
-def test_a_gateways_calls_wait_for_the_request_in_flight_but_not_long_and_not_if_many(count, is_answered, monkeypatch):
+@pytest.mark.unhurried
+async def test_a_gateways_calls_wait_for_the_request_in_flight_but_not_long_and_not_if_many(
+    count, is_answered, monkeypatch
+):
     monkeypatch.setattr(batchers, "LINGER_S", 0.05 if count == 3 and not is_answered else 3600)
 
-    async def test():
-        async with peers(1) as (node,):
-            client = AsyncClient([node.address])
-            client.transfer_creation.batcher = batchers.LingerBatcher
-            holding, waiting = await held(node, client, 1), []
-            for number in range(count):
-                waiting.append(asyncio.create_task(client.create_transfer(transfer(number))))
-                for _ in range(3):
-                    await asyncio.sleep(0)
-            if is_answered:
-                release(node)
-
-            assert all(await asyncio.gather(*waiting))
-
-            assert node.batches() == [["h0"], [f"t{number}" for number in range(count)]]
-            assert holding[0].done() == is_answered
-            await client.close()
-            await asyncio.gather(*holding, return_exceptions=True)
-
-    run_unhurried(test())
-
-
-def test_a_gateways_next_request_is_sent_before_the_callers_of_the_last_one_go_on(monkeypatch):
-    monkeypatch.setattr(batchers, "LINGER_S", 3600)
-
-    async def test():
-        async with peers(1) as (node,):
-            client = AsyncClient([node.address])
-            client.transfer_creation.batcher = batchers.LingerBatcher
-
-            async def is_next_sent_after_first():
-                await client.create_transfer(Transfer("h0", "a", "b", 1))
-                return client.transfer_creation._batcher.is_in_flight(["t0"])
-
-            node.script.append(stay_silent)
-            first = asyncio.create_task(is_next_sent_after_first())
-            await node.wait_for_requests(1)
-            second = asyncio.create_task(client.create_transfer(transfer(0)))
-            await asyncio.sleep(0)
+    async with peers(1) as (node,):
+        client = AsyncClient([node.address])
+        client.transfer_creation.batcher = batchers.LingerBatcher
+        holding, waiting = await held(node, client, 1), []
+        for number in range(count):
+            waiting.append(asyncio.create_task(client.create_transfer(transfer(number))))
+            for _ in range(3):
+                await asyncio.sleep(0)
+        if is_answered:
             release(node)
 
-            assert await first
-            assert await second
-            await client.close()
+        assert all(await asyncio.gather(*waiting))
 
-    run_unhurried(test())
+        assert node.batches() == [["h0"], [f"t{number}" for number in range(count)]]
+        assert holding[0].done() == is_answered
+        await client.close()
+        await asyncio.gather(*holding, return_exceptions=True)
+
+
+@pytest.mark.unhurried
+async def test_a_gateways_next_request_is_sent_before_the_callers_of_the_last_one_go_on(monkeypatch):
+    monkeypatch.setattr(batchers, "LINGER_S", 3600)
+
+    async with peers(1) as (node,):
+        client = AsyncClient([node.address])
+        client.transfer_creation.batcher = batchers.LingerBatcher
+
+        async def is_next_sent_after_first():
+            await client.create_transfer(Transfer("h0", "a", "b", 1))
+            return client.transfer_creation._batcher.is_in_flight(["t0"])
+
+        node.script.append(stay_silent)
+        first = asyncio.create_task(is_next_sent_after_first())
+        await node.wait_for_requests(1)
+        second = asyncio.create_task(client.create_transfer(transfer(0)))
+        await asyncio.sleep(0)
+        release(node)
+
+        assert await first
+        assert await second
+        await client.close()

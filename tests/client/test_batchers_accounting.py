@@ -8,8 +8,9 @@ from raftpay import Transfer
 from raftpay.client.connections import batchers
 from raftpay.protocol import Welcome
 from raftpay.protocol.recovery import TIME_LEFT
-from tests.client.clock import run
-from tests.client.peer import answer, answer_with, hang_up_after, refuse, stay_silent
+from tests.client.peer import answer, answer_with, hang_up_after, node_and_client, refuse, stay_silent
+
+pytestmark = pytest.mark.unhurried
 
 FATES = {
     "answered": answer,
@@ -28,10 +29,10 @@ def pay(client, number, deadline_s=0.05):
 
 @pytest.mark.parametrize("fate", FATES)
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed):
+async def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed):
     unhandled = []
 
-    async def test(node, client):
+    async with node_and_client() as (node, client):
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
         await pay(client, "first", 10)
         batcher = client._session.batchers["transfers"]
@@ -49,13 +50,11 @@ def test_nothing_is_left_of_calls_that_have_ended(fate, is_closed):
 
         assert (batcher._waiting_events, batcher._calls, batcher._in_flight, batcher._set_aside) == (0, {}, {}, set())
         assert batcher._deadlines._timer is None
-
-    run(test)
     assert unhandled == []
 
 
-def test_a_node_is_told_the_shortest_deadline_of_a_shared_request():
-    async def test(node, client):
+async def test_a_node_is_told_the_shortest_deadline_of_a_shared_request():
+    async with node_and_client() as (node, client):
         node.epoch = Welcome(methods=(TIME_LEFT,))
 
         await asyncio.gather(pay(client, 1, 4), pay(client, 2, 2), pay(client, 3, 3))
@@ -63,18 +62,14 @@ def test_a_node_is_told_the_shortest_deadline_of_a_shared_request():
         (left_ms,) = node.times_left_ms
         assert 1000 < left_ms <= 2001
 
-    run(test)
-
 
 @pytest.mark.parametrize(("set_aside_max", "second"), [(1, ["t1", "t2"]), (2, ["t1"])])
-def test_a_request_stays_whole_if_too_many_wait_for_history(monkeypatch, set_aside_max, second):
+async def test_a_request_stays_whole_if_too_many_wait_for_history(monkeypatch, set_aside_max, second):
     monkeypatch.setattr(batchers, "SET_ASIDE_MAX", set_aside_max)
 
-    async def test(node, client):
+    async with node_and_client() as (node, client):
         node.script.append(refuse("overloaded/history"))
 
         await asyncio.gather(pay(client, 1, 10), pay(client, 2, 10))
 
         assert node.batches()[1] == second
-
-    run(test)

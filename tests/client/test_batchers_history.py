@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from raftpay import AsyncClient, NotCommitted, OutcomeUnknown, Transfer
-from tests.client.clock import run
-from tests.client.peer import Arrival, Peer, answer, hang_up_after
+from tests.client.peer import Arrival, answer, hang_up_after, node_and_client
 from tests.client.samples import look_up, record
+
+pytestmark = pytest.mark.unhurried
 
 
 def pay(client: AsyncClient, id_: str, deadline_s: float = 10.0) -> asyncio.Task:
@@ -21,8 +22,8 @@ def lack_old_ids(arrival: Arrival) -> None:
         arrival.answer()
 
 
-def test_requests_that_wait_for_history_leave_room_for_new_payments() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_requests_that_wait_for_history_leave_room_for_new_payments() -> None:
+    async with node_and_client() as (node, client):
         node.usual, waiting = lack_old_ids, []
         for number in range(3):
             waiting.append(pay(client, f"old-{number}"))
@@ -36,11 +37,9 @@ def test_requests_that_wait_for_history_leave_room_for_new_payments() -> None:
         await asyncio.gather(*waiting)
         assert sorted(node.created) == ["new", "old-0", "old-1", "old-2"]
 
-    run(test)
 
-
-def test_the_calls_that_shared_a_request_with_an_old_id_go_on_without_it() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_the_calls_that_shared_a_request_with_an_old_id_go_on_without_it() -> None:
+    async with node_and_client() as (node, client):
         node.usual = lack_old_ids
         calls = [pay(client, "old" if number == 40 else f"new-{number}") for number in range(64)]
         old = calls.pop(40)
@@ -53,11 +52,9 @@ def test_the_calls_that_shared_a_request_with_an_old_id_go_on_without_it() -> No
         node.usual = answer
         await old
 
-    run(test)
 
-
-def test_the_halves_of_a_request_remember_an_attempt_that_may_have_happened() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_the_halves_of_a_request_remember_an_attempt_that_may_have_happened() -> None:
+    async with node_and_client() as (node, client):
         node.script.append(hang_up_after)
         node.usual = lack_old_ids
 
@@ -66,13 +63,11 @@ def test_the_halves_of_a_request_remember_an_attempt_that_may_have_happened() ->
         assert ["old-1"] in node.batches()
         assert [type(error) for error in errors] == [OutcomeUnknown, OutcomeUnknown]
 
-    run(test)
 
-
-def test_a_deadline_does_not_cut_short_an_attempt_that_would_be_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_deadline_does_not_cut_short_an_attempt_that_would_be_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.client.retries.BUSY_PAUSE_S_MAX", 0.001)
 
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         loop = asyncio.get_running_loop()
         node.usual = lambda arrival: loop.call_later(0.06, lack_old_ids, arrival)
 
@@ -81,11 +76,9 @@ def test_a_deadline_does_not_cut_short_an_attempt_that_would_be_refused(monkeypa
 
         assert len(node.arrivals) > 2
 
-    run(test)
 
-
-def test_the_lookups_that_shared_a_request_with_an_old_id_are_answered() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_the_lookups_that_shared_a_request_with_an_old_id_are_answered() -> None:
+    async with node_and_client() as (node, client):
         node.usual = lambda one: one.refuse("unavailable/history") if "old" in one.params[0] else look_up(one)
         old = asyncio.create_task(client.lookup_accounts(["old"]))
 
@@ -94,5 +87,3 @@ def test_the_lookups_that_shared_a_request_with_an_old_id_are_answered() -> None
         assert node.arrivals[0].params[0] == ["old", "a", "b"]
         node.usual = look_up
         assert await old == [record("old")]
-
-    run(test)

@@ -4,20 +4,21 @@ import asyncio
 
 import pytest
 
-from raftpay import AsyncClient, NotCommitted, Rejected
+from raftpay import NotCommitted, Rejected
 from raftpay.client.connections.batchers import LOOKUP_BATCHERS_MAX
 from raftpay.wire.rpc import encode_request
-from tests.client.clock import run
-from tests.client.peer import Peer, answer_with, hang_up_before, stay_silent
+from tests.client.peer import Peer, answer_with, hang_up_before, node_and_client, stay_silent
 from tests.client.samples import look_up, record
+
+pytestmark = pytest.mark.unhurried
 
 
 def asked(node: Peer) -> list[list]:
     return [arrival.params for arrival in node.arrivals]
 
 
-def test_concurrent_lookups_share_a_request_and_get_their_own_records() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_concurrent_lookups_share_a_request_and_get_their_own_records() -> None:
+    async with node_and_client() as (node, client):
         node.usual = look_up
         calls = [["a"], ["none", "b", "a"], [f"c{number}" for number in range(20)]]
 
@@ -26,11 +27,9 @@ def test_concurrent_lookups_share_a_request_and_get_their_own_records() -> None:
         assert found == [[record("a")], [None, record("b"), record("a")], [*map(record, calls[2])]]
         assert asked(node) == [[[id_ for ids in calls for id_ in ids], "linearizable"]]
 
-    run(test)
 
-
-def test_a_lookup_never_joins_a_request_that_was_sent_before_it_was_called() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_lookup_never_joins_a_request_that_was_sent_before_it_was_called() -> None:
+    async with node_and_client() as (node, client):
         node.usual = stay_silent
         early = asyncio.create_task(client.lookup_accounts(["a"]))
         await node.wait_for_requests(1)
@@ -42,11 +41,9 @@ def test_a_lookup_never_joins_a_request_that_was_sent_before_it_was_called() -> 
 
         assert (await early, await late) == ([record("a", 1)], [record("a", 2)])
 
-    run(test)
 
-
-def test_only_lookups_of_one_kind_and_freshness_share() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_only_lookups_of_one_kind_and_freshness_share() -> None:
+    async with node_and_client() as (node, client):
         node.usual = lambda arrival: arrival.answer_with([None] * len(arrival.params[0]))
 
         await asyncio.gather(
@@ -68,11 +65,9 @@ def test_only_lookups_of_one_kind_and_freshness_share() -> None:
             ("lookup_transfers", ["t"], "linearizable"),
         ]
 
-    run(test)
 
-
-def test_shared_lookups_fit_the_lowest_message_limit_of_a_node() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_shared_lookups_fit_the_lowest_message_limit_of_a_node() -> None:
+    async with node_and_client() as (node, client):
         node.usual = look_up
         ids = [f"{number:036}" for number in range(2000)]
 
@@ -82,23 +77,19 @@ def test_shared_lookups_fit_the_lowest_message_limit_of_a_node() -> None:
         assert len(node.arrivals) == 20
         assert max(len(encode_request(2**32 - 1, one.method, one.params)) for one in node.arrivals) <= 4096
 
-    run(test)
 
-
-def test_any_number_of_ages_can_be_asked_for() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_any_number_of_ages_can_be_asked_for() -> None:
+    async with node_and_client() as (node, client):
         node.usual = look_up
 
         for age_s in range(2 * LOOKUP_BATCHERS_MAX):
             assert await client.lookup_accounts(["a"], read=age_s + 0.5) == [record("a")]
             assert asked(node)[-1] == [["a"], age_s + 0.5]
 
-    run(test)
-
 
 @pytest.mark.parametrize("bad", [["foreign"], [7]])
-def test_a_rejected_lookup_takes_no_other_with_it(bad: list) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_rejected_lookup_takes_no_other_with_it(bad: list) -> None:
+    async with node_and_client() as (node, client):
         node.usual = look_up
 
         calls = (client.lookup_accounts(ids) for ids in (["a"], bad, ["b"]))
@@ -106,11 +97,9 @@ def test_a_rejected_lookup_takes_no_other_with_it(bad: list) -> None:
 
         assert (first, type(rejected), last) == ([record("a")], Rejected, [record("b")])
 
-    run(test)
 
-
-def test_a_lookup_outlasts_the_deadline_of_another_in_its_request() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_lookup_outlasts_the_deadline_of_another_in_its_request() -> None:
+    async with node_and_client() as (node, client):
         node.usual = look_up
         node.script.append(stay_silent)
         hasty = asyncio.create_task(client.lookup_accounts(["a"], deadline_s=0.1))
@@ -123,15 +112,11 @@ def test_a_lookup_outlasts_the_deadline_of_another_in_its_request() -> None:
         assert await patient == [record("b")]
         assert [ids for ids, _ in asked(node)] == [["a", "b"], ["b"]]
 
-    run(test)
 
-
-def test_too_few_records_are_no_answer() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_too_few_records_are_no_answer() -> None:
+    async with node_and_client() as (node, client):
         node.usual = answer_with([record("b")])
 
         errors = await asyncio.gather(*(client.lookup_accounts([id_]) for id_ in "ab"), return_exceptions=True)
 
         assert [type(error) for error in errors] == [NotCommitted] * 2
-
-    run(test)

@@ -7,9 +7,10 @@ import pytest
 
 from raftpay import AsyncClient, NotCommitted, OutcomeUnknown
 from raftpay.client.arguments import TRANSFER_EVENTS
-from tests.client.clock import run
-from tests.client.peer import Arrival, Peer, answer, refuse, stay_silent
+from tests.client.peer import Arrival, Peer, answer, node_and_client, refuse, stay_silent
 from tests.client.samples import transfer
+
+pytestmark = pytest.mark.unhurried
 
 IDS = ["t0", "t1", "t2", "t3"]
 
@@ -24,8 +25,8 @@ async def two_on_their_way(node: Peer, client: AsyncClient) -> tuple[asyncio.Tas
     return paying, before, ahead
 
 
-def test_each_part_that_is_sent_ahead_names_the_one_before() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_each_part_that_is_sent_ahead_names_the_one_before() -> None:
+    async with node_and_client() as (node, client):
         paying, before, ahead = await two_on_their_way(node, client)
         node.usual = stay_silent
 
@@ -37,12 +38,10 @@ def test_each_part_that_is_sent_ahead_names_the_one_before() -> None:
         assert (await paying).are_ok
         assert [one.params[1:] for one in node.arrivals] == [[], [], [before.message_id], [ahead.message_id]]
 
-    run(test)
-
 
 @pytest.mark.parametrize("code", ["unavailable", "unknown", pytest.param("invalid", id="an older node")])
-def test_a_refused_part_is_sent_again_only_after_the_one_before(code: str) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_refused_part_is_sent_again_only_after_the_one_before(code: str) -> None:
+    async with node_and_client() as (node, client):
         paying, before, ahead = await two_on_their_way(node, client)
 
         ahead.refuse(code)
@@ -52,11 +51,9 @@ def test_a_refused_part_is_sent_again_only_after_the_one_before(code: str) -> No
         assert node.created == IDS
         assert [one.params[1:] for one in node.arrivals[3:]] == [[], [], []]
 
-    run(test)
 
-
-def test_parts_keep_their_order_when_the_connection_is_lost() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_parts_keep_their_order_when_the_connection_is_lost() -> None:
+    async with node_and_client() as (node, client):
         paying, before, _ = await two_on_their_way(node, client)
         node.script.append(refuse("overloaded"))
 
@@ -65,14 +62,12 @@ def test_parts_keep_their_order_when_the_connection_is_lost() -> None:
         assert (await paying).are_ok
         assert node.created == IDS
 
-    run(test)
-
 
 @pytest.mark.parametrize(
     ("code", "expected"), [("", OutcomeUnknown), ("unknown", OutcomeUnknown), ("unavailable", NotCommitted)]
 )
-def test_a_part_that_was_sent_ahead_is_not_denied_later_unless_it_was_refused(code: str, expected: type) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_part_that_was_sent_ahead_is_not_denied_later_unless_it_was_refused(code: str, expected: type) -> None:
+    async with node_and_client() as (node, client):
         paying, before, ahead = await two_on_their_way(node, client)
         node.usual = refuse("unavailable")
 
@@ -86,11 +81,9 @@ def test_a_part_that_was_sent_ahead_is_not_denied_later_unless_it_was_refused(co
         with pytest.raises(expected):
             await client.create_transfer(transfer(2), deadline_s=1.0)
 
-    run(test)
 
-
-def test_a_cancelled_list_leaves_its_places_to_others() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_cancelled_list_leaves_its_places_to_others() -> None:
+    async with node_and_client() as (node, client):
         paying, _, _ = await two_on_their_way(node, client)
         node.usual = stay_silent
 
@@ -106,5 +99,3 @@ def test_a_cancelled_list_leaves_its_places_to_others() -> None:
         await asyncio.gather(*others)
 
         assert (node.created, node.connections_made) == (["t0", "t4", "t5"], 1)
-
-    run(test)

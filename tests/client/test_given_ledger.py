@@ -9,10 +9,11 @@ from raftpay import AsyncClient, NotCommitted
 from raftpay.client.connections.given_ledger import GivenLedger
 from raftpay.config import render_local
 from raftpay.protocol import Welcome
-from tests.client.clock import run_unhurried
 from tests.client.peer import peers, refuse
 from tests.client.samples import FIRST, PROMOTED, STATUS, tell, transfer
-from tests.client.two_clusters import with_two
+from tests.client.two_clusters import two_clusters
+
+pytestmark = pytest.mark.unhurried
 
 FOREIGN = replace(FIRST, founding_id=9)
 EMPTY = Welcome(is_open=False, standing="leaderless")
@@ -51,57 +52,48 @@ def test_which_nodes_pass_after_others_were_met_at_a_given_address(met, node, pa
 
 
 @pytest.mark.parametrize("lineage", [None, 0])
-def test_behind_forwarded_ports_a_hint_does_not_lead_into_a_local_cluster(lineage):
-    async def scenario():
-        async with (
-            peers(3) as (follower, leader, local),
-            AsyncClient([follower.address, leader.address], lineage=lineage) as client,
-        ):
-            follower.epoch = leader.epoch = FIRST
-            local.epoch = FOREIGN
-            follower.usual = refuse("not_leader", leader=local.address)
-            client._router.leader = follower.address
-            await client.create_transfer(transfer(1))
-            # Now the connection is open, and a call could use it at once.
-            client._router.leader = local.address
-            await client.create_transfer(transfer(2))
+async def test_behind_forwarded_ports_a_hint_does_not_lead_into_a_local_cluster(lineage):
+    async with (
+        peers(3) as (follower, leader, local),
+        AsyncClient([follower.address, leader.address], lineage=lineage) as client,
+    ):
+        follower.epoch = leader.epoch = FIRST
+        local.epoch = FOREIGN
+        follower.usual = refuse("not_leader", leader=local.address)
+        client._router.leader = follower.address
+        await client.create_transfer(transfer(1))
+        # Now the connection is open, and a call could use it at once.
+        client._router.leader = local.address
+        await client.create_transfer(transfer(2))
 
-            assert (leader.created, local.connections_made, local.arrivals) == (["t1", "t2"], 1, [])
-
-    run_unhurried(scenario())
+        assert (leader.created, local.connections_made, local.arrivals) == (["t1", "t2"], 1, [])
 
 
-def test_a_listed_member_with_another_ledger_answers_only_a_query_for_its_address():
-    async def scenario():
-        async with peers(3) as (a, b, local), AsyncClient([a.address, b.address]) as client:
-            a.epoch = b.epoch = replace(FIRST, members=(a.address, b.address, local.address))
-            local.epoch = replace(FOREIGN, lineage=5)
-            local.usual = tell(STATUS)
-            assert await client.status(address=local.address) == STATUS
-            await client.create_transfer(transfer(1))
-            await a.stop()
-            await b.stop()
+async def test_a_listed_member_with_another_ledger_answers_only_a_query_for_its_address():
+    async with peers(3) as (a, b, local), AsyncClient([a.address, b.address]) as client:
+        a.epoch = b.epoch = replace(FIRST, members=(a.address, b.address, local.address))
+        local.epoch = replace(FOREIGN, lineage=5)
+        local.usual = tell(STATUS)
+        assert await client.status(address=local.address) == STATUS
+        await client.create_transfer(transfer(1))
+        await a.stop()
+        await b.stop()
 
-            with pytest.raises(NotCommitted, match="does not have the ledger that was given"):
-                await client.lookup_accounts(["a"], read="local", deadline_s=0.05)
-            assert (client.known.lineage, len(local.arrivals)) == (0, 1)
-
-    run_unhurried(scenario())
+        with pytest.raises(NotCommitted, match="does not have the ledger that was given"):
+            await client.lookup_accounts(["a"], read="local", deadline_s=0.05)
+        assert (client.known.lineage, len(local.arrivals)) == (0, 1)
 
 
-def test_the_hint_of_a_node_that_was_empty_at_its_handshake_is_followed():
-    async def scenario():
-        async with peers(2) as (follower, leader), AsyncClient([follower.address], lineage=0) as client:
-            follower.epoch = EMPTY
-            follower.usual = tell(STATUS)
-            await client.status()
-            follower.epoch = leader.epoch = FIRST
-            follower.usual = refuse("not_leader", leader=leader.address)
-            await client.create_transfer(transfer(1))
+async def test_the_hint_of_a_node_that_was_empty_at_its_handshake_is_followed():
+    async with peers(2) as (follower, leader), AsyncClient([follower.address], lineage=0) as client:
+        follower.epoch = EMPTY
+        follower.usual = tell(STATUS)
+        await client.status()
+        follower.epoch = leader.epoch = FIRST
+        follower.usual = refuse("not_leader", leader=leader.address)
+        await client.create_transfer(transfer(1))
 
-            assert leader.created == ["t1"]
-
-    run_unhurried(scenario())
+        assert leader.created == ["t1"]
 
 
 async def restart_as(node, epoch):
@@ -110,8 +102,8 @@ async def restart_as(node, epoch):
     await node.start(int(node.address.rpartition(":")[2]))
 
 
-def test_another_ledger_on_a_given_port_is_used_only_once_the_first_is_gone():
-    async def test(other, leader, client):
+async def test_another_ledger_on_a_given_port_is_used_only_once_the_first_is_gone():
+    async with two_clusters(FIRST, FIRST) as (other, leader, client):
         await client.create_transfer(transfer(1))
         await restart_as(leader, FOREIGN)
         other.script.extend([refuse("not_leader", leader=leader.address)] * 2)
@@ -121,8 +113,6 @@ def test_another_ledger_on_a_given_port_is_used_only_once_the_first_is_gone():
         await other.stop()
         await client.create_transfer(transfer(3))
         assert leader.created == ["t1", "t3"]
-
-    with_two(FIRST, FIRST, test)
 
 
 @pytest.fixture
@@ -138,36 +128,30 @@ def write_file(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("epoch", [replace(FIRST, cluster_id="pay"), FIRST, BEFORE_0_4], ids=["0.9", "0.8", "0.3"])
 @pytest.mark.parametrize("id_in_file", ["pay", "trial"])
-def test_the_id_of_a_cluster_file_binds(write_file, epoch, id_in_file):
-    async def scenario():
-        async with peers() as (node,):
-            node.epoch = epoch
-            node.usual = tell(STATUS)
-            write_file(id_in_file, node)
-            refused = pytest.raises(NotCommitted, match=r"belongs to the cluster pay, but \S+ is for trial")
-            async with AsyncClient.from_env(deadline_s=0.05) as client:
-                with nullcontext() if id_in_file == "pay" else refused:
-                    await client.create_transfer(transfer(1))
-
-            assert bool(node.created) == (id_in_file == "pay")
-            assert sum(one.method == "status" for one in node.arrivals) == (0 if epoch.cluster_id else 1)
-
-    run_unhurried(scenario())
-
-
-def test_a_cluster_that_was_made_anew_is_used_once_the_file_has_its_id(write_file):
-    async def scenario():
-        async with peers() as (node,):
-            node.epoch = replace(FIRST, cluster_id="local-1")
-            write_file("local-1", node)
-            async with AsyncClient.from_env() as client:
+async def test_the_id_of_a_cluster_file_binds(write_file, epoch, id_in_file):
+    async with peers() as (node,):
+        node.epoch = epoch
+        node.usual = tell(STATUS)
+        write_file(id_in_file, node)
+        refused = pytest.raises(NotCommitted, match=r"belongs to the cluster pay, but \S+ is for trial")
+        async with AsyncClient.from_env(deadline_s=0.05) as client:
+            with nullcontext() if id_in_file == "pay" else refused:
                 await client.create_transfer(transfer(1))
-                await restart_as(node, replace(FOREIGN, cluster_id="local-2"))
-                with pytest.raises(NotCommitted, match="is for local-1"):
-                    await client.lookup_accounts(["a"], deadline_s=0.05)
-                write_file("local-2", node)
-                await client.create_transfer(transfer(2))
 
-            assert node.created == ["t1", "t2"]
+        assert bool(node.created) == (id_in_file == "pay")
+        assert sum(one.method == "status" for one in node.arrivals) == (0 if epoch.cluster_id else 1)
 
-    run_unhurried(scenario())
+
+async def test_a_cluster_that_was_made_anew_is_used_once_the_file_has_its_id(write_file):
+    async with peers() as (node,):
+        node.epoch = replace(FIRST, cluster_id="local-1")
+        write_file("local-1", node)
+        async with AsyncClient.from_env() as client:
+            await client.create_transfer(transfer(1))
+            await restart_as(node, replace(FOREIGN, cluster_id="local-2"))
+            with pytest.raises(NotCommitted, match="is for local-1"):
+                await client.lookup_accounts(["a"], deadline_s=0.05)
+            write_file("local-2", node)
+            await client.create_transfer(transfer(2))
+
+        assert node.created == ["t1", "t2"]

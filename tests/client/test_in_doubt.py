@@ -25,8 +25,18 @@ from raftpay.client.connections.batchers import REQUESTS_IN_FLIGHT_MAX, SharedRe
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
 from tests.client.background import background
-from tests.client.clock import run
-from tests.client.peer import Action, Peer, answer_with, carry_out_in_silence, hang_up_after, refuse, stay_silent
+from tests.client.peer import (
+    Action,
+    Peer,
+    answer_with,
+    carry_out_in_silence,
+    hang_up_after,
+    node_and_client,
+    refuse,
+    stay_silent,
+)
+
+pytestmark = pytest.mark.unhurried
 
 EXCEEDS_CREDITS = int(CreateTransferResult.EXCEEDS_CREDITS)
 
@@ -56,10 +66,9 @@ async def error_of(call: Coroutine[object, object, object]) -> ClientError:
     return caught.value
 
 
-def test_a_repeat_of_a_write_in_doubt_is_never_reported_as_not_committed() -> None:
+async def test_a_repeat_of_a_write_in_doubt_is_never_reported_as_not_committed() -> None:
     """With a majority gone the first call ends as unknown; no leader takes the second, and the first is paid later."""
-
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         await left_in_doubt(node, client, "t1")
 
         again = await error_of(client.create_transfer(transfer("t1"), deadline_s=0.1))
@@ -69,11 +78,9 @@ def test_a_repeat_of_a_write_in_doubt_is_never_reported_as_not_committed() -> No
         assert "It is safe" not in str(again)
         assert "with the same ids" in str(again)
 
-    run(test)
 
-
-def test_a_batch_that_shares_one_id_with_an_earlier_one_may_have_happened() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_batch_that_shares_one_id_with_an_earlier_one_may_have_happened() -> None:
+    async with node_and_client() as (node, client):
         await left_in_doubt(node, client, "t1", "t2")
 
         shared = await error_of(client.create_transfers([transfer("t2"), transfer("t3")], deadline_s=0.1))
@@ -81,12 +88,10 @@ def test_a_batch_that_shares_one_id_with_an_earlier_one_may_have_happened() -> N
 
         assert (type(shared), type(other)) == (OutcomeUnknown, NotCommitted)
 
-    run(test)
-
 
 @pytest.mark.parametrize("is_answered_late", [False, True])
-def test_a_call_that_its_caller_gave_up_may_have_happened(is_answered_late: bool) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_call_that_its_caller_gave_up_may_have_happened(is_answered_late: bool) -> None:
+    async with node_and_client() as (node, client):
         node.script.append(carry_out_in_silence)
         call = asyncio.create_task(client.create_transfer(transfer("t1")))
         await node.wait_for_requests(1)
@@ -100,11 +105,9 @@ def test_a_call_that_its_caller_gave_up_may_have_happened(is_answered_late: bool
 
         assert type(await error_of(client.create_transfer(transfer("t1"), deadline_s=0.1))) is OutcomeUnknown
 
-    run(test)
 
-
-def test_an_id_in_flight_for_one_caller_is_in_doubt_for_another() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_an_id_in_flight_for_one_caller_is_in_doubt_for_another() -> None:
+    async with node_and_client() as (node, client):
         node.script.append(stay_silent)
         first = asyncio.create_task(client.create_transfer(transfer("t1")))
         await node.wait_for_requests(1)
@@ -116,11 +119,9 @@ def test_an_id_in_flight_for_one_caller_is_in_doubt_for_another() -> None:
         assert type(second) is OutcomeUnknown
         assert (await first).is_ok
 
-    run(test)
 
-
-def test_results_that_were_lost_with_a_long_list_are_not_denied_later() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_results_that_were_lost_with_a_long_list_are_not_denied_later() -> None:
+    async with node_and_client() as (node, client):
         node.script.append(lambda arrival: arrival.answer())
         node.usual = refuse("unavailable")
         many = [transfer(f"t{number}") for number in range(BATCH_EVENTS_MAX + 1)]
@@ -131,14 +132,12 @@ def test_results_that_were_lost_with_a_long_list_are_not_denied_later() -> None:
 
         assert (type(whole), type(done), type(never_sent)) == (OutcomeUnknown, OutcomeUnknown, NotCommitted)
 
-    run(test)
-
 
 @pytest.mark.parametrize(
     "spoilt", [pytest.param(transfer("t1"), id="by the node"), pytest.param(Transfer("t1", "a", "b", "1"), id="here")]
 )
-def test_a_request_that_is_wrong_now_says_nothing_of_the_one_before(spoilt: Transfer) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_request_that_is_wrong_now_says_nothing_of_the_one_before(spoilt: Transfer) -> None:
+    async with node_and_client() as (node, client):
         await left_in_doubt(node, client, "t1")
         node.usual = refuse("invalid", message="not to its liking")
 
@@ -147,11 +146,9 @@ def test_a_request_that_is_wrong_now_says_nothing_of_the_one_before(spoilt: Tran
         assert type(error) is OutcomeUnknown
         assert "Correct it and send it, with the same ids" in str(error)
 
-    run(test)
 
-
-def test_a_closed_client_does_not_deny_what_it_has_sent() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_closed_client_does_not_deny_what_it_has_sent() -> None:
+    async with node_and_client() as (node, client):
         await left_in_doubt(node, client, "t1")
 
         await client.close()
@@ -159,11 +156,9 @@ def test_a_closed_client_does_not_deny_what_it_has_sent() -> None:
         assert type(await error_of(client.create_transfer(transfer("t1")))) is OutcomeUnknown
         assert type(await error_of(client.create_transfer(transfer("t2")))) is Rejected
 
-    run(test)
 
-
-def test_closing_does_not_deny_what_waits_behind_an_attempt_with_the_same_id() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_closing_does_not_deny_what_waits_behind_an_attempt_with_the_same_id() -> None:
+    async with node_and_client() as (node, client):
         node.usual, calls = carry_out_in_silence, []
         for id_ in ("t1", "t2", "t1", "t3"):
             calls.append(asyncio.create_task(error_of(client.create_transfer(transfer(id_)))))
@@ -174,15 +169,13 @@ def test_closing_does_not_deny_what_waits_behind_an_attempt_with_the_same_id() -
 
         assert [type(await call) for call in calls] == [OutcomeUnknown] * 3 + [NotCommitted]
 
-    run(test)
 
-
-def test_closing_ends_requests_in_the_order_of_sending(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closing_ends_requests_in_the_order_of_sending(monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 136005094 ran in two ways, by where the requests lay in memory. Here the later one lies first."""
     places: dict[int, int] = {}
     monkeypatch.setattr(SharedRequest, "__hash__", lambda shared: 7 - places.setdefault(id(shared), len(places)))
 
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         node.usual, calls, ended = carry_out_in_silence, [], []
         for id_ in ("t1", "t2"):
             calls.append(asyncio.create_task(error_of(client.create_transfer(transfer(id_)))))
@@ -194,13 +187,10 @@ def test_closing_ends_requests_in_the_order_of_sending(monkeypatch: pytest.Monke
 
         assert ended == calls
 
-    run(test)
 
-
-def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_their_ids() -> None:
+async def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_their_ids() -> None:
     """Seed 110005121: the deadline and the next attempt came in one turn of the event loop."""
-
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         node.usual = carry_out_in_silence
         call = asyncio.create_task(client.create_transfer(transfer("t1")))
         await node.wait_for_requests(1)
@@ -211,11 +201,9 @@ def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_
         with pytest.raises(ClientError):
             shared.joined()
 
-    run(test)
 
-
-def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
+    async with node_and_client() as (node, client):
         node.usual = carry_out_in_silence
         gone, waiting = (asyncio.create_task(client.create_transfer(transfer(id_))) for id_ in ("t1", "t2"))
         await node.wait_for_requests(1)
@@ -227,8 +215,6 @@ def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
 
         assert batcher.is_in_flight(["t1"])
         waiting.cancel()
-
-    run(test)
 
 
 def test_a_closed_blocking_client_does_not_deny_what_it_has_sent() -> None:
@@ -246,19 +232,17 @@ def test_a_closed_blocking_client_does_not_deny_what_it_has_sent() -> None:
             client.create_transfer(transfer("t2"))
 
 
-def test_what_an_earlier_program_may_have_sent_is_never_denied() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_what_an_earlier_program_may_have_sent_is_never_denied() -> None:
+    async with node_and_client() as (node, client):
         node.usual = refuse("unavailable")
 
         again = await error_of(client.create_transfer(transfer("t1"), deadline_s=0.1, sent_before=True))
 
         assert type(again) is OutcomeUnknown
 
-    run(test)
 
-
-def test_a_permanent_refusal_ends_the_doubt() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_permanent_refusal_ends_the_doubt() -> None:
+    async with node_and_client() as (node, client):
         await left_in_doubt(node, client, "t1", "t2")
         node.usual = answer_with((1, bytes([EXCEEDS_CREDITS, 0])))
         await client.create_transfers([transfer("t1"), transfer("t2")])
@@ -269,12 +253,10 @@ def test_a_permanent_refusal_ends_the_doubt() -> None:
 
         assert (type(refused), type(created)) == (NotCommitted, OutcomeUnknown)
 
-    run(test)
-
 
 @pytest.mark.parametrize(("trouble", "look"), [(hang_up_after, "the account"), (refuse("unknown"), "the account")])
-def test_an_admin_action_that_may_have_happened_stays_open_until_it_succeeds(trouble: Action, look: str) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_an_admin_action_that_may_have_happened_stays_open_until_it_succeeds(trouble: Action, look: str) -> None:
+    async with node_and_client() as (node, client):
         node.script.append(trouble)
         first = await error_of(client.operate(OperatorAction.FREEZE, "a"))
         node.usual = refuse("unavailable")
@@ -285,11 +267,9 @@ def test_an_admin_action_that_may_have_happened_stays_open_until_it_succeeds(tro
         assert (type(first), type(same), type(other)) == (OutcomeUnknown, OutcomeUnknown, NotCommitted)
         assert f"look at {look}" in str(first)
 
-    run(test)
 
-
-def test_an_uncertain_change_of_the_members_sends_its_caller_to_the_members() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_an_uncertain_change_of_the_members_sends_its_caller_to_the_members() -> None:
+    async with node_and_client() as (node, client):
         node.usual = hang_up_after
 
         added = await error_of(client.add_member("n4", peer="127.0.0.1:1", client="127.0.0.1:2"))
@@ -297,8 +277,6 @@ def test_an_uncertain_change_of_the_members_sends_its_caller_to_the_members() ->
 
         assert "look at the members" in str(added)
         assert "look at the members" in str(removed)
-
-    run(test)
 
 
 def test_a_client_that_has_lost_count_is_in_doubt_about_everything() -> None:
@@ -312,13 +290,13 @@ def test_a_client_that_has_lost_count_is_in_doubt_about_everything() -> None:
     assert in_doubt.has_any(["d"])
 
 
-def test_calls_that_end_together_do_not_look_through_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_that_end_together_do_not_look_through_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of 8,000 calls of one request that heard of their deadline looked who else was waiting."""
     looks = []
     waited_for = SharedRequest.waited_for
     monkeypatch.setattr(SharedRequest, "waited_for", lambda shared: looks.append(1) or waited_for(shared))
 
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         # Connected before the deadline runs.
         await client.create_transfer(transfer("first"))
         looks.clear()
@@ -330,11 +308,9 @@ def test_calls_that_end_together_do_not_look_through_each_other(monkeypatch: pyt
         assert {type(call.exception()) for call in calls} == {OutcomeUnknown}
         assert len(looks) < 10
 
-    run(test)
 
-
-def test_the_failed_repeat_of_an_acknowledged_payment_speaks_only_of_itself():
-    async def test(node, client):
+async def test_the_failed_repeat_of_an_acknowledged_payment_speaks_only_of_itself():
+    async with node_and_client() as (node, client):
         payment = Transfer("order-1", "a", "b", 1)
         assert await client.create_transfer(payment)
         node.usual = refuse("unavailable")
@@ -343,8 +319,6 @@ def test_the_failed_repeat_of_an_acknowledged_payment_speaks_only_of_itself():
             await client.create_transfer(payment, deadline_s=0.05)
 
         assert raised.value.args[1] == "This call had no effect. It is safe to send it again, with the same ids"
-
-    run(test)
 
 
 @pytest.mark.parametrize("id_", [UUID(int=7), Decimal(7)])
@@ -370,8 +344,8 @@ def test_an_id_that_is_no_string_is_in_doubt_like_its_text(raftpay_memory, write
                 write(raftpay_memory, same)
 
 
-def test_a_refusal_settles_the_uuid_that_was_sent_although_the_list_has_changed_since():
-    async def test(node, client):
+async def test_a_refusal_settles_the_uuid_that_was_sent_although_the_list_has_changed_since():
+    async with node_and_client() as (node, client):
         await left_in_doubt(node, client, UUID(int=1), UUID(int=2))
         transfers = [transfer(UUID(int=1))]
 
@@ -384,8 +358,6 @@ def test_a_refusal_settles_the_uuid_that_was_sent_although_the_list_has_changed_
 
         errors = [await error_of(client.create_transfer(Transfer(UUID(int=n), "a", "b", 1.5))) for n in (1, 2)]
         assert list(map(type, errors)) == [Rejected, OutcomeUnknown]
-
-    run(test)
 
 
 def test_an_interruption_while_the_answer_is_unpacked_leaves_the_id_in_doubt(raftpay_memory, monkeypatch):

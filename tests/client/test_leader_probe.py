@@ -2,7 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
@@ -11,7 +12,6 @@ from raftpay import AsyncClient, CreateTransferResult, NotCommitted, OutcomeUnkn
 from raftpay.client.connections.connection import SilenceTimeouts
 from raftpay.client.core import SUSPICION_S
 from raftpay.protocol import EpochInfo, Welcome
-from tests.client.clock import run_unhurried
 from tests.client.peer import Action, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
 from tests.client.samples import STATUS, status_of, tell
 
@@ -20,28 +20,24 @@ pytestmark = pytest.mark.medium
 CREATED = CreateTransferResult.CREATED
 
 
-def run(test: Callable[[Peer, Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
+@asynccontextmanager
+async def leader_and_follower() -> AsyncIterator[tuple[Peer, Peer, AsyncClient]]:
     """The client's first node leads, and knows that; the silence that counts as a loss is longer than the test."""
-
-    async def limited() -> None:
-        async with (
-            asyncio.timeout(30),
-            peers(2) as (leader, other),
-            AsyncClient([leader.address, other.address], silence_s_max=60, deadline_s=60) as client,
-        ):
-            other.usual = refuse("not_leader", leader=leader.address)
-            await client.create_transfers([Transfer("t0", "a", "b", 1)])
-            await test(leader, other, client)
-
-    asyncio.run(limited())
+    async with (
+        peers(2) as (leader, other),
+        AsyncClient([leader.address, other.address], silence_s_max=60, deadline_s=60) as client,
+    ):
+        other.usual = refuse("not_leader", leader=leader.address)
+        await client.create_transfers([Transfer("t0", "a", "b", 1)])
+        yield leader, other, client
 
 
 def asked(node: Peer) -> int:
     return sum(arrival.method == "status" for arrival in node.arrivals)
 
 
-def test_a_silent_leader_is_left_for_the_one_that_leads_now() -> None:
-    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+async def test_a_silent_leader_is_left_for_the_one_that_leads_now() -> None:
+    async with leader_and_follower() as (leader, other, client):
         leader.usual = stay_silent
         other.usual = tell(status_of(other))
 
@@ -50,22 +46,17 @@ def test_a_silent_leader_is_left_for_the_one_that_leads_now() -> None:
         assert outcomes[0].result == CREATED
         assert other.created == ["t1"]
 
-    run(test)
 
+async def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
+    async with leader_and_follower() as (leader, other, client), peers() as (third,):
+        leader.usual = stay_silent
+        other.usual = tell(status_of(third, role="follower", is_ready=False))
+        third.usual = tell(status_of(third))
 
-def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
-    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
-        async with peers() as (third,):
-            leader.usual = stay_silent
-            other.usual = tell(status_of(third, role="follower", is_ready=False))
-            third.usual = tell(status_of(third))
+        await client.create_transfers([Transfer("t1", "a", "b", 1)])
 
-            await client.create_transfers([Transfer("t1", "a", "b", 1)])
-
-            assert third.created == ["t1"]
-            assert asked(third) == 1
-
-    run(test)
+        assert third.created == ["t1"]
+        assert asked(third) == 1
 
 
 @pytest.mark.parametrize(
@@ -102,8 +93,8 @@ def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
         pytest.param(lambda leader, other: send_garbage(b"\xc1"), id="the other talks rubbish"),
     ],
 )
-def test_a_leader_that_is_merely_slow_keeps_its_clients(reply: Callable[[Peer, Peer], Action]) -> None:
-    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+async def test_a_leader_that_is_merely_slow_keeps_its_clients(reply: Callable[[Peer, Peer], Action]) -> None:
+    async with leader_and_follower() as (leader, other, client):
         leader.usual = lambda arrival: arrival.method == "status" and arrival.answer_with(status_of(leader))
         other.usual = reply(leader, other)
         waiting = asyncio.create_task(client.create_transfers([Transfer("t1", "a", "b", 1)]))
@@ -118,11 +109,9 @@ def test_a_leader_that_is_merely_slow_keeps_its_clients(reply: Callable[[Peer, P
         assert [ids for ids in leader.batches() if ids == ["t1"]] == [["t1"]]
         assert leader.created == ["t0", "t1"]
 
-    run(test)
 
-
-def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> None:
-    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+async def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> None:
+    async with leader_and_follower() as (leader, other, client):
         leader.usual, other.usual = tell(status_of(leader)), stay_silent
         slow = status_of(leader, name="slow", role="follower", is_ready=False)
         waiting = asyncio.create_task(client.status(address=other.address))
@@ -133,11 +122,9 @@ def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> None:
         assert await waiting == slow
         assert not client._router.pinned
 
-    run(test)
 
-
-def test_a_silent_leader_is_left_although_it_is_also_asked_by_its_address() -> None:
-    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+async def test_a_silent_leader_is_left_although_it_is_also_asked_by_its_address() -> None:
+    async with leader_and_follower() as (leader, other, client):
         leader.usual, other.usual = stay_silent, tell(status_of(other))
         waiting = asyncio.create_task(client.status(address=leader.address))
 
@@ -147,11 +134,9 @@ def test_a_silent_leader_is_left_although_it_is_also_asked_by_its_address() -> N
         with pytest.raises(NotCommitted, match="it is silent"):
             await waiting
 
-    run(test)
 
-
-def test_closing_ends_an_inquiry() -> None:
-    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+async def test_closing_ends_an_inquiry() -> None:
+    async with leader_and_follower() as (leader, other, client):
         before = asyncio.all_tasks()
         leader.usual = other.usual = stay_silent
         waiting = asyncio.create_task(client.create_transfers([Transfer("t1", "a", "b", 1)]))
@@ -163,8 +148,6 @@ def test_closing_ends_an_inquiry() -> None:
         assert waiting.exception() is not None
         assert asyncio.all_tasks() - before == set()
 
-    run(test)
-
 
 def test_the_others_are_asked_often_while_an_election_may_end_and_seldom_later() -> None:
     timeouts = SilenceTimeouts(60, SUSPICION_S, on_silence=print, ping=print)
@@ -174,37 +157,37 @@ def test_the_others_are_asked_often_while_an_election_may_end_and_seldom_later()
     assert pauses_s == pytest.approx([0.3, 0.1, 0.1, 0.4, 0.1])
 
 
-def test_a_slow_leader_costs_one_other_node_a_few_handshakes_which_also_find_its_successor():
+@pytest.mark.unhurried
+async def test_a_slow_leader_costs_one_other_node_a_few_handshakes_which_also_find_its_successor():
     def elect(leader, nodes):
         for node in nodes:
             node.epoch = Welcome(standing="live", leader_address=leader.address, is_ready=node is leader)
 
-    async def scenario():
-        async with peers(5) as nodes, AsyncClient([one.address for one in nodes], silence_s_max=60) as client:
-            leader, *others = nodes
-            elect(leader, nodes)
-            client._router.leader = leader.address
-            leader.usual = stay_silent
-            waiting = asyncio.create_task(client.create_transfer(Transfer("t", "a", "b", 1)))
-            await asyncio.sleep(1.3)
+    async with peers(5) as nodes, AsyncClient([one.address for one in nodes], silence_s_max=60) as client:
+        leader, *others = nodes
+        elect(leader, nodes)
+        client._router.leader = leader.address
+        leader.usual = stay_silent
+        waiting = asyncio.create_task(client.create_transfer(Transfer("t", "a", "b", 1)))
+        await asyncio.sleep(1.3)
 
-            (witness,) = [one for one in others if one.connections_made]
-            assert 2 <= len(witness.greetings) <= 7
+        (witness,) = [one for one in others if one.connections_made]
+        assert 2 <= len(witness.greetings) <= 7
 
-            elect(others[0], others)
-            assert await waiting
-            assert [[arrival.method for arrival in one.arrivals] for one in others] == [
-                ["create_transfers"],
-                [],
-                [],
-                [],
-            ]
-
-    run_unhurried(scenario())
+        elect(others[0], others)
+        assert await waiting
+        assert [[arrival.method for arrival in one.arrivals] for one in others] == [
+            ["create_transfers"],
+            [],
+            [],
+            [],
+        ]
 
 
-def test_no_further_follower_is_dialled_while_the_new_leader_is_slow_to_accept():
-    async def scenario(crowded):
+@pytest.mark.unhurried
+async def test_no_further_follower_is_dialled_while_the_new_leader_is_slow_to_accept():
+    with socket.create_server(("127.0.0.1", 0)) as never_accepting:
+        crowded = f"127.0.0.1:{never_accepting.getsockname()[1]}"
         async with peers(4) as nodes, AsyncClient([one.address for one in nodes], silence_s_max=60) as client:
             leader, *followers = nodes
             members = [one.address for one in nodes]
@@ -217,6 +200,3 @@ def test_no_further_follower_is_dialled_while_the_new_leader_is_slow_to_accept()
                 await client.create_transfer(Transfer("t", "a", "b", 1), deadline_s=2.5)
 
             assert sum(bool(one.connections_made) for one in followers) == 1
-
-    with socket.create_server(("127.0.0.1", 0)) as never_accepting:
-        run_unhurried(scenario(f"127.0.0.1:{never_accepting.getsockname()[1]}"))

@@ -7,12 +7,13 @@ from raftpay import AsyncClient, NotCommitted
 from raftpay.client.connections.live_ledger import KnownClusters
 from raftpay.protocol import EpochInfo, MemberList
 from tests.client.background import transfer
-from tests.client.clock import run_unhurried
 from tests.client.peer import answer_with, peers
 from tests.client.samples import FIRST, PROMOTED
-from tests.client.two_clusters import with_two
+from tests.client.two_clusters import two_clusters
 from tests.timers import also_with_real_timers
 from tests.waiting import until
+
+pytestmark = pytest.mark.unhurried
 
 STANDBY = replace(PROMOTED, is_open=False, lineage=0, standing="standby")
 
@@ -32,18 +33,16 @@ def eager(set_timer):
         (EpochInfo(), EpochInfo(2, is_open=False)),
     ],
 )
-def test_what_any_cluster_would_answer_comes_from_the_live_one(live, other):
-    async def test(one, two, client):
+async def test_what_any_cluster_would_answer_comes_from_the_live_one(live, other):
+    async with two_clusters(live, other) as (one, two, client):
         one.usual, two.usual = answer_with(MemberList(1, None, [])), answer_with(MemberList(2, None, []))
 
         assert [(await client.members()).index for _ in range(4)] == [1] * 4
         assert (await client.members(address=two.address)).index == 2
 
-    with_two(live, other, test)
 
-
-def test_an_old_site_that_has_returned_answers_only_local_reads_and_teaches_no_lineage():
-    async def test(new, old, client):
+async def test_an_old_site_that_has_returned_answers_only_local_reads_and_teaches_no_lineage():
+    async with two_clusters(PROMOTED, replace(FIRST, standing="unconfirmed")) as (new, old, client):
         new.usual = old.usual = answer_with([None])
 
         await client.lookup_transfers(["t"])
@@ -54,11 +53,11 @@ def test_an_old_site_that_has_returned_answers_only_local_reads_and_teaches_no_l
         assert (client.known.lineage, old.arrivals) == (2, [])
         assert await client.lookup_transfers(["t"], read="local") == [None]
 
-    with_two(PROMOTED, replace(FIRST, standing="unconfirmed"), test)
 
-
-def test_a_new_client_does_not_choose_the_old_site_while_the_new_one_elects_a_leader():
-    async def test(_new, old, client):
+async def test_a_new_client_does_not_choose_the_old_site_while_the_new_one_elects_a_leader():
+    async with two_clusters(
+        replace(PROMOTED, standing="leaderless", is_open=False), replace(FIRST, standing="unconfirmed")
+    ) as (_, old, client):
         old.usual = answer_with([None])
 
         with pytest.raises(NotCommitted):
@@ -66,13 +65,10 @@ def test_a_new_client_does_not_choose_the_old_site_while_the_new_one_elects_a_le
 
         assert (client.known.lineage, old.arrivals) == (None, [])
 
-    with_two(replace(PROMOTED, standing="leaderless", is_open=False), replace(FIRST, standing="unconfirmed"), test)
 
-
-def test_a_new_client_does_not_choose_an_old_site_that_has_yet_to_close_its_ledger():
+async def test_a_new_client_does_not_choose_an_old_site_that_has_yet_to_close_its_ledger():
     """That site knows of its successor, but its last entry is not applied, so its epoch is still open."""
-
-    async def test(new, old, client):
+    async with two_clusters(PROMOTED, replace(FIRST, standing="closed")) as (new, old, client):
         new.usual = old.usual = answer_with(MemberList(1, None, []))
 
         await client.members(address=old.address)
@@ -80,20 +76,16 @@ def test_a_new_client_does_not_choose_an_old_site_that_has_yet_to_close_its_ledg
 
         assert client.known.lineage == PROMOTED.lineage
 
-    with_two(PROMOTED, replace(FIRST, standing="closed"), test)
 
-
-def test_a_cluster_that_cannot_see_its_target_answers_while_no_other_has_taken_over():
-    async def test(standby, first, client):
+async def test_a_cluster_that_cannot_see_its_target_answers_while_no_other_has_taken_over():
+    async with two_clusters(STANDBY, replace(FIRST, standing="unconfirmed")) as (_, first, client):
         first.usual = answer_with([None])
 
         assert (await client.lookup_transfers(["t"]), client.known.lineage) == ([None], 0)
 
-    with_two(STANDBY, replace(FIRST, standing="unconfirmed"), test)
 
-
-def test_a_client_leaves_a_cluster_that_does_not_know_of_its_successor(eager):
-    async def test(standby, first, client):
+async def test_a_client_leaves_a_cluster_that_does_not_know_of_its_successor(eager):
+    async with two_clusters(STANDBY, FIRST) as (standby, first, client):
         await client.create_transfer(transfer("before"))
 
         standby.epoch = PROMOTED
@@ -102,29 +94,24 @@ def test_a_client_leaves_a_cluster_that_does_not_know_of_its_successor(eager):
 
         assert (first.created, standby.batches(), standby.greetings[-1]) == (["before"], [["after"]], 0)
 
-    with_two(STANDBY, FIRST, test)
-
 
 @also_with_real_timers
-def test_an_idle_client_outlives_all_the_nodes_that_it_was_given_and_tells_new_clients(eager):
-    async def scenario():
-        async with peers(3) as (a, b, c), AsyncClient(given := [a.address, b.address]) as client:
-            a.epoch = b.epoch = replace(FIRST, members=tuple(given))
-            await client.create_transfer(transfer("before"))
+async def test_an_idle_client_outlives_all_the_nodes_that_it_was_given_and_tells_new_clients(eager):
+    async with peers(3) as (a, b, c), AsyncClient(given := [a.address, b.address]) as client:
+        a.epoch = b.epoch = replace(FIRST, members=tuple(given))
+        await client.create_transfer(transfer("before"))
 
-            a.epoch = b.epoch = c.epoch = replace(FIRST, members_index=9, members=(*given, c.address))
-            await until(lambda: c.address in client.known.clusters.members)
-            await a.stop()
-            await b.stop()
-            await client.create_transfer(transfer("after"))
-            async with AsyncClient(given) as new:
-                new.known.clusters = client.known.clusters
-                await new._disconnect()
-                await new.create_transfer(transfer("new"))
+        a.epoch = b.epoch = c.epoch = replace(FIRST, members_index=9, members=(*given, c.address))
+        await until(lambda: c.address in client.known.clusters.members)
+        await a.stop()
+        await b.stop()
+        await client.create_transfer(transfer("after"))
+        async with AsyncClient(given) as new:
+            new.known.clusters = client.known.clusters
+            await new._disconnect()
+            await new.create_transfer(transfer("new"))
 
-            assert c.created == ["after", "new"]
-
-    run_unhurried(scenario())
+        assert c.created == ["after", "new"]
 
 
 def test_nothing_is_learned_from_a_copy_or_through_a_tunnel():

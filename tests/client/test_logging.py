@@ -12,29 +12,27 @@ import pytest
 
 from raftpay import Account, AccountFlag, AccountQuery, AsyncClient, Client, Transfer, TransferQuery
 from tests.client.background import LIMIT_S, background, transfer
-from tests.client.clock import run_unhurried
 from tests.client.peer import hang_up_before, peers, refuse
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.unhurried
 
-def test_only_trouble_is_logged_and_below_the_default_level(caplog):
+
+async def test_only_trouble_is_logged_and_below_the_default_level(caplog):
     caplog.set_level(logging.DEBUG, "raftpay.client")
 
-    async def scenario():
-        async with peers(2) as (old, new), AsyncClient([old.address]) as client:
-            assert await client.create_transfer(transfer("quick"))
-            assert caplog.messages == []
-            old.script += [hang_up_before, refuse("not_leader", leader=new.address)]
-            assert await client.create_transfer(transfer("slow"))
+    async with peers(2) as (old, new), AsyncClient([old.address]) as client:
+        assert await client.create_transfer(transfer("quick"))
+        assert caplog.messages == []
+        old.script += [hang_up_before, refuse("not_leader", leader=new.address)]
+        assert await client.create_transfer(transfer("slow"))
 
-        lost, first, second, moved = caplog.messages
-        assert lost.startswith(f"connection lost address={old.address} unanswered=1")
-        assert first.startswith("retrying method=create_transfers")
-        assert second.endswith(f"reason={old.address}: not_leader: as scripted")
-        assert moved.endswith(f"address={new.address} before={old.address}")
-        assert [record.levelname for record in caplog.records] == ["INFO", "DEBUG", "DEBUG", "INFO"]
-
-    run_unhurried(scenario())
+    lost, first, second, moved = caplog.messages
+    assert lost.startswith(f"connection lost address={old.address} unanswered=1")
+    assert first.startswith("retrying method=create_transfers")
+    assert second.endswith(f"reason={old.address}: not_leader: as scripted")
+    assert moved.endswith(f"address={new.address} before={old.address}")
+    assert [record.levelname for record in caplog.records] == ["INFO", "DEBUG", "DEBUG", "INFO"]
 
 
 @contextmanager
@@ -47,14 +45,11 @@ def log_filter(caplog, check):
         caplog.handler.removeFilter(check)
 
 
-def test_a_filter_that_raises_costs_an_async_client_no_call(caplog):
-    async def scenario():
+async def test_a_filter_that_raises_costs_an_async_client_no_call(caplog):
+    with log_filter(caplog, lambda record: record.request_id):
         async with peers(1) as (node,), AsyncClient([node.address]) as client:
             node.script.append(hang_up_before)
             assert await client.create_transfer(transfer("t"))
-
-    with log_filter(caplog, lambda record: record.request_id):
-        run_unhurried(scenario())
 
 
 def test_a_filter_that_blocks_and_then_raises_costs_no_call_and_no_other_line(caplog):

@@ -3,11 +3,12 @@
 import copy
 from enum import Enum
 
+import pytest
+
 from raftpay import AsyncClient, CreateTransferResult, Outcome, TransferFlag
 from raftpay.client.outcomes import TRANSFER_RESULTS, Outcomes
 from raftpay.wire.tls import hidden_token
 from tests.client.background import transfer
-from tests.client.clock import run_unhurried
 from tests.client.peer import peers
 
 
@@ -29,10 +30,8 @@ def test_a_refused_partial_capture_equals_a_plain_outcome_but_has_its_own_advice
     assert [one.retry for one in outcomes] != [one.retry for one in plain]
 
 
-def test_a_copy_of_an_async_client_outlives_its_original():
-    async def scenario():
-        async with peers(1) as (node,), copy.copy(AsyncClient([node.address])) as client:
-            assert await client.create_transfer(transfer("t"))
-            await client._original.close()
-
-    run_unhurried(scenario())
+@pytest.mark.unhurried
+async def test_a_copy_of_an_async_client_outlives_its_original():
+    async with peers(1) as (node,), copy.copy(AsyncClient([node.address])) as client:
+        assert await client.create_transfer(transfer("t"))
+        await client._original.close()

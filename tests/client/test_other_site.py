@@ -14,7 +14,6 @@ from raftpay.client.connections.pool import CONNECT_TIMEOUT_S, HEAD_START_S
 from raftpay.wire.rpc import RpcRequest, encode_error
 from raftpay.wire.sockets import dial
 from tests.client.background import transfer
-from tests.client.clock import run_unhurried
 from tests.client.peer import Arrival, Peer, answer, peers, refuse, stay_silent
 from tests.client.samples import FIRST, PROMOTED, STATUS, status_of, tell
 
@@ -92,129 +91,109 @@ async def distant_peer() -> AsyncIterator[DistantPeer]:
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_silent_site_delays_only_the_first_call_and_only_briefly(silent, call):
-    async def scenario():
-        async with peers(3) as nodes, client_of(*silent, *make_site(nodes, PROMOTED)) as client:
+@pytest.mark.unhurried
+async def test_a_silent_site_delays_only_the_first_call_and_only_briefly(silent, call):
+    async with peers(3) as nodes, client_of(*silent, *make_site(nodes, PROMOTED)) as client:
+        await CALLS[call](client)
+        first_s = now()
+        for _ in range(12):
             await CALLS[call](client)
-            first_s = now()
-            for _ in range(12):
-                await CALLS[call](client)
 
-            assert HEAD_START_S < first_s < 4 * HEAD_START_S
-            assert now() - first_s < HEAD_START_S
-
-    run_unhurried(scenario())
+        assert HEAD_START_S < first_s < 4 * HEAD_START_S
+        assert now() - first_s < HEAD_START_S
 
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("standing", ["closed", "unconfirmed"])
-def test_a_replaced_primary_is_not_asked_while_its_successor_answers(call, standing):
-    async def scenario():
-        async with peers(3) as old, peers(3) as new:
-            addresses = [*make_site(old, replace(FIRST, standing=standing)), *make_site(new, PROMOTED)]
-            async with client_of(*addresses) as client:
-                await client.status()
-                greeted = [len(node.greetings) for node in old]
-                for _ in range(12):
-                    await CALLS[call](client)
-
-                assert [node.arrivals for node in old] == [[]] * 3
-                assert [len(node.greetings) for node in old] == greeted
-
-    run_unhurried(scenario())
-
-
-def test_a_silent_site_does_not_slow_the_search_for_a_leader(silent):
-    async def scenario():
-        async with peers(3) as nodes, client_of(*make_site(nodes, PROMOTED), *silent) as client:
-            for node in nodes:
-                node.usual = refuse("not_leader")
-            paying = asyncio.create_task(client.create_transfer(transfer("t")))
-            await nodes[0].wait_for_requests(4)
-            nodes[0].usual = answer
-
-            assert await paying
-            assert now() < CONNECT_TIMEOUT_S
-
-    run_unhurried(scenario())
-
-
-def test_a_silent_site_does_not_slow_the_probe_for_a_new_leader(silent):
-    async def scenario():
-        async with peers(2) as (old, new), client_of(old.address, *silent, new.address) as client:
-            old.usual, new.usual = stay_silent, tell(status_of(new))
-
-            assert await client.create_transfer(transfer("t"))
-            assert now() < CONNECT_TIMEOUT_S
-
-    run_unhurried(scenario())
-
-
-def test_a_ledger_that_is_not_open_yet_does_not_wait_again_for_a_site_that_was_silent(silent):
-    async def scenario():
-        unopened = replace(PROMOTED, is_open=False, standing="unopened")
-        async with peers(1) as nodes, client_of(*make_site(nodes, unopened), *silent) as client:
+@pytest.mark.unhurried
+async def test_a_replaced_primary_is_not_asked_while_its_successor_answers(call, standing):
+    async with peers(3) as old, peers(3) as new:
+        addresses = [*make_site(old, replace(FIRST, standing=standing)), *make_site(new, PROMOTED)]
+        async with client_of(*addresses) as client:
             await client.status()
-            assert now() >= SEARCH_S
-            await asyncio.sleep(SEARCH_S + 0.1)
-            began_s = now()
-            await client.status()
+            greeted = [len(node.greetings) for node in old]
+            for _ in range(12):
+                await CALLS[call](client)
 
-            assert now() == began_s
-
-    run_unhurried(scenario())
+            assert [node.arrivals for node in old] == [[]] * 3
+            assert [len(node.greetings) for node in old] == greeted
 
 
-def test_a_write_without_events_goes_straight_to_the_known_leader():
-    async def scenario():
-        async with peers(3) as nodes, client_of(*make_site(nodes, FIRST)) as client:
-            await client.create_transfer(transfer("t"))
-            for _ in range(3):
-                await client.admit_writes()
+@pytest.mark.unhurried
+async def test_a_silent_site_does_not_slow_the_search_for_a_leader(silent):
+    async with peers(3) as nodes, client_of(*make_site(nodes, PROMOTED), *silent) as client:
+        for node in nodes:
+            node.usual = refuse("not_leader")
+        paying = asyncio.create_task(client.create_transfer(transfer("t")))
+        await nodes[0].wait_for_requests(4)
+        nodes[0].usual = answer
 
-            assert [len(node.arrivals) for node in nodes] == [4, 0, 0]
+        assert await paying
+        assert now() < CONNECT_TIMEOUT_S
 
-    run_unhurried(scenario())
+
+@pytest.mark.unhurried
+async def test_a_silent_site_does_not_slow_the_probe_for_a_new_leader(silent):
+    async with peers(2) as (old, new), client_of(old.address, *silent, new.address) as client:
+        old.usual, new.usual = stay_silent, tell(status_of(new))
+
+        assert await client.create_transfer(transfer("t"))
+        assert now() < CONNECT_TIMEOUT_S
+
+
+@pytest.mark.unhurried
+async def test_a_ledger_that_is_not_open_yet_does_not_wait_again_for_a_site_that_was_silent(silent):
+    unopened = replace(PROMOTED, is_open=False, standing="unopened")
+    async with peers(1) as nodes, client_of(*make_site(nodes, unopened), *silent) as client:
+        await client.status()
+        assert now() >= SEARCH_S
+        await asyncio.sleep(SEARCH_S + 0.1)
+        began_s = now()
+        await client.status()
+
+        assert now() == began_s
+
+
+@pytest.mark.unhurried
+async def test_a_write_without_events_goes_straight_to_the_known_leader():
+    async with peers(3) as nodes, client_of(*make_site(nodes, FIRST)) as client:
+        await client.create_transfer(transfer("t"))
+        for _ in range(3):
+            await client.admit_writes()
+
+        assert [len(node.arrivals) for node in nodes] == [4, 0, 0]
 
 
 @pytest.mark.parametrize("greeting", [FIRST, replace(PROMOTED, is_open=False, standing="unopened")])
-def test_a_node_that_is_slow_to_connect_is_still_reached(silent, greeting):
-    async def scenario():
-        async with distant_peer() as node, client_of(*make_site([node], greeting), *silent) as client:
-            assert await client.lookup_transfers(["t"]) == [None]
-
-    run_unhurried(scenario())
+@pytest.mark.unhurried
+async def test_a_node_that_is_slow_to_connect_is_still_reached(silent, greeting):
+    async with distant_peer() as node, client_of(*make_site([node], greeting), *silent) as client:
+        assert await client.lookup_transfers(["t"]) == [None]
 
 
-def test_a_slow_refusal_of_the_token_reaches_the_caller(silent):
-    async def scenario():
-        async with distant_peer() as node, client_of(node.address, *silent) as client:
-            node.refuses_token = True
-            with pytest.raises(Rejected, match="unknown token"):
-                await client.status()
-
-    run_unhurried(scenario())
+@pytest.mark.unhurried
+async def test_a_slow_refusal_of_the_token_reaches_the_caller(silent):
+    async with distant_peer() as node, client_of(node.address, *silent) as client:
+        node.refuses_token = True
+        with pytest.raises(Rejected, match="unknown token"):
+            await client.status()
 
 
-def test_a_client_reaches_a_node_whose_dial_takes_over_a_second_in_all(monkeypatch):
+@pytest.mark.unhurried
+async def test_a_client_reaches_a_node_whose_dial_takes_over_a_second_in_all(monkeypatch):
     """With TLS and a token a dial has four round trips, which between continents take that long."""
 
     async def distant_dial(*args, **options):
         await asyncio.sleep(0.8 * CONNECT_TIMEOUT_S)
         return await dial(*args, **options)
 
-    async def scenario():
-        async with distant_peer() as node, client_of(node.address) as client:
-            assert (await client.create_transfer(transfer("t"), deadline_s=3)).is_ok
-
     monkeypatch.setattr("raftpay.client.connections.pool.dial", distant_dial)
-    run_unhurried(scenario())
+    async with distant_peer() as node, client_of(node.address) as client:
+        assert (await client.create_transfer(transfer("t"), deadline_s=3)).is_ok
 
 
-def test_the_error_says_that_the_addresses_are_silent(silent):
-    async def scenario():
-        async with client_of(*silent) as client:
-            with pytest.raises(NotCommitted, match="no connection within 1 s"):
-                await client.status(deadline_s=1.6)
-
-    run_unhurried(scenario())
+@pytest.mark.unhurried
+async def test_the_error_says_that_the_addresses_are_silent(silent):
+    async with client_of(*silent) as client:
+        with pytest.raises(NotCommitted, match="no connection within 1 s"):
+            await client.status(deadline_s=1.6)

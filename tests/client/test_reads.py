@@ -23,9 +23,10 @@ from raftpay import (
     TransferRecord,
     TrialBalance,
 )
-from tests.client.clock import run
-from tests.client.peer import Peer, answer_with, stay_silent
+from tests.client.peer import answer_with, node_and_client, stay_silent
 from tests.client.samples import STATUS
+
+pytestmark = pytest.mark.unhurried
 
 ACCOUNT = AccountRecord("a", "EUR", 1, "r", 2, 0, "open", 5, 0, 10, 0, 20)
 TRANSFER = TransferRecord("t", "a", "b", 7, "EUR", 1, "r", 0, "", 0, 9, "")
@@ -80,10 +81,10 @@ FULL_QUERY = {
         (lambda c: c.status(), "status", [], STATUS),
     ],
 )
-def test_a_query_and_its_answer(
+async def test_a_query_and_its_answer(
     call: Callable[[AsyncClient], Coroutine[object, object, object]], method: str, params: list, answer: object
 ) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         node.usual = answer_with(answer)
 
         got = await call(client)
@@ -91,8 +92,6 @@ def test_a_query_and_its_answer(
         assert got == answer
         assert type(got) is type(answer)
         assert (node.arrivals[0].method, node.arrivals[0].params) == (method, params)
-
-    run(test)
 
 
 @pytest.mark.parametrize(
@@ -102,10 +101,10 @@ def test_a_query_and_its_answer(
         (lambda c: c.operate(OperatorAction.SET_OVERDRAFT_LIMIT, "a", overdraft_limit=500), [3, "a", 500]),
     ],
 )
-def test_an_admin_action_and_its_outcome(
+async def test_an_admin_action_and_its_outcome(
     call: Callable[[AsyncClient], Coroutine[object, object, object]], params: list
 ) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         node.usual = answer_with([77, 3])
 
         outcome = await call(client)
@@ -114,33 +113,27 @@ def test_an_admin_action_and_its_outcome(
         assert not outcome.is_ok
         assert node.arrivals[0].params == params
 
-    run(test)
-
 
 @pytest.mark.parametrize("answer", ["rubbish", [{"id": 1}], [7], msgspec.msgpack.Ext(5, b"x"), None])
-def test_an_answer_of_another_form_is_no_answer(answer: object) -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_an_answer_of_another_form_is_no_answer(answer: object) -> None:
+    async with node_and_client() as (node, client):
         node.usual = answer_with(answer)
 
         with pytest.raises(NotCommitted, match=r"lookup_accounts: .*cannot be read"):
             await client.lookup_accounts(["a"])
 
-    run(test)
 
-
-def test_a_field_of_a_later_release_is_no_hindrance() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_a_field_of_a_later_release_is_no_hindrance() -> None:
+    async with node_and_client() as (node, client):
         node.usual = answer_with([{**msgspec.structs.asdict(ACCOUNT), "colour": "blue"}])
 
         assert await client.lookup_accounts(["a"]) == [ACCOUNT]
 
-    run(test)
 
-
-def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.client.core.QUERIES_IN_FLIGHT_MAX", 3)
 
-    async def test(node: Peer, client: AsyncClient) -> None:
+    async with node_and_client() as (node, client):
         node.usual = stay_silent
         asked = [asyncio.create_task(client.balance_at(str(n), 1)) for n in range(7)]
         for count in range(1, 8):
@@ -150,11 +143,9 @@ def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monkey
 
         assert await asyncio.gather(*asked) == [None] * 7
 
-    run(test)
 
-
-def test_answers_may_come_in_any_order() -> None:
-    async def test(node: Peer, client: AsyncClient) -> None:
+async def test_answers_may_come_in_any_order() -> None:
+    async with node_and_client() as (node, client):
         node.usual = stay_silent
         first = asyncio.create_task(client.lookup_accounts(["first"]))
         await node.wait_for_requests(1)
@@ -165,8 +156,6 @@ def test_answers_may_come_in_any_order() -> None:
         node.arrivals[0].answer_with([None])
 
         assert (await first, await second) == ([None], [ACCOUNT])
-
-    run(test)
 
 
 def test_a_client_is_not_shared_between_two_open_event_loops() -> None:

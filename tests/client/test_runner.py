@@ -195,16 +195,13 @@ def test_an_async_client_moves_on_to_the_next_loop_and_into_a_child(processes) -
         assert peer.node.connections_made == 3
 
 
-def test_a_dropped_async_client_closes_its_connections() -> None:
-    async def scenario() -> None:
-        async with peers() as (node,):
-            await AsyncClient([node.address]).create_transfer(transfer("t1"))
+async def test_a_dropped_async_client_closes_its_connections() -> None:
+    async with peers() as (node,):
+        await AsyncClient([node.address]).create_transfer(transfer("t1"))
 
-            gc.collect()
+        gc.collect()
 
-            await node.wait_until(lambda: not node.connections)
-
-    asyncio.run(scenario())
+        await node.wait_until(lambda: not node.connections)
 
 
 def test_a_loop_that_is_dropped_with_its_client_is_freed() -> None:

@@ -12,8 +12,9 @@ from raftpay import AsyncClient, Client
 from raftpay.client.connections.pool import CONNECT_TIMEOUT_S
 from raftpay.client.core import SILENCE_S_MAX
 from tests.client.background import LIMIT_S, background, transfer
-from tests.client.clock import run, run_unhurried
-from tests.client.peer import peers
+from tests.client.peer import node_and_client, peers
+
+pytestmark = pytest.mark.unhurried
 
 
 def pay_with_a_pause(pause):
@@ -50,8 +51,8 @@ def test_a_handler_may_wait_for_the_payment_of_another_thread():
 
 
 @pytest.mark.parametrize(("method", "limit_s"), [("greet", CONNECT_TIMEOUT_S), ("create_transfers", SILENCE_S_MAX)])
-def test_a_pause_of_the_event_loop_costs_no_connection(method, limit_s):
-    async def test(node, client):
+async def test_a_pause_of_the_event_loop_costs_no_connection(method, limit_s):
+    async with node_and_client() as (node, client):
         loop = asyncio.get_running_loop()
         take = node.take
 
@@ -65,18 +66,13 @@ def test_a_pause_of_the_event_loop_costs_no_connection(method, limit_s):
         assert await client.create_transfer(transfer("t"))
         assert node.connections_made == 1
 
-    run(test)
 
+async def test_a_loop_with_slow_turns_finishes_its_dial_before_it_begins_another():
+    async with peers(3) as nodes, AsyncClient([node.address for node in nodes], deadline_s=25) as client:
+        payment = asyncio.create_task(client.create_transfer(transfer("t")))
+        while not payment.done():
+            asyncio.get_running_loop().hold_up(0.2)
+            await asyncio.sleep(0)
 
-def test_a_loop_with_slow_turns_finishes_its_dial_before_it_begins_another():
-    async def scenario():
-        async with peers(3) as nodes, AsyncClient([node.address for node in nodes], deadline_s=25) as client:
-            payment = asyncio.create_task(client.create_transfer(transfer("t")))
-            while not payment.done():
-                asyncio.get_running_loop().hold_up(0.2)
-                await asyncio.sleep(0)
-
-            assert payment.result()
-            assert sum(node.connections_made for node in nodes) == 1
-
-    run_unhurried(scenario())
+        assert payment.result()
+        assert sum(node.connections_made for node in nodes) == 1

@@ -50,26 +50,21 @@ async def strike(cluster):
     return await restart_failed(cluster)
 
 
-def test_a_node_names_the_entry_until_it_is_past_it(run_cluster, unlucky, caplog, monkeypatch):
+async def test_a_node_names_the_entry_until_it_is_past_it(run_cluster, unlucky, caplog, monkeypatch):
     monkeypatch.setattr(replica, "PAUSE_S", 0.1)
     unlucky.append("unlucky")
 
-    async def scenario():
-        async with run_cluster() as cluster:
-            node = await strike(cluster)
-            assert (
-                "raised KeyError in planted_bug (test_failed_entries.py:" in node.service.reporter.status().failed_entry
-            )
-            assert "applying nothing for" in caplog.text
+    async with run_cluster() as cluster:
+        node = await strike(cluster)
+        assert "raised KeyError in planted_bug (test_failed_entries.py:" in node.service.reporter.status().failed_entry
+        assert "applying nothing for" in caplog.text
 
-            unlucky.clear()
-            while any(one.raft.failure.done() for one in cluster.nodes.values()):
-                await restart_failed(cluster)
-            await until(lambda: not node.service.reporter.status().failed_entry)
-            await (await cluster.client(await cluster.leader())).create_accounts("c")
-            await until(lambda: try_read_failure(node.replica.disk) is None)
-
-    run_scenario(scenario)
+        unlucky.clear()
+        while any(one.raft.failure.done() for one in cluster.nodes.values()):
+            await restart_failed(cluster)
+        await until(lambda: not node.service.reporter.status().failed_entry)
+        await (await cluster.client(await cluster.leader())).create_accounts("c")
+        await until(lambda: try_read_failure(node.replica.disk) is None)
     log = caplog.text + str([*map(vars, caplog.records)])
     assert [word for word in ("Traceback", "raise KeyError", "(local)", "Transfer 'unlucky'") if word not in log] == []
 

@@ -19,7 +19,7 @@ from raftpay.server.node import Node
 from tests.backup.states import saved_states
 from tests.failover import standby_pair
 from tests.failover.standby_pair import Both, has, pay, stop_shipping, take_over
-from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario
+from tests.server.cluster import STEADY, Cluster, backup_to
 from tests.server.restores import RunCluster, restored, running, target
 from tests.waiting import until
 
@@ -32,96 +32,85 @@ following_closely = standby_pair.following_closely
 both = standby_pair.both
 
 
-def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, client, standby):
-            await pay(client, "t1", "t2")
-            first = await standby.leader()
-            await until(lambda: all(has(node, "t1", "t2") for node in standby.nodes.values()))
+async def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> None:
+    async with both() as (old, client, standby):
+        await pay(client, "t1", "t2")
+        first = await standby.leader()
+        await until(lambda: all(has(node, "t1", "t2") for node in standby.nodes.values()))
 
-            # Whoever leads goes on where the last one stopped.
-            await standby.close_node(first)
-            await pay(client, "t3")
-            second, leader = await standby.leader(), await old.leader()
-            await until(lambda: second.replica.machine.epoch.index >= leader.raft.applied_index)
+        # Whoever leads goes on where the last one stopped.
+        await standby.close_node(first)
+        await pay(client, "t3")
+        second, leader = await standby.leader(), await old.leader()
+        await until(lambda: second.replica.machine.epoch.index >= leader.raft.applied_index)
 
-            assert has(second, "t3")
-            assert second.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
-            new = await standby.client(second)
-            assert (await new.refusal("lookup_transfers", ["t3"]))[0] == "unavailable"
-            assert (await new.call("lookup_transfers", ["t3"], "local"))[0]["id"] == "t3"
-            assert (await new.refusal("open_books"))[0] == "invalid"
-            await until(lambda: second.service.reporter.following().time)
-            assert second.service.reporter.following().problem == ""
-
-    run_scenario(scenario)
+        assert has(second, "t3")
+        assert second.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+        new = await standby.client(second)
+        assert (await new.refusal("lookup_transfers", ["t3"]))[0] == "unavailable"
+        assert (await new.call("lookup_transfers", ["t3"], "local"))[0]["id"] == "t3"
+        assert (await new.refusal("open_books"))[0] == "invalid"
+        await until(lambda: second.service.reporter.following().time)
+        assert second.service.reporter.following().problem == ""
 
 
-def test_a_ledger_that_is_opened_without_the_cluster_that_it_followed_ends_with_its_last_payment(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (_, client, standby):
-            await pay(client, "late")
-            successor = await standby.leader()
-            await until(lambda: has(successor, "late"))
-            for node in list(standby.nodes.values()):
-                await standby.close_node(node)
+async def test_a_ledger_that_is_opened_without_the_cluster_that_it_followed_ends_with_its_last_payment(
+    both: Both,
+) -> None:
+    async with both() as (_, client, standby):
+        await pay(client, "late")
+        successor = await standby.leader()
+        await until(lambda: has(successor, "late"))
+        for node in list(standby.nodes.values()):
+            await standby.close_node(node)
 
-            async with running(Cluster(replace(standby.config, standby=None), is_bootstrapped=True)) as alone:
-                leader = await alone.leader()
-                new = await alone.client(leader)
-                shown = (await new.call("opening"))["epoch"]["time"]
-                end = leader.replica.ledger.time
-                await new.call("open_books")
+        async with running(Cluster(replace(standby.config, standby=None), is_bootstrapped=True)) as alone:
+            leader = await alone.leader()
+            new = await alone.client(leader)
+            shown = (await new.call("opening"))["epoch"]["time"]
+            end = leader.replica.ledger.time
+            await new.call("open_books")
 
-                assert has(leader, "late")
-                assert (shown, leader.replica.machine.epoch.time) == (end, end)
-
-    run_scenario(scenario)
+            assert has(leader, "late")
+            assert (shown, leader.replica.machine.epoch.time) == (end, end)
 
 
-def test_an_empty_node_of_a_standby_names_no_lineage_to_a_new_client(both: Both) -> None:
+async def test_an_empty_node_of_a_standby_names_no_lineage_to_a_new_client(both: Both) -> None:
     """A client keeps the first lineage that it is told, so after a promotion all its payments would be refused."""
+    async with both() as (old, _, standby):
+        lost, *_ = await standby.followers()
+        for cluster in (old, standby):
+            for node in list(cluster.nodes.values()):
+                await cluster.close_node(node)
+        shutil.rmtree(lost.node_config.data)
+        await standby.start(lost.name)
 
-    async def scenario() -> None:
-        async with both() as (old, _, standby):
-            lost, *_ = await standby.followers()
-            for cluster in (old, standby):
-                for node in list(cluster.nodes.values()):
-                    await cluster.close_node(node)
-            shutil.rmtree(lost.node_config.data)
-            await standby.start(lost.name)
+        greeting = await (await standby.client(standby.nodes[lost.name])).call("greet", None)
 
-            greeting = await (await standby.client(standby.nodes[lost.name])).call("greet", None)
-
-            assert (greeting["standing"], greeting["is_open"]) == ("standby", False)
-
-    run_scenario(scenario)
+        assert (greeting["standing"], greeting["is_open"]) == ("standby", False)
 
 
-def test_a_switch_loses_nothing(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, client, standby):
-            successor = await standby.leader()
-            new = await standby.client(successor)
-            await pay(client, "t0")
-            taking_over, paid, refusal = asyncio.create_task(take_over(new)), ["t0"], None
-            while refusal is None:
-                id_ = f"t{len(paid)}"
-                refusal = (await client.response(client.send_transfers(Transfer(id_, "alice", "bob", 1)))).error
-                paid += [id_] * (refusal is None)
-            await taking_over
+async def test_a_switch_loses_nothing(both: Both) -> None:
+    async with both() as (old, client, standby):
+        successor = await standby.leader()
+        new = await standby.client(successor)
+        await pay(client, "t0")
+        taking_over, paid, refusal = asyncio.create_task(take_over(new)), ["t0"], None
+        while refusal is None:
+            id_ = f"t{len(paid)}"
+            refusal = (await client.response(client.send_transfers(Transfer(id_, "alice", "bob", 1)))).error
+            paid += [id_] * (refusal is None)
+        await taking_over
 
-            assert refusal.code in ("unavailable", "unknown")
-            assert has(successor, *paid)
-            # Who knew the old ledger may go on: nothing is missing.
-            assert (await new.call("greet", 0))["lineage"] == 0
-            await pay(new, "after")
-            # The old ones are closed permanently, and their answers would be old.
-            await until(lambda: all(node.replica.machine.epoch.successor for node in old.nodes.values()))
-            assert (await client.refusal("lookup_transfers", ["t0"]))[0] == "unavailable"
-            assert (await client.refusal("open_books"))[0] == "invalid"
-
-    run_scenario(scenario)
+        assert refusal.code in ("unavailable", "unknown")
+        assert has(successor, *paid)
+        # Who knew the old ledger may go on: nothing is missing.
+        assert (await new.call("greet", 0))["lineage"] == 0
+        await pay(new, "after")
+        # The old ones are closed permanently, and their answers would be old.
+        await until(lambda: all(node.replica.machine.epoch.successor for node in old.nodes.values()))
+        assert (await client.refusal("lookup_transfers", ["t0"]))[0] == "unavailable"
+        assert (await client.refusal("open_books"))[0] == "invalid"
 
 
 def waiting_reads(node: Node) -> list[Iterator[None]]:
@@ -131,118 +120,100 @@ def waiting_reads(node: Node) -> list[Iterator[None]]:
     return waiting
 
 
-def test_only_a_confirmed_leader_says_whether_the_ledger_is_open(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, client, _):
-            waiting = waiting_reads(await old.leader())
+async def test_only_a_confirmed_leader_says_whether_the_ledger_is_open(both: Both) -> None:
+    async with both() as (old, client, _):
+        waiting = waiting_reads(await old.leader())
 
-            number = client.send("opening")
-            await until(lambda: waiting)
-            list(waiting.pop())
+        number = client.send("opening")
+        await until(lambda: waiting)
+        list(waiting.pop())
 
-            assert (await client.result(number))["epoch"]["is_open"]
-
-    run_scenario(scenario)
+        assert (await client.result(number))["epoch"]["is_open"]
 
 
-def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, client, standby):
-            await pay(client, "t1")
-            leader, first = await old.leader(), await standby.leader()
-            dying: list[asyncio.Task[None]] = []
-            assert leader.fence is not None
-            # It has seen its successor, and cannot close the ledger any more.
-            leader.service.group_commit.proposer.propose = lambda *_: (
-                dying or dying.append(asyncio.create_task(old.close_node(leader)))
-            )
-            new = await standby.client(first)
-            while not dying:
-                assert (await new.refusal("take_over"))[0] in ("unknown", "unavailable")
-            await standby.close_node(first)
-            await asyncio.wait(dying)
+async def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
+    async with both() as (old, client, standby):
+        await pay(client, "t1")
+        leader, first = await old.leader(), await standby.leader()
+        dying: list[asyncio.Task[None]] = []
+        assert leader.fence is not None
+        # It has seen its successor, and cannot close the ledger any more.
+        leader.service.group_commit.proposer.propose = lambda *_: (
+            dying or dying.append(asyncio.create_task(old.close_node(leader)))
+        )
+        new = await standby.client(first)
+        while not dying:
+            assert (await new.refusal("take_over"))[0] in ("unknown", "unavailable")
+        await standby.close_node(first)
+        await asyncio.wait(dying)
 
-            second = await standby.leader()
-            new = await standby.client(second)
-            await take_over(new)
+        second = await standby.leader()
+        new = await standby.client(second)
+        await take_over(new)
 
-            assert has(second, "t1")
-            assert (await new.call("greet", None))["lineage"] == 0
-
-    run_scenario(scenario)
+        assert has(second, "t1")
+        assert (await new.call("greet", None))["lineage"] == 0
 
 
-def test_a_standby_whose_ledger_differs_stops_following(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (old, client, standby):
-            successor = await standby.leader()
-            for node in old.nodes.values():
-                node.replica.ledger.sample = lambda: 1  # type: ignore[method-assign]  # as if another ledger were there
+async def test_a_standby_whose_ledger_differs_stops_following(both: Both) -> None:
+    async with both() as (old, client, standby):
+        successor = await standby.leader()
+        for node in old.nodes.values():
+            node.replica.ledger.sample = lambda: 1  # type: ignore[method-assign]  # as if another ledger were there
 
-            async def pay_on() -> None:
-                """There is a sample for each second."""
-                for number in range(1_000_000):
-                    await pay(client, f"t{number}")
+        async def pay_on() -> None:
+            """There is a sample for each second."""
+            for number in range(1_000_000):
+                await pay(client, f"t{number}")
 
-            paying = asyncio.create_task(pay_on())
-            await until(lambda: "differs from that of the cluster" in successor.service.reporter.following().problem)
-            paying.cancel()
-            await asyncio.wait({paying})
+        paying = asyncio.create_task(pay_on())
+        await until(lambda: "differs from that of the cluster" in successor.service.reporter.following().problem)
+        paying.cancel()
+        await asyncio.wait({paying})
 
-            assert (await (await standby.client(successor)).refusal("take_over"))[0] == "invalid"
-
-    run_scenario(scenario)
+        assert (await (await standby.client(successor)).refusal("take_over"))[0] == "invalid"
 
 
-def test_with_a_lease_a_node_leads_that_reaches_the_backup(run_cluster: RunCluster, target: Path) -> None:
+async def test_with_a_lease_a_node_leads_that_reaches_the_backup(run_cluster: RunCluster, target: Path) -> None:
     def away() -> None:
         raise StorageError("no route to the target")
 
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster:
-            first = await cluster.leader()
-            assert first.fence is not None
-            await until(first.fence.may_acknowledge)
-            first.fence._target.open = away  # this machine has lost its way there
+    async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster:
+        first = await cluster.leader()
+        assert first.fence is not None
+        await until(first.fence.may_acknowledge)
+        first.fence._target.open = away  # this machine has lost its way there
 
-            await until(lambda: first.raft.leader not in (None, first.name))
-            second = await cluster.leader()
-            assert second.fence is not None
-            await until(second.fence.may_acknowledge)
-            await (await cluster.client(second)).create_accounts("alice", "bob")
-
-    run_scenario(scenario)
+        await until(lambda: first.raft.leader not in (None, first.name))
+        second = await cluster.leader()
+        assert second.fence is not None
+        await until(second.fence.may_acknowledge)
+        await (await cluster.client(second)).create_accounts("alice", "bob")
 
 
-def test_a_standby_does_not_begin_empty(run_cluster: RunCluster, target: Path) -> None:
-    async def scenario() -> None:
-        async with run_cluster(f'[standby]\nsource = "{target.as_uri()}"\n', start=False) as cluster:
-            await cluster.start("n1")
-            client = await cluster.client(cluster.nodes["n1"])
+async def test_a_standby_does_not_begin_empty(run_cluster: RunCluster, target: Path) -> None:
+    async with run_cluster(f'[standby]\nsource = "{target.as_uri()}"\n', start=False) as cluster:
+        await cluster.start("n1")
+        client = await cluster.client(cluster.nodes["n1"])
 
-            code, message = await client.refusal("found", ["n1", "n2", "n3"])
+        code, message = await client.refusal("found", ["n1", "n2", "n3"])
 
-            assert (code, "`raftpay restore`" in message) == ("invalid", True)
-
-    run_scenario(scenario)
+        assert (code, "`raftpay restore`" in message) == ("invalid", True)
 
 
-def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both) -> None:
-    async def scenario() -> None:
-        async with both() as (_, _, standby):
-            successor = await standby.leader()
-            client = await standby.client(successor)
-            await take_over(client)
-            successor.service.epoch_changer.close_ledger(7)
-            await until(lambda: successor.replica.machine.epoch.successor)
+async def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both) -> None:
+    async with both() as (_, _, standby):
+        successor = await standby.leader()
+        client = await standby.client(successor)
+        await take_over(client)
+        successor.service.epoch_changer.close_ledger(7)
+        await until(lambda: successor.replica.machine.epoch.successor)
 
-            assert (await client.refusal("take_over"))[0] == "invalid"
-            assert successor.service.reporter.following() is None
-
-    run_scenario(scenario)
+        assert (await client.refusal("take_over"))[0] == "invalid"
+        assert successor.service.reporter.following() is None
 
 
-def test_a_quota_stops_neither_a_restore_nor_a_standby_nor_a_replay(
+async def test_a_quota_stops_neither_a_restore_nor_a_standby_nor_a_replay(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(following, "_CLOSING_S_MAX", 0.1)
@@ -251,32 +222,27 @@ def test_a_quota_stops_neither_a_restore_nor_a_standby_nor_a_replay(
     holds = [Transfer(f"h{number}", "alice", "bob", 1, flags=TransferFlag.PENDING) for number in range(4)]
     lost = [Step(CreateAccounts([Account("dave", "EUR")])), Step(CreateTransfers([holds[2]]))]
 
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
-            leader = await old.leader()
-            client = await old.client(leader)
-            await client.create_accounts("alice", "bob")
-            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-            async with running(restored(target, tmp_path / "standby", settings)) as standby:
-                await client.create_accounts("carol")
-                await client.result(client.send_transfers(*holds[:2]))
-                successor = await standby.leader()
-                await until(lambda: has(successor, "h0", "h1"))
-                new, ledger = await standby.client(successor), successor.replica.ledger
-                assert (await new.refusal_of(new.send_transfers(holds[3])))[0] == "unavailable"
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+        leader = await old.leader()
+        client = await old.client(leader)
+        await client.create_accounts("alice", "bob")
+        await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
+        async with running(restored(target, tmp_path / "standby", settings)) as standby:
+            await client.create_accounts("carol")
+            await client.result(client.send_transfers(*holds[:2]))
+            successor = await standby.leader()
+            await until(lambda: has(successor, "h0", "h1"))
+            new, ledger = await standby.client(successor), successor.replica.ledger
+            assert (await new.refusal_of(new.send_transfers(holds[3])))[0] == "unavailable"
 
-                stop_shipping(old)
-                for node in list(old.nodes.values()):
-                    await old.close_node(node)
-                await take_over(new, accepts_loss=True)
-                new = await standby.client(successor)
-                assert (await new.call("replay", lost, ledger.time))[1] == bytes(2)
+            stop_shipping(old)
+            for node in list(old.nodes.values()):
+                await old.close_node(node)
+            await take_over(new, accepts_loss=True)
+            new = await standby.client(successor)
+            assert (await new.call("replay", lost, ledger.time))[1] == bytes(2)
 
-                assert (ledger.account_count >= 4, ledger.pending_count) == (True, 3)
-                assert "open_holds_max" in (await new.refusal_of(new.send_transfers(holds[3])))[1]
-                assert (
-                    "accounts_max" in (await new.refusal("create_accounts", msgpack.encode([Account("e", "EUR")])))[1]
-                )
-                await new.result(new.send_transfers(*holds[:3]))
-
-    run_scenario(scenario)
+            assert (ledger.account_count >= 4, ledger.pending_count) == (True, 3)
+            assert "open_holds_max" in (await new.refusal_of(new.send_transfers(holds[3])))[1]
+            assert "accounts_max" in (await new.refusal("create_accounts", msgpack.encode([Account("e", "EUR")])))[1]
+            await new.result(new.send_transfers(*holds[:3]))

@@ -22,7 +22,7 @@ from raftpay.storage.marker_files import LEASED_TARGETS_NAME
 from raftpay_lab.drills.restoring import restore
 from tests.backup.states import saved_states
 from tests.failover.fencing import begun, close_all
-from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario
+from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text
 from tests.server.restores import running, target
 from tests.timers import also_with_real_timers
 from tests.waiting import until
@@ -93,35 +93,29 @@ async def assert_refused(client, request, code, part):
 # ---- taking over and arming
 
 
-def test_without_its_source_a_standby_says_whether_a_command_may_have_had_an_effect(stopped, target, tmp_path):
-    async def scenario():
-        async with following_leader(await stopped()) as (leader, client):
-            target.rename(tmp_path / "unmounted")
+async def test_without_its_source_a_standby_says_whether_a_command_may_have_had_an_effect(stopped, target, tmp_path):
+    async with following_leader(await stopped()) as (leader, client):
+        target.rename(tmp_path / "unmounted")
 
-            await assert_refused(client, ("arm_standby", 60.0), "unavailable", "it was not armed")
-            await assert_refused(client, ("arm_standby", None), "unknown", "may have stored it")
-            await assert_refused(client, ("take_over", True), "unknown", "may have been told to close its ledger")
-            target.mkdir()
-            await reports(leader, "the source has no backup of the first cluster")
-
-    run_scenario(scenario)
+        await assert_refused(client, ("arm_standby", 60.0), "unavailable", "it was not armed")
+        await assert_refused(client, ("arm_standby", None), "unknown", "may have stored it")
+        await assert_refused(client, ("take_over", True), "unknown", "may have been told to close its ledger")
+        target.mkdir()
+        await reports(leader, "the source has no backup of the first cluster")
 
 
-def test_a_restored_ledger_neither_rejoins_nor_opens_without_the_target(stopped, target, tmp_path):
-    async def scenario():
-        site = await stopped(is_standby=False)
-        async with running(site.restored) as cluster:
-            leader = await cluster.leader()
-            with pytest.raises(Rejected, match="waits for `raftpay open`"):
-                await step(leader.rejoining, Rejoin("look"))
+async def test_a_restored_ledger_neither_rejoins_nor_opens_without_the_target(stopped, target, tmp_path):
+    site = await stopped(is_standby=False)
+    async with running(site.restored) as cluster:
+        leader = await cluster.leader()
+        with pytest.raises(Rejected, match="waits for `raftpay open`"):
+            await step(leader.rejoining, Rejoin("look"))
 
-            target.rename(tmp_path / "unmounted")
+        target.rename(tmp_path / "unmounted")
 
-            client = await cluster.client(leader)
-            await assert_refused(client, ("open_books", site.origin), "unavailable", "only the backup target shows")
-            assert not leader.replica.machine.epoch.is_open
-
-    run_scenario(scenario)
+        client = await cluster.client(leader)
+        await assert_refused(client, ("open_books", site.origin), "unavailable", "only the backup target shows")
+        assert not leader.replica.machine.epoch.is_open
 
 
 async def step(rejoining, asked):
@@ -133,39 +127,33 @@ async def step(rejoining, asked):
 # ---- leases
 
 
-def test_a_member_without_a_backup_section_makes_the_others_record_that_there_is_no_lease(run_cluster, target):
-    async def scenario():
-        async with run_cluster(f"{STEADY}{backup_to(target)}{LEASE}", start=False) as cluster:
-            await cluster.start("n1", "n2")
-            cluster.config = replace(cluster.config, backup=None)
-            await cluster.start("n3")
-            succession = SuccessorRecord(FolderStore(target), "test", (await cluster.leader()).raft.bootstrap_id)
+async def test_a_member_without_a_backup_section_makes_the_others_record_that_there_is_no_lease(run_cluster, target):
+    async with run_cluster(f"{STEADY}{backup_to(target)}{LEASE}", start=False) as cluster:
+        await cluster.start("n1", "n2")
+        cluster.config = replace(cluster.config, backup=None)
+        await cluster.start("n3")
+        succession = SuccessorRecord(FolderStore(target), "test", (await cluster.leader()).raft.bootstrap_id)
 
-            await until(lambda: 0.0 in succession.leases_s())
-
-    run_scenario(scenario)
+        await until(lambda: 0.0 in succession.leases_s())
 
 
 @also_with_real_timers
-def test_a_node_that_has_left_a_target_withdraws_its_lease_once_that_is_mounted(run_cluster, target, tmp_path):
-    async def scenario():
-        async with run_cluster(f"{STEADY}{backup_to(target)}{LEASE}") as cluster:
-            leader, _ = await begun(cluster, target)
-            succession = SuccessorRecord(FolderStore(target), "test", leader.raft.bootstrap_id)
-            noted = leader.node_config.data / LEASED_TARGETS_NAME
-            await close_all(cluster)
-            assert succession.leases_s() == [30.0]
-            volume = target.rename(tmp_path / "unmounted")
-            target.mkdir()
-            cluster.config = replace(cluster.config, backup=None)
+async def test_a_node_that_has_left_a_target_withdraws_its_lease_once_that_is_mounted(run_cluster, target, tmp_path):
+    async with run_cluster(f"{STEADY}{backup_to(target)}{LEASE}") as cluster:
+        leader, _ = await begun(cluster, target)
+        succession = SuccessorRecord(FolderStore(target), "test", leader.raft.bootstrap_id)
+        noted = leader.node_config.data / LEASED_TARGETS_NAME
+        await close_all(cluster)
+        assert succession.leases_s() == [30.0]
+        volume = target.rename(tmp_path / "unmounted")
+        target.mkdir()
+        cluster.config = replace(cluster.config, backup=None)
 
-            await cluster.start(leader.name)
-            (worker,) = cluster.nodes[leader.name]._leaving
-            await until(lambda: "Is it mounted?" in worker.problem)
-            assert target.as_uri() in noted.read_text()
-            volume.replace(target)
+        await cluster.start(leader.name)
+        (worker,) = cluster.nodes[leader.name]._leaving
+        await until(lambda: "Is it mounted?" in worker.problem)
+        assert target.as_uri() in noted.read_text()
+        volume.replace(target)
 
-            await until(lambda: not noted.read_text())
-            assert sorted(succession.leases_s()) == [0.0, 30.0]
-
-    run_scenario(scenario)
+        await until(lambda: not noted.read_text())
+        assert sorted(succession.leases_s()) == [0.0, 30.0]

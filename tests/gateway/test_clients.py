@@ -11,7 +11,7 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.gateway.gateway import GatewayOptions
 from tests.backup.states import saved_states
 from tests.gateway.web import in_thread
-from tests.server.cluster import STEADY, backup_to, run_scenario
+from tests.server.cluster import STEADY, backup_to
 from tests.server.restores import restored, running
 from tests.waiting import until
 
@@ -33,17 +33,14 @@ def pay_and_wait(addresses):
 
 
 @pytest.mark.long
-def test_a_write_can_wait_for_the_backup(run_cluster, tmp_path):
+async def test_a_write_can_wait_for_the_backup(run_cluster, tmp_path):
     (target := tmp_path / "backup").mkdir()
 
-    async def scenario():
-        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\ninterval_s = 2\n') as cluster:
-            leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
-            await until(lambda: saved_states(backups))
-            await asyncio.to_thread(pay_and_wait, cluster.config.client_addresses)
-            assert backups.history("test").end >= leader.raft.applied_index
-
-    run_scenario(scenario)
+    async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\ninterval_s = 2\n') as cluster:
+        leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
+        await until(lambda: saved_states(backups))
+        await asyncio.to_thread(pay_and_wait, cluster.config.client_addresses)
+        assert backups.history("test").end >= leader.raft.applied_index
 
 
 def before(addresses):
@@ -73,20 +70,17 @@ def after(addresses, old_lineage, old_cursor):
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_copy", [False, True])
-def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster, tmp_path, is_copy):
+async def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster, tmp_path, is_copy):
     (target := tmp_path / "target").mkdir()
 
-    async def scenario():
-        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
-            leader, backups = await old.leader(), BackupRepository(FolderStore(target))
-            known = await asyncio.to_thread(before, old.config.client_addresses)
-            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-        async with running(restored(target, tmp_path / "new", is_copy=is_copy)) as new:
-            await (await new.client(await new.leader())).call("open_books")
-            await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
-            await asyncio.to_thread(after, new.config.client_addresses, *known)
-
-    run_scenario(scenario)
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+        leader, backups = await old.leader(), BackupRepository(FolderStore(target))
+        known = await asyncio.to_thread(before, old.config.client_addresses)
+        await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
+    async with running(restored(target, tmp_path / "new", is_copy=is_copy)) as new:
+        await (await new.client(await new.leader())).call("open_books")
+        await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
+        await asyncio.to_thread(after, new.config.client_addresses, *known)
 
 
 def admitting(web, addresses):
@@ -102,22 +96,19 @@ def admitting(web, addresses):
     assert web("PUT", "/v1/transfers/t3", body, Raftpay_Lineage="0").verdict == REFUSED
 
 
-def test_one_action_admits_writes_at_gateways_that_keep_running(run_cluster, tmp_path):
+async def test_one_action_admits_writes_at_gateways_that_keep_running(run_cluster, tmp_path):
     (target := tmp_path / "target").mkdir()
 
-    async def scenario():
-        with ExitStack() as gateways:
-            async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
-                leader, backups = await old.leader(), BackupRepository(FolderStore(target))
-                await asyncio.to_thread(before, old.config.client_addresses)
-                await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-                new = restored(target, tmp_path / "new")
-                both = [*old.config.client_addresses, *new.config.client_addresses]
-                web = gateways.enter_context(in_thread(GatewayOptions(both)))
-                assert (await asyncio.to_thread(web.pay, "lost", "a", "b", 1)).status == 201
-            async with running(new):
-                await (await new.client(await new.leader())).call("open_books")
-                await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
-                await asyncio.to_thread(admitting, web, new.config.client_addresses)
-
-    run_scenario(scenario)
+    with ExitStack() as gateways:
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+            leader, backups = await old.leader(), BackupRepository(FolderStore(target))
+            await asyncio.to_thread(before, old.config.client_addresses)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
+            new = restored(target, tmp_path / "new")
+            both = [*old.config.client_addresses, *new.config.client_addresses]
+            web = gateways.enter_context(in_thread(GatewayOptions(both)))
+            assert (await asyncio.to_thread(web.pay, "lost", "a", "b", 1)).status == 201
+        async with running(new):
+            await (await new.client(await new.leader())).call("open_books")
+            await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
+            await asyncio.to_thread(admitting, web, new.config.client_addresses)

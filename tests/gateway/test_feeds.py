@@ -8,7 +8,6 @@ from raftpay.client.connections.connection import Connection
 from raftpay.gateway import feeds
 from raftpay.gateway.feeds import Feeds
 from tests.conftest import own_cluster
-from tests.server.cluster import run_scenario
 
 cluster = own_cluster
 
@@ -22,7 +21,7 @@ async def read(shared, client, after, count, *, is_slow=False):
         await asyncio.sleep(0.05 if is_slow else 0)
 
 
-def test_readers_share_their_requests_and_miss_nothing_wherever_they_join(cluster, monkeypatch):
+async def test_readers_share_their_requests_and_miss_nothing_wherever_they_join(cluster, monkeypatch):
     # Less than the test writes, so that slow readers fall out of what is kept.
     monkeypatch.setattr(feeds, "KEPT_BYTES_MAX", 10_000)
     asked, request = [], Connection.request
@@ -34,19 +33,16 @@ def test_readers_share_their_requests_and_miss_nothing_wherever_they_join(cluste
     monkeypatch.setattr(Connection, "request", noted)
     rounds, each, total = 20, 5, 102
 
-    async def scenario():
-        shared = Feeds()
-        async with AsyncClient(cluster.addresses) as client:
-            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
-            readers = [asyncio.create_task(read(shared, client, "start", total, is_slow=True))]
-            for number in range(rounds):
-                readers += [asyncio.create_task(read(shared, client, "start", total)) for _ in range(50)]
-                await client.create_transfers([Transfer(f"{number}-{n}", "a", "b", 1) for n in range(each)])
-            seen = await asyncio.gather(*readers)
-            await shared.close()
-        assert all(sequences == list(range(1, total + 1)) for sequences in seen)
-
-    run_scenario(scenario)
+    shared = Feeds()
+    async with AsyncClient(cluster.addresses) as client:
+        await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+        readers = [asyncio.create_task(read(shared, client, "start", total, is_slow=True))]
+        for number in range(rounds):
+            readers += [asyncio.create_task(read(shared, client, "start", total)) for _ in range(50)]
+            await client.create_transfers([Transfer(f"{number}-{n}", "a", "b", 1) for n in range(each)])
+        seen = await asyncio.gather(*readers)
+        await shared.close()
+    assert all(sequences == list(range(1, total + 1)) for sequences in seen)
 
     # For each round: the tail, those who join, and those who have fallen behind.
     assert 0 < asked.count("packed_changes") < 10 * rounds

@@ -52,7 +52,7 @@ def test_requests_while_the_cluster_is_down():
 
 
 @pytest.mark.medium
-def test_a_request_of_a_token_that_waits_for_a_call_which_fails():
+async def test_a_request_of_a_token_that_waits_for_a_call_which_fails():
     def failing_call():
         call = asyncio.get_running_loop().create_future()
         call.get_loop().call_soon(call.set_exception, NotCommitted)
@@ -61,11 +61,8 @@ def test_a_request_of_a_token_that_waits_for_a_call_which_fails():
     async def request():
         await failing_call()
 
-    async def scenario():
-        scheduler = TokenScheduler()
-        with no_cycles():
-            with pytest.raises(NotCommitted):
-                await scheduler.run("token", request())
-            await asyncio.sleep(0)
-
-    asyncio.run(scenario())
+    scheduler = TokenScheduler()
+    with no_cycles():
+        with pytest.raises(NotCommitted):
+            await scheduler.run("token", request())
+        await asyncio.sleep(0)

@@ -187,7 +187,7 @@ def test_wrong_tokens_are_paced_and_never_lock_out_a_new_right_one(wrong, source
     assert all(later - earlier > 0.004 for earlier, later in pairwise(times[4:]))
 
 
-def test_an_address_has_many_logins_at_once_only_while_they_are_right():
+async def test_an_address_has_many_logins_at_once_only_while_they_are_right():
     running = set()
     widths = []
 
@@ -199,15 +199,12 @@ def test_an_address_has_many_logins_at_once_only_while_they_are_right():
         if token.endswith("wrong"):
             raise Rejected("unknown", code="token")
 
-    async def main():
-        async def widths_of(kind, count):
-            widths.clear()
-            await asyncio.gather(*(logins.check(f"{n}.{kind}", "proxy") for n in range(count)), return_exceptions=True)
-            return widths
+    async def widths_of(kind, count):
+        widths.clear()
+        await asyncio.gather(*(logins.check(f"{n}.{kind}", "proxy") for n in range(count)), return_exceptions=True)
+        return widths
 
-        logins = Logins(Limits(failed_login_pause_s=0), try_token)
-        assert max(await widths_of("first", 10)) == 4
-        assert max(await widths_of("right", 100)) == 32
-        assert (await widths_of("wrong", 100))[32:] == [1] * 68
-
-    asyncio.run(main())
+    logins = Logins(Limits(failed_login_pause_s=0), try_token)
+    assert max(await widths_of("first", 10)) == 4
+    assert max(await widths_of("right", 100)) == 32
+    assert (await widths_of("wrong", 100))[32:] == [1] * 68

@@ -130,14 +130,11 @@ def test_tokens_beyond_the_limit_wait_in_order_and_a_lasting_queue_is_a_crowd(mo
     asyncio.run(asyncio.wait_for(main(), 10))
 
 
-def test_a_token_whose_turn_does_not_come_holds_up_nobody():
-    async def main():
-        active = ActiveTokens(1, 0)
-        assert active.try_enter("a")
-        assert not await active.wait("b")
-        assert active.try_enter("a")
-
-    asyncio.run(main())
+async def test_a_token_whose_turn_does_not_come_holds_up_nobody():
+    active = ActiveTokens(1, 0)
+    assert active.try_enter("a")
+    assert not await active.wait("b")
+    assert active.try_enter("a")
 
 
 def test_the_revocation_of_one_token_is_no_refusal_of_the_next_on_its_socket(on_one_node, admin, dials):

@@ -151,19 +151,16 @@ def test_a_busy_worker_refuses_only_for_a_while_after_many_late_replies(crowded)
 
 
 @pytest.mark.parametrize(("deadline_s", "is_late"), [(600, False), (0.002, True)])
-def test_a_reply_is_late_after_half_of_the_deadline_although_its_caller_waits(deadline_s, is_late):
+async def test_a_reply_is_late_after_half_of_the_deadline_although_its_caller_waits(deadline_s, is_late):
     @route("GET", "/v1/work")
     async def work(call: ApiCall) -> bytes:
         await asyncio.sleep(0.002)
         return b"{}"
 
-    async def main():
-        gateway = Gateway(GatewayOptions(["127.0.0.1:1"], limits=Limits(deadline_s=deadline_s)), [work])
-        await asyncio.gather(*(gateway.answer(request_of("/v1/work")) for _ in range(20)))
-        assert gateway.capacity.are_replies_late == is_late
-        await gateway.close()
-
-    asyncio.run(main())
+    gateway = Gateway(GatewayOptions(["127.0.0.1:1"], limits=Limits(deadline_s=deadline_s)), [work])
+    await asyncio.gather(*(gateway.answer(request_of("/v1/work")) for _ in range(20)))
+    assert gateway.capacity.are_replies_late == is_late
+    await gateway.close()
 
 
 def test_a_saturated_worker_keeps_a_quarter_second_of_work_and_serves_a_modest_token(crowded):
@@ -215,12 +212,9 @@ def test_a_refusal_says_when_to_retry_and_nothing_is_begun_for_a_caller_that_has
     assert len(begun) == 1
 
 
-def test_a_token_that_gets_no_turn_loses_its_connection_too():
-    async def main():
-        gateway = Gateway(GatewayOptions(["127.0.0.1:1"], limits=Limits(active_tokens_max=0, deadline_s=0.001)))
+async def test_a_token_that_gets_no_turn_loses_its_connection_too():
+    gateway = Gateway(GatewayOptions(["127.0.0.1:1"], limits=Limits(active_tokens_max=0, deadline_s=0.001)))
 
-        reply = await gateway.answer(request := request_of("/v1/units"))
+    reply = await gateway.answer(request := request_of("/v1/units"))
 
-        assert (reply.status, request.keep_alive, gateway.is_busy) == (503, False, False)
-
-    asyncio.run(main())
+    assert (reply.status, request.keep_alive, gateway.is_busy) == (503, False, False)

@@ -150,36 +150,33 @@ def test_a_freeze_a_close_and_the_reason_of_a_spent_id_take_one_trip(secure, adm
     assert "reason" not in limited.pay("spent", f"{other}a", f"{other}b", 1).json
 
 
-def test_concurrent_writes_of_each_kind_share_a_request_and_get_their_own_records(secure_cluster, trips):
-    async def main():
-        async with record_client.RecordClient(
-            secure_cluster.addresses, certificate=secure_cluster.config.certificate
-        ) as client:
-            await client.lookup_accounts([])
-            trips.clear()
-            ids = [f"many{n}" for n in range(20)]
-            opened = await asyncio.gather(*(client.make_account(Account(id_, "EUR")) for id_ in ids))
-            # The first is refused, and every other one is a hold.
-            legs = [Transfer("", id_, ids[0], n, flags=n % 2 * TransferFlag.PENDING) for n, id_ in enumerate(ids)]
-            moved = await asyncio.gather(
-                *(client.make_transfer(structs.replace(leg, id=leg.debit_account)) for leg in legs)
+async def test_concurrent_writes_of_each_kind_share_a_request_and_get_their_own_records(secure_cluster, trips):
+    async with record_client.RecordClient(
+        secure_cluster.addresses, certificate=secure_cluster.config.certificate
+    ) as client:
+        await client.lookup_accounts([])
+        trips.clear()
+        ids = [f"many{n}" for n in range(20)]
+        opened = await asyncio.gather(*(client.make_account(Account(id_, "EUR")) for id_ in ids))
+        # The first is refused, and every other one is a hold.
+        legs = [Transfer("", id_, ids[0], n, flags=n % 2 * TransferFlag.PENDING) for n, id_ in enumerate(ids)]
+        moved = await asyncio.gather(
+            *(client.make_transfer(structs.replace(leg, id=leg.debit_account)) for leg in legs)
+        )
+        sent = [Transaction(f"of-{leg.debit_account}", [leg]) for leg in legs]
+        heard = [
+            *map(
+                record_client.returned_transaction,
+                sent,
+                await asyncio.gather(*map(client.create_transaction, sent)),
             )
-            sent = [Transaction(f"of-{leg.debit_account}", [leg]) for leg in legs]
-            heard = [
-                *map(
-                    record_client.returned_transaction,
-                    sent,
-                    await asyncio.gather(*map(client.create_transaction, sent)),
-                )
-            ]
+        ]
 
-            assert len(trips) == 3
-            assert [one[0].id for _, one in opened] == ids
-            assert [one and one[0] for _, one in moved] == await client.lookup_transfers(ids)
-            found = await client.lookup_transactions([one.id for one in sent])
-            assert [one and one[0].legs for one in heard] == [one and one.legs for one in found]
-
-    asyncio.run(main())
+        assert len(trips) == 3
+        assert [one[0].id for _, one in opened] == ids
+        assert [one and one[0] for _, one in moved] == await client.lookup_transfers(ids)
+        found = await client.lookup_transactions([one.id for one in sent])
+        assert [one and one[0].legs for one in heard] == [one and one.legs for one in found]
 
 
 def test_each_of_the_lookups_in_one_turn_gets_what_it_would_get_alone(secure_cluster, secure, admin):

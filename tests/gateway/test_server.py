@@ -144,7 +144,7 @@ def test_https_serves_its_own_origin_and_closes_a_connection_whose_handshake_is_
             assert finished.getresponse().read() == b"ok\n"
 
 
-def test_a_caller_whose_handshake_outlasts_the_shutdown_gets_no_refusal_of_its_request(cluster, tmp_path):
+async def test_a_caller_whose_handshake_outlasts_the_shutdown_gets_no_refusal_of_its_request(cluster, tmp_path):
     context, options = certify(tmp_path), GatewayOptions(cluster.addresses)
     gateway = Gateway(options, certificate=HttpsCertificate(tmp_path / "crt", tmp_path / "key"))
     listener = server.listen("127.0.0.1", 0, options, has_https=True)
@@ -162,14 +162,11 @@ def test_a_caller_whose_handshake_outlasts_the_shutdown_gets_no_refusal_of_its_r
             return secured.recv(4096)
         return b""
 
-    async def scenario():
-        async with server.serving(gateway, listener, grace_s=5):
-            # Connections are accepted in order, so the reply to the second shows that the first is accepted.
-            late, prompt = (socket.create_connection(listener.getsockname(), timeout=60) for _ in range(2))
-            assert (await asyncio.to_thread(put, prompt)).startswith(b"HTTP/1.1 201")
-        assert await asyncio.to_thread(put, late) == b""
-
-    asyncio.run(scenario())
+    async with server.serving(gateway, listener, grace_s=5):
+        # Connections are accepted in order, so the reply to the second shows that the first is accepted.
+        late, prompt = (socket.create_connection(listener.getsockname(), timeout=60) for _ in range(2))
+        assert (await asyncio.to_thread(put, prompt)).startswith(b"HTTP/1.1 201")
+    assert await asyncio.to_thread(put, late) == b""
 
 
 @pytest.mark.long

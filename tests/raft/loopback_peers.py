@@ -1,7 +1,8 @@
 """Peer transports on loopback, and raw connections to them."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from raftpay.local.ports import free_ports
@@ -68,21 +69,18 @@ class Peer:
                 return message
 
 
-def with_peers(test: Callable[[list[Peer]], Awaitable[None]], *, started: int = 3) -> None:
-    async def run() -> None:
-        addresses = free_addresses(3)
-        members = {f"n{number}": address for number, address in enumerate(addresses, 1)}
-        peers = [Peer(RaftOptions(name, "one", members)) for name in members]
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                for peer in peers[:started]:
-                    await peer.transport.start()
-                await test(peers)
-        finally:
-            for peer in peers[:started]:
-                await peer.transport.stop()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def running_peers(*, started: int = 3) -> AsyncIterator[list[Peer]]:
+    addresses = free_addresses(3)
+    members = {f"n{number}": address for number, address in enumerate(addresses, 1)}
+    peers = [Peer(RaftOptions(name, "one", members)) for name in members]
+    try:
+        for peer in peers[:started]:
+            await peer.transport.start()
+        yield peers
+    finally:
+        for peer in peers[:started]:
+            await peer.transport.stop()
 
 
 async def dial(peer: Peer) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -1,8 +1,7 @@
 """A group of RaftNodes in one process, with real sockets and journals."""
 
-import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -73,20 +72,17 @@ def try_bootstrap(first: Member) -> bool:
     return False
 
 
-def with_group(tmp_path: Path, test: Callable[[Group], Awaitable[None]]) -> None:
-    async def run() -> None:
-        addresses = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-        members = {name: Member(RaftOptions(name, "c", addresses), tmp_path / name) for name in addresses}
-        started = []
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                for member in members.values():
-                    await member.start()
-                    started.append(member)
-                await until(lambda: try_bootstrap(members["n1"]))
-                await test(Group(members))
-        finally:
-            for member in started:
-                await member.stop()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def running_group(tmp_path: Path) -> AsyncIterator[Group]:
+    addresses = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    members = {name: Member(RaftOptions(name, "c", addresses), tmp_path / name) for name in addresses}
+    started = []
+    try:
+        for member in members.values():
+            await member.start()
+            started.append(member)
+        await until(lambda: try_bootstrap(members["n1"]))
+        yield Group(members)
+    finally:
+        for member in started:
+            await member.stop()

@@ -1,7 +1,7 @@
 """Which errors stop a node's engine, and what those who wait for it are told."""
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -12,39 +12,31 @@ from tests.raft.engine_group import Lab
 from tests.raft.group_steps import nothing
 
 
-def with_driver(
-    lab: Lab, test: Callable[[Driver], Awaitable[None]], on_tick: Callable[[], None] = lambda: None
-) -> None:
-    """Run a test with a driver for the leader n1. The test starts it."""
-
-    async def run() -> None:
-        driver = Driver(lab.elect("n1"), lab.members["n1"].journal, on_tick, lambda _took_s: None)
-        try:
-            async with asyncio.timeout(30):
-                await test(driver)
-        finally:
-            driver.stop_timer()
-            await driver.stop()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def leader_driver(lab: Lab, on_tick: Callable[[], None] = lambda: None) -> AsyncIterator[Driver]:
+    """A driver for the leader n1. The test starts it."""
+    driver = Driver(lab.elect("n1"), lab.members["n1"].journal, on_tick, lambda _took_s: None)
+    try:
+        yield driver
+    finally:
+        driver.stop_timer()
+        await driver.stop()
 
 
 def throw(error: Exception) -> None:
     raise error
 
 
-def test_a_bad_message_is_left_to_the_transport_and_does_not_stop_the_node(lab: Lab) -> None:
-    async def test(driver: Driver) -> None:
+async def test_a_bad_message_is_left_to_the_transport_and_does_not_stop_the_node(lab: Lab) -> None:
+    async with leader_driver(lab) as driver:
         with pytest.raises(ProtocolError):
             driver.call(throw, ProtocolError("garbage"))
 
         assert not driver.failure.done()
 
-    with_driver(lab, test)
 
-
-def test_a_failed_fsync_stops_the_node_and_those_who_wait(lab: Lab) -> None:
-    async def test(driver: Driver) -> None:
+async def test_a_failed_fsync_stops_the_node_and_those_who_wait(lab: Lab) -> None:
+    async with leader_driver(lab) as driver:
         driver.start(SyncThread)
         lab.members["n1"].engine.propose(b"money", nothing)
         lab.disks["n1"].interrupt(0, error := StorageError("Input/output error"))
@@ -55,11 +47,9 @@ def test_a_failed_fsync_stops_the_node_and_those_who_wait(lab: Lab) -> None:
             await driver.until(lambda: False)
         assert driver.failure.result() is error
 
-    with_driver(lab, test)
 
-
-def test_the_first_error_stays_the_reason_and_the_engine_is_not_called_again(lab: Lab) -> None:
-    async def test(driver: Driver) -> None:
+async def test_the_first_error_stays_the_reason_and_the_engine_is_not_called_again(lab: Lab) -> None:
+    async with leader_driver(lab) as driver:
         driver.start(SyncThread)
         engine = lab.members["n1"].engine
         lab.disks["n1"].interrupt(1, StorageError("the fsync failed too"))
@@ -73,15 +63,11 @@ def test_the_first_error_stays_the_reason_and_the_engine_is_not_called_again(lab
 
         assert driver.failure.result() is first
 
-    with_driver(lab, test)
 
-
-def test_an_error_in_the_timer_stops_the_node(lab: Lab) -> None:
+async def test_an_error_in_the_timer_stops_the_node(lab: Lab) -> None:
     error = OSError("a stranger among the errors")
 
-    async def test(driver: Driver) -> None:
+    async with leader_driver(lab, on_tick=lambda: throw(error)) as driver:
         driver.start(SyncThread)
 
         assert await driver.failure is error
-
-    with_driver(lab, test, on_tick=lambda: throw(error))

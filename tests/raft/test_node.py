@@ -24,14 +24,14 @@ from raftpay.raft.leadership.leader_view import Flaw
 from raftpay.raft.messages import FileFetch, HealthStats
 from raftpay.storage.journal import Entry
 from tests.raft.leadership.policies import return_to_preferred_after
-from tests.raft.node_group import Group, Member, with_group
+from tests.raft.node_group import Member, running_group
 from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 
 
-def test_a_proposal_is_applied_on_every_member_and_answered_with_its_result(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_proposal_is_applied_on_every_member_and_answered_with_its_result(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         result = await leader.raft.propose(b"money")
@@ -40,11 +40,9 @@ def test_a_proposal_is_applied_on_every_member_and_answered_with_its_result(tmp_
         for member in group.members.values():
             await group.wait_applied(member, b"money")
 
-    with_group(tmp_path, test)
 
-
-def test_a_peer_that_asks_before_it_can_be_answered_is_answered_then(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_peer_that_asks_before_it_can_be_answered_is_answered_then(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         await leader.raft.propose(b"money")
         asker = next(member for member in group.members.values() if member is not leader)
@@ -62,11 +60,9 @@ def test_a_peer_that_asks_before_it_can_be_answered_is_answered_then(tmp_path: P
 
         assert chunks[0].endswith(b"money")
 
-    with_group(tmp_path, test)
 
-
-def test_many_proposals_on_their_way_are_answered_in_order(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_many_proposals_on_their_way_are_answered_in_order(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         results = await asyncio.gather(*[leader.raft.propose(b"p%d" % number) for number in range(200)])
@@ -74,11 +70,9 @@ def test_many_proposals_on_their_way_are_answered_in_order(tmp_path: Path) -> No
         assert results == [b"P%d" % number for number in range(200)]
         assert leader.machine.applied == [b"p%d" % number for number in range(200)]
 
-    with_group(tmp_path, test)
 
-
-def test_a_follower_refuses_proposals_and_names_the_leader(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_follower_refuses_proposals_and_names_the_leader(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         await leader.raft.propose(b"settle")
         follower = next(member for member in group.members.values() if member is not leader)
@@ -89,11 +83,9 @@ def test_a_follower_refuses_proposals_and_names_the_leader(tmp_path: Path) -> No
 
         assert refusal.value.leader == leader.options.name
 
-    with_group(tmp_path, test)
 
-
-def test_a_read_barrier_passes_on_a_leader_and_not_on_one_that_is_cut_off(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_read_barrier_passes_on_a_leader_and_not_on_one_that_is_cut_off(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         await leader.raft.read_barrier()
         for member in group.members.values():
@@ -103,11 +95,9 @@ def test_a_read_barrier_passes_on_a_leader_and_not_on_one_that_is_cut_off(tmp_pa
         with pytest.raises(NotLeaderError):
             await leader.raft.read_barrier()
 
-    with_group(tmp_path, test)
 
-
-def test_a_proposal_without_a_majority_ends_as_unknown(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_proposal_without_a_majority_ends_as_unknown(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         for member in group.members.values():
             if member is not leader:
@@ -116,11 +106,9 @@ def test_a_proposal_without_a_majority_ends_as_unknown(tmp_path: Path) -> None:
         with pytest.raises(LeadershipLostError, match="was sent, then this node lost leadership"):
             await leader.raft.propose(b"money")
 
-    with_group(tmp_path, test)
 
-
-def test_leadership_is_handed_over_within_a_moment(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_leadership_is_handed_over_within_a_moment(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         await leader.raft.propose(b"before")
 
@@ -131,13 +119,10 @@ def test_leadership_is_handed_over_within_a_moment(tmp_path: Path) -> None:
         assert successor is not leader
         assert await successor.raft.propose(b"after") == b"AFTER"
 
-    with_group(tmp_path, test)
 
-
-def test_a_leader_that_hands_over_takes_no_proposals(tmp_path: Path) -> None:
+async def test_a_leader_that_hands_over_takes_no_proposals(tmp_path: Path) -> None:
     """They would keep its log ahead, so that nobody votes for its successor."""
-
-    async def test(group: Group) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         handing_over = asyncio.create_task(leader.raft.transfer_leadership(5))
@@ -147,15 +132,13 @@ def test_a_leader_that_hands_over_takes_no_proposals(tmp_path: Path) -> None:
         assert not leader.raft.is_ready
         assert await handing_over
 
-    with_group(tmp_path, test)
 
-
-def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
+async def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     return_to_preferred_after(monkeypatch, 0.1)
 
-    async def test(group: Group) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         preferred = next(member for member in group.members.values() if member is not leader)
 
@@ -171,13 +154,13 @@ def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
 
         assert await preferred.raft.propose(b"after") == b"AFTER"
 
-    with_group(tmp_path, test)
 
-
-def test_a_preferred_node_takes_over_while_another_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_preferred_node_takes_over_while_another_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     return_to_preferred_after(monkeypatch, 0.0)
 
-    async def test(group: Group) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         preferred, third = (member for member in group.members.values() if member is not leader)
         await third.raft.stop()
@@ -186,13 +169,11 @@ def test_a_preferred_node_takes_over_while_another_is_down(tmp_path: Path, monke
 
         await until(lambda: preferred.raft.is_ready)
 
-    with_group(tmp_path, test)
 
-
-def test_the_limit_on_returns_to_a_preferred_node_holds_for_the_cluster(tmp_path, monkeypatch):
+async def test_the_limit_on_returns_to_a_preferred_node_holds_for_the_cluster(tmp_path, monkeypatch):
     return_to_preferred_after(monkeypatch, 0.0)
 
-    async def test(group: Group) -> None:
+    async with running_group(tmp_path) as group:
         first = await group.leader()
         preferred, third = (member for member in group.members.values() if member is not first)
         for one in group.members.values():
@@ -207,15 +188,13 @@ def test_the_limit_on_returns_to_a_preferred_node_holds_for_the_cluster(tmp_path
         monkeypatch.setattr(reasons, "_PREFERRED_EVERY_S", 0.0)
         await until(lambda: preferred.raft.is_ready)
 
-    with_group(tmp_path, test)
-
 
 def no_room(_index: int, _term: int, _payload: bytes) -> None:
     raise DiskFullError("no room")
 
 
-def test_a_leader_whose_disk_is_full_lets_a_follower_lead(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_leader_whose_disk_is_full_lets_a_follower_lead(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         assert await leader.raft.propose(b"before") == b"BEFORE"
         leader.journal.append = no_room  # type: ignore[method-assign]
@@ -231,11 +210,9 @@ def test_a_leader_whose_disk_is_full_lets_a_follower_lead(tmp_path: Path) -> Non
         assert await successor.raft.propose(b"after") == b"AFTER"
         assert successor.machine.applied == [b"before", b"after"]
 
-    with_group(tmp_path, test)
 
-
-def test_followers_without_room_give_the_leadership_back_and_are_not_asked_at_once_again(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_followers_without_room_give_the_leadership_back_and_are_not_asked_at_once_again(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         await leader.raft.propose(b"before")
         for member in group.members.values():
@@ -251,11 +228,9 @@ def test_followers_without_room_give_the_leadership_back_and_are_not_asked_at_on
 
         assert len(asked) == 1
 
-    with_group(tmp_path, test)
 
-
-def test_an_entry_that_cannot_be_applied_stops_the_member(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_an_entry_that_cannot_be_applied_stops_the_member(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         with pytest.raises(LeadershipLostError):
@@ -267,11 +242,9 @@ def test_an_entry_that_cannot_be_applied_stops_the_member(tmp_path: Path) -> Non
         with pytest.raises(NotLeaderError):
             leader.raft.propose(b"money")
 
-    with_group(tmp_path, test)
 
-
-def test_a_broken_invariant_stops_the_node(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_broken_invariant_stops_the_node(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         leader.raft._engine.state.commit_index = 1000
@@ -281,13 +254,10 @@ def test_a_broken_invariant_stops_the_node(tmp_path: Path) -> None:
         with pytest.raises(NotLeaderError):
             leader.raft.propose(b"money")
 
-    with_group(tmp_path, test)
 
-
-def test_a_leader_that_stops_while_it_proposes_says_unknown(tmp_path: Path) -> None:
+async def test_a_leader_that_stops_while_it_proposes_says_unknown(tmp_path: Path) -> None:
     """The entry may be on its way, and in the journal when the node starts again."""
-
-    async def test(group: Group) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         def break_off(first: int, last: int, *, bytes_max: int) -> list[Entry]:
@@ -299,11 +269,9 @@ def test_a_leader_that_stops_while_it_proposes_says_unknown(tmp_path: Path) -> N
 
         assert isinstance(await leader.raft.failure, UnreadableError)
 
-    with_group(tmp_path, test)
 
-
-def test_a_leader_that_stops_while_it_confirms_a_read_sends_the_reader_elsewhere(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_leader_that_stops_while_it_confirms_a_read_sends_the_reader_elsewhere(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         def break_off() -> None:
@@ -315,13 +283,10 @@ def test_a_leader_that_stops_while_it_confirms_a_read_sends_the_reader_elsewhere
 
         assert isinstance(await leader.raft.failure, UnreadableError)
 
-    with_group(tmp_path, test)
 
-
-def test_a_member_stops_at_any_error_in_the_middle_of_a_message(tmp_path: Path) -> None:
+async def test_a_member_stops_at_any_error_in_the_middle_of_a_message(tmp_path: Path) -> None:
     """Half of what the message asked for is done. asyncio would log the error, an OSError not even that, and go on."""
-
-    async def test(group: Group) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         member = next(member for member in group.members.values() if member is not leader)
 
@@ -333,11 +298,9 @@ def test_a_member_stops_at_any_error_in_the_middle_of_a_message(tmp_path: Path) 
 
         assert str(await member.raft.failure) == "a stranger among the errors"
 
-    with_group(tmp_path, test)
 
-
-def test_a_member_that_comes_back_catches_up(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_member_that_comes_back_catches_up(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         name = next(name for name in group.members if name != leader.options.name)
         await group.members[name].stop()
@@ -353,11 +316,9 @@ def test_a_member_that_comes_back_catches_up(tmp_path: Path) -> None:
             await again.stop()
             group.members[name].stop = lambda: asyncio.sleep(0)  # type: ignore[method-assign]  # stopped above
 
-    with_group(tmp_path, test)
 
-
-def test_an_entry_over_the_limit_is_refused_before_it_is_written(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_an_entry_over_the_limit_is_refused_before_it_is_written(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         last_index = leader.raft.last_index
 
@@ -366,11 +327,9 @@ def test_an_entry_over_the_limit_is_refused_before_it_is_written(tmp_path: Path)
 
         assert leader.raft.last_index == last_index
 
-    with_group(tmp_path, test)
 
-
-def test_every_member_learns_how_the_others_run_and_followers_measure_each_other(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_every_member_learns_how_the_others_run_and_followers_measure_each_other(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
         one, other = (name for name, member in group.members.items() if member is not leader)
 
@@ -382,11 +341,9 @@ def test_every_member_learns_how_the_others_run_and_followers_measure_each_other
         assert 0 < link.usual_s <= link.round_trip_s
         assert set(leader.raft.retransmits()) == {one, other}
 
-    with_group(tmp_path, test)
 
-
-def test_a_node_that_has_failed_sends_and_confirms_nothing(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_a_node_that_has_failed_sends_and_confirms_nothing(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         raft = (await group.leader()).raft
 
         raft.fail(UnreadableError("a sector is gone"))
@@ -398,5 +355,3 @@ def test_a_node_that_has_failed_sends_and_confirms_nothing(tmp_path: Path) -> No
         with pytest.raises(NotLeaderError):
             await raft.read_barrier()
         assert raft._transport.sent_bytes == sent_bytes
-
-    with_group(tmp_path, test)

@@ -248,16 +248,13 @@ def test_two_transfers_at_once_elect_one_leader(lab, asked, winner):
 
 
 @pytest.mark.parametrize("other_count", [0, 1], ids=["alone", "during another"])
-def test_writes_resume_when_the_last_transfer_has_timed_out(lab, other_count):
-    async def scenario():
-        handover = Handover(lab.elect("n1"), until, SimpleNamespace(peers={}))
-        others = [asyncio.create_task(handover.to_one_of(["n3"], 60)) for _ in range(other_count)]
+async def test_writes_resume_when_the_last_transfer_has_timed_out(lab, other_count):
+    handover = Handover(lab.elect("n1"), until, SimpleNamespace(peers={}))
+    others = [asyncio.create_task(handover.to_one_of(["n3"], 60)) for _ in range(other_count)]
 
-        assert not await handover.to_one_of(["n2"], 0.01)
+    assert not await handover.to_one_of(["n2"], 0.01)
 
-        assert handover.is_pending == bool(others)
-        lab.settle()
-        assert all(await asyncio.gather(*others))
-        assert not handover.is_pending
-
-    asyncio.run(scenario())
+    assert handover.is_pending == bool(others)
+    lab.settle()
+    assert all(await asyncio.gather(*others))
+    assert not handover.is_pending

@@ -2,7 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,13 +31,12 @@ from raftpay.raft.options import RaftOptions
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls
-from tests.client.clock import run_unhurried
-from tests.raft.loopback_peers import DEADLINE_S, Peer, dial, free_addresses, hello_from, receive, with_peers
+from tests.raft.loopback_peers import DEADLINE_S, Peer, dial, free_addresses, hello_from, receive, running_peers
 from tests.waiting import until
 
 
-def test_messages_arrive_in_the_order_they_were_sent() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_messages_arrive_in_the_order_they_were_sent() -> None:
+    async with running_peers() as peers:
         await peers[0].wait_event("connected", "n2")
 
         for term in range(100):
@@ -44,11 +44,9 @@ def test_messages_arrive_in_the_order_they_were_sent() -> None:
 
         assert [await peers[1].wait_event("received", "n1") for _ in range(100)] == [Vote(term) for term in range(100)]
 
-    with_peers(test)
 
-
-def test_a_peer_that_stops_is_noticed_and_found_again() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_peer_that_stops_is_noticed_and_found_again() -> None:
+    async with running_peers(started=2) as peers:
         await peers[0].wait_event("connected", "n2")
         await peers[1].wait_event("connected", "n1")
 
@@ -65,8 +63,6 @@ def test_a_peer_that_stops_is_noticed_and_found_again() -> None:
         finally:
             await again.transport.stop()
 
-    with_peers(test, started=2)
-
 
 @pytest.mark.parametrize(
     ("hello", "reason"),
@@ -79,8 +75,8 @@ def test_a_peer_that_stops_is_noticed_and_found_again() -> None:
         (hello_from("n1", "n1", members_index=9), "two nodes run under the same name"),
     ],
 )
-def test_a_caller_who_does_not_belong_here_is_told_why(hello: Hello, reason: str) -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_caller_who_does_not_belong_here_is_told_why(hello: Hello, reason: str) -> None:
+    async with running_peers(started=1) as peers:
         reader, writer = await dial(peers[0])
 
         writer.write(encode_frame(encode(hello)))
@@ -90,8 +86,6 @@ def test_a_caller_who_does_not_belong_here_is_told_why(hello: Hello, reason: str
         assert reason in reply.refusal
         assert await reader.read() == b""
         writer.close()
-
-    with_peers(test, started=1)
 
 
 @pytest.mark.parametrize(
@@ -108,8 +102,8 @@ def test_a_caller_who_does_not_belong_here_is_told_why(hello: Hello, reason: str
     ],
     ids=["http", "zeros", "ones", "framed text", "no hello first", "negative index", "begins a long one", "a flood"],
 )
-def test_garbage_on_the_peer_port_closes_that_connection_only(garbage: bytes) -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_garbage_on_the_peer_port_closes_that_connection_only(garbage: bytes) -> None:
+    async with running_peers() as peers:
         await peers[0].wait_event("connected", "n2")
         reader, writer = await dial(peers[1])
 
@@ -120,11 +114,10 @@ def test_garbage_on_the_peer_port_closes_that_connection_only(garbage: bytes) ->
         peers[0].transport.send("n2", Vote(1))
         assert await peers[1].wait_event("received", "n1") == Vote(1)
 
-    with_peers(test)
 
+async def test_garbage_from_many_callers_is_logged_once_and_then_counted(caplog) -> None:
+    async with running_peers(started=1) as peers:
 
-def test_garbage_from_many_callers_is_logged_once_and_then_counted(caplog) -> None:
-    async def test(peers: list[Peer]) -> None:
         async def send_garbage() -> None:
             reader, writer = await dial(peers[0])
             writer.write(encode_frame(b"no msgpack"))
@@ -136,16 +129,13 @@ def test_garbage_from_many_callers_is_logged_once_and_then_counted(caplog) -> No
         peers[0].transport._unauthenticated._next_s = 0.0  # The minute is over.
         await send_garbage()
 
-    with_peers(test, started=1)
-
     assert caplog.text.count("peer connection closed") == 1
     assert "more unauthenticated connections closed count=2" in caplog.text
 
 
-def test_the_newest_connection_of_a_peer_silences_the_older_one() -> None:
+async def test_the_newest_connection_of_a_peer_silences_the_older_one() -> None:
     """S6: stock goes on reading the old socket after the new one."""
-
-    async def test(peers: list[Peer]) -> None:
+    async with running_peers(started=1) as peers:
         older_reader, older = await dial(peers[0])
         older.write(encode_frame(encode(hello_from("n2", "n1"))))
         assert await receive(older_reader) == HelloReply("")
@@ -160,12 +150,10 @@ def test_the_newest_connection_of_a_peer_silences_the_older_one() -> None:
         for writer in (older, newer):
             writer.close()
 
-    with_peers(test, started=1)
-
 
 @pytest.mark.parametrize(("dials", "count"), [(3, 0), (20, 1)])
-def test_two_processes_under_one_name_are_reported_once(caplog, dials, count):
-    async def test(peers):
+async def test_two_processes_under_one_name_are_reported_once(caplog, dials, count):
+    async with running_peers(started=1) as peers:
         writers = []
         for _ in range(dials):
             reader, writer = await dial(peers[0])
@@ -175,39 +163,34 @@ def test_two_processes_under_one_name_are_reported_once(caplog, dials, count):
         for writer in writers:
             writer.close()
 
-    with_peers(test, started=1)
-
     assert caplog.text.count("two processes seem to run under the same name") == count
 
 
 Streams = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 
-def with_silent_peer(test: Callable[[Peer, Streams], Awaitable[None]], **options: float) -> None:
-    """Run a test with the transport of n1. What it dials as n2 comes to the test, which alone answers."""
-
-    async def run() -> None:
-        streams: Streams = asyncio.Queue()
-        listener = await asyncio.start_server(lambda *stream: streams.put_nowait(stream), "127.0.0.1", 0)
-        port, (own, third) = listener.sockets[0].getsockname()[1], free_addresses(2)
-        peer = Peer(RaftOptions("n1", "one", {"n1": own, "n2": f"127.0.0.1:{port}", "n3": third}, **options))
-        await peer.transport.start()
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                await test(peer, streams)
-        finally:
-            await peer.transport.stop()
-            listener.close()
-
-    run_unhurried(run())
+@asynccontextmanager
+async def silent_peer(**options: float) -> AsyncIterator[tuple[Peer, Streams]]:
+    """The transport of n1. What it dials as n2 comes to the test, which alone answers."""
+    streams: Streams = asyncio.Queue()
+    listener = await asyncio.start_server(lambda *stream: streams.put_nowait(stream), "127.0.0.1", 0)
+    port, (own, third) = listener.sockets[0].getsockname()[1], free_addresses(2)
+    peer = Peer(RaftOptions("n1", "one", {"n1": own, "n2": f"127.0.0.1:{port}", "n3": third}, **options))
+    await peer.transport.start()
+    try:
+        yield peer, streams
+    finally:
+        await peer.transport.stop()
+        listener.close()
 
 
-def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.unhurried
+async def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other side reads nothing until all is sent, as if the link were slow."""
     # The kernel would end the connection if this process stood still for that long.
     monkeypatch.setattr("raftpay.wire.sockets.UNACKNOWLEDGED_MS_MAX", 0)
 
-    async def test(peer: Peer, streams: Streams) -> None:
+    async with silent_peer() as (peer, streams):
         reader, writer = await streams.get()
         assert isinstance(await receive(reader), Hello)
         writer.write(encode_frame(encode(HelloReply(""))))
@@ -226,15 +209,14 @@ def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it(monkeypatch: pyte
         writer.close()
         await writer.wait_closed()
 
-    with_silent_peer(test)
 
-
-def test_a_dial_without_an_answer_is_begun_anew_when_the_peer_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.unhurried
+async def test_a_dial_without_an_answer_is_begun_anew_when_the_peer_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """What was dialled into a broken network may hang for seconds after it works again."""
     monkeypatch.setattr(transport, "HELLO_TIMEOUT_S", 1000.0)
     monkeypatch.setattr(transport, "STALE_DIAL_S", -1.0)
 
-    async def test(peer: Peer, streams: Streams) -> None:
+    async with silent_peer() as (peer, streams):
         _, unanswered = await streams.get()
         reader, writer = await dial(peer)
         writer.write(encode_frame(encode(hello_from("n2", "n1"))))
@@ -248,11 +230,9 @@ def test_a_dial_without_an_answer_is_begun_anew_when_the_peer_calls(monkeypatch:
         for stream in (unanswered, writer, again):
             stream.close()
 
-    with_silent_peer(test)
 
-
-def test_the_owner_learns_of_bytes_that_are_not_a_whole_message_yet() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_the_owner_learns_of_bytes_that_are_not_a_whole_message_yet() -> None:
+    async with running_peers(started=1) as peers:
         reader, writer = await dial(peers[0])
         writer.write(encode_frame(encode(hello_from("n2", "n1"))))
         assert await receive(reader) == HelloReply("")
@@ -263,11 +243,9 @@ def test_the_owner_learns_of_bytes_that_are_not_a_whole_message_yet() -> None:
         writer.close()
         await writer.wait_closed()
 
-    with_peers(test, started=1)
 
-
-def test_a_caller_with_a_later_configuration_is_heard_and_answered_though_unknown() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_caller_with_a_later_configuration_is_heard_and_answered_though_unknown() -> None:
+    async with running_peers(started=1) as peers:
         stranger = Peer(
             replace(peers[1].options, name="n9", peers={**peers[1].options.peers, "n9": free_addresses(1)[0]})
         )
@@ -283,11 +261,9 @@ def test_a_caller_with_a_later_configuration_is_heard_and_answered_though_unknow
         finally:
             await stranger.transport.stop()
 
-    with_peers(test, started=1)
 
-
-def test_peers_that_are_no_longer_wanted_are_hung_up_on_and_others_dialled() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_peers_that_are_no_longer_wanted_are_hung_up_on_and_others_dialled() -> None:
+    async with running_peers() as peers:
         await peers[0].wait_event("connected", "n2")
         await peers[0].wait_event("connected", "n3")
 
@@ -302,11 +278,9 @@ def test_peers_that_are_no_longer_wanted_are_hung_up_on_and_others_dialled() -> 
         peers[0].transport.set_peers({name: peers[0].options.peers[name] for name in ("n2", "n3")})
         await peers[0].wait_event("connected", "n2")
 
-    with_peers(test)
 
-
-def test_a_peer_that_calls_while_a_node_reconnects_is_not_called_a_stranger(monkeypatch, caplog) -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_peer_that_calls_while_a_node_reconnects_is_not_called_a_stranger(monkeypatch, caplog) -> None:
+    async with running_peers(started=1) as peers:
         node = peers[0].transport
         on_message = node._on_message
 
@@ -326,23 +300,18 @@ def test_a_peer_that_calls_while_a_node_reconnects_is_not_called_a_stranger(monk
                 assert await receive(reader) == HelloReply("")
             writer.close()
             await writer.wait_closed()
-
-    with_peers(test, started=1)
     assert "never added" not in caplog.text
 
 
-def test_a_port_in_use_is_named_with_what_to_do() -> None:
-    async def run() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as taken:
-            address = f"127.0.0.1:{taken.getsockname()[1]}"
-            members = dict(zip(("n1", "n2", "n3"), [address, *free_addresses(2)], strict=True))
-            peer = Peer(RaftOptions("n1", "one", members))
+async def test_a_port_in_use_is_named_with_what_to_do() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        members = dict(zip(("n1", "n2", "n3"), [address, *free_addresses(2)], strict=True))
+        peer = Peer(RaftOptions("n1", "one", members))
 
-            with pytest.raises(ConfigError, match=rf"cannot listen for peers on {address}: .*in use.*Stop"):
-                await peer.transport.start()
-            await peer.transport.stop()
-
-    asyncio.run(run())
+        with pytest.raises(ConfigError, match=rf"cannot listen for peers on {address}: .*in use.*Stop"):
+            await peer.transport.start()
+        await peer.transport.stop()
 
 
 def test_options_refuse_a_heartbeat_that_is_too_slow_for_the_election_timeout() -> None:
@@ -357,92 +326,83 @@ def test_options_refuse_a_name_that_is_not_in_the_cluster() -> None:
         RaftOptions("n4", "one", {"n1": "a:1", "n2": "b:1"})
 
 
-def test_a_peer_with_a_certificate_of_another_authority_is_reported(tmp_path: Path, caplog) -> None:
+async def test_a_peer_with_a_certificate_of_another_authority_is_reported(tmp_path: Path, caplog) -> None:
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     for name in members:
         (tmp_path / name).mkdir()
         make_authorities("one", tmp_path / name)
         make_node_certificate("one", tmp_path / name, name)
 
-    async def run() -> None:
-        peers = [
-            Peer(RaftOptions(name, "one", members, tls=NodeTls("one", name, tmp_path / name / f"node-{name}.crt")))
-            for name in members
-        ]
+    peers = [
+        Peer(RaftOptions(name, "one", members, tls=NodeTls("one", name, tmp_path / name / f"node-{name}.crt")))
+        for name in members
+    ]
+    for peer in peers:
+        await peer.transport.start()
+    try:
+        await until(lambda: "peer refuses the connection peer=n2" in caplog.text)
+        assert "certificate" in caplog.text
+        assert peers[0].events.empty()
+    finally:
         for peer in peers:
-            await peer.transport.start()
-        try:
-            await until(lambda: "peer refuses the connection peer=n2" in caplog.text)
-            assert "certificate" in caplog.text
-            assert peers[0].events.empty()
-        finally:
-            for peer in peers:
-                await peer.transport.stop()
-
-    asyncio.run(run())
+            await peer.transport.stop()
 
 
-def test_a_node_is_heard_only_under_the_name_in_its_certificate(tmp_path: Path) -> None:
+async def test_a_node_is_heard_only_under_the_name_in_its_certificate(tmp_path: Path) -> None:
     make_authorities("one", tmp_path)
     for name in ("n1", "n2"):
         make_node_certificate("one", tmp_path, name)
 
-    async def run() -> None:
-        members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-        first, second = (
-            Peer(RaftOptions(name, "one", members, tls=NodeTls("one", name, tmp_path / f"node-{name}.crt")))
-            for name in ("n1", "n2")
-        )
-        await first.transport.start()
-        await second.transport.start()
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                await first.wait_event("connected", "n2")
-                await second.wait_event("connected", "n1")
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    first, second = (
+        Peer(RaftOptions(name, "one", members, tls=NodeTls("one", name, tmp_path / f"node-{name}.crt")))
+        for name in ("n1", "n2")
+    )
+    await first.transport.start()
+    await second.transport.start()
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            await first.wait_event("connected", "n2")
+            await second.wait_event("connected", "n1")
 
-                context = second.options.tls.call("n1").context  # type: ignore[union-attr]  # it was given above
-                host, port = members["n1"].split(":")
-                stream = await asyncio.open_connection(host, int(port), ssl=context, server_hostname="n1.one.raftpay")
-                stream[1].write(encode_frame(encode(hello_from("n3", "n1"))))
-                reply = await receive(stream[0])
-                stream[1].close()
+            context = second.options.tls.call("n1").context  # type: ignore[union-attr]  # it was given above
+            host, port = members["n1"].split(":")
+            stream = await asyncio.open_connection(host, int(port), ssl=context, server_hostname="n1.one.raftpay")
+            stream[1].write(encode_frame(encode(hello_from("n3", "n1"))))
+            reply = await receive(stream[0])
+            stream[1].close()
 
-                assert isinstance(reply, HelloReply)
-                assert "claims to be n3, its certificate is for ['n2.one.raftpay', 'node.raftpay']" in reply.refusal
-        finally:
-            await first.transport.stop()
-            await second.transport.stop()
-
-    asyncio.run(run())
+            assert isinstance(reply, HelloReply)
+            assert "claims to be n3, its certificate is for ['n2.one.raftpay', 'node.raftpay']" in reply.refusal
+    finally:
+        await first.transport.stop()
+        await second.transport.stop()
 
 
-def test_a_node_calls_from_its_own_peer_address() -> None:
-    async def run() -> None:
-        called: asyncio.Queue[str] = asyncio.Queue()
+async def test_a_node_calls_from_its_own_peer_address() -> None:
+    called: asyncio.Queue[str] = asyncio.Queue()
 
-        async def take(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            called.put_nowait(writer.get_extra_info("peername")[0])
-            writer.close()
+    async def take(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        called.put_nowait(writer.get_extra_info("peername")[0])
+        writer.close()
 
-        listener = await asyncio.start_server(take, "127.0.0.1", 0)
-        port = listener.sockets[0].getsockname()[1]
-        own, third = free_addresses(2)
-        own = own.replace("127.0.0.1", "127.0.0.9")
-        peer = Peer(RaftOptions("n1", "one", {"n1": own, "n2": f"127.0.0.1:{port}", "n3": third}))
-        await peer.transport.start()
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                assert await called.get() == "127.0.0.9"
-        finally:
-            await peer.transport.stop()
-            listener.close()
-            await listener.wait_closed()
-
-    asyncio.run(run())
+    listener = await asyncio.start_server(take, "127.0.0.1", 0)
+    port = listener.sockets[0].getsockname()[1]
+    own, third = free_addresses(2)
+    own = own.replace("127.0.0.1", "127.0.0.9")
+    peer = Peer(RaftOptions("n1", "one", {"n1": own, "n2": f"127.0.0.1:{port}", "n3": third}))
+    await peer.transport.start()
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            assert await called.get() == "127.0.0.9"
+    finally:
+        await peer.transport.stop()
+        listener.close()
+        await listener.wait_closed()
 
 
 @pytest.mark.parametrize("in_dns", ["127.0.0.3", "127.0.0.2"], ids=["fresh", "stale"])
-def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.MonkeyPatch, in_dns: str) -> None:
+async def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.MonkeyPatch, in_dns: str) -> None:
     addresses, real = {"pay-host": "127.0.0.2"}, socket.getaddrinfo
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda host, *rest, **more: real(addresses.get(host, host), *rest, **more)
@@ -455,34 +415,31 @@ def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(transport, "listen", noted)
 
-    async def run() -> None:
-        here, there, third = free_addresses(3)
-        port = there.rpartition(":")[2]
-        peer = Peer(RaftOptions("n1", "one", {"n1": here, "n2": f"pay-host:{port}", "n3": third}))
-        moving = [
-            Peer(RaftOptions("n2", "one", {"n1": here, "n2": f"{address}:{port}", "n3": third}))
-            for address in ("127.0.0.2", "127.0.0.3")
-        ]
-        await peer.transport.start()
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                await moving[0].transport.start()
-                await peer.wait_event("connected", "n2")
-                assert ports[0]("127.0.0.2")
-                await moving[0].transport.stop()
-                addresses["pay-host"] = in_dns
-                await moving[1].transport.start()
-                await peer.wait_event("connected", "n2")
-                assert (ports[0]("127.0.0.2"), ports[0]("127.0.0.3")) == (False, True)
-        finally:
-            for one in (peer, *moving):
-                await one.transport.stop()
-
-    asyncio.run(run())
+    here, there, third = free_addresses(3)
+    port = there.rpartition(":")[2]
+    peer = Peer(RaftOptions("n1", "one", {"n1": here, "n2": f"pay-host:{port}", "n3": third}))
+    moving = [
+        Peer(RaftOptions("n2", "one", {"n1": here, "n2": f"{address}:{port}", "n3": third}))
+        for address in ("127.0.0.2", "127.0.0.3")
+    ]
+    await peer.transport.start()
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            await moving[0].transport.start()
+            await peer.wait_event("connected", "n2")
+            assert ports[0]("127.0.0.2")
+            await moving[0].transport.stop()
+            addresses["pay-host"] = in_dns
+            await moving[1].transport.start()
+            await peer.wait_event("connected", "n2")
+            assert (ports[0]("127.0.0.2"), ports[0]("127.0.0.3")) == (False, True)
+    finally:
+        for one in (peer, *moving):
+            await one.transport.stop()
 
 
-def test_a_connection_whose_hello_is_unanswered_ends_when_its_peer_is_no_longer_wanted() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_connection_whose_hello_is_unanswered_ends_when_its_peer_is_no_longer_wanted() -> None:
+    async with running_peers(started=1) as peers:
         callers: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
         host, _, port = peers[0].options.peers["n2"].rpartition(":")
         async with await asyncio.start_server(lambda *caller: callers.put_nowait(caller), host, int(port)):
@@ -493,8 +450,6 @@ def test_a_connection_whose_hello_is_unanswered_ends_when_its_peer_is_no_longer_
 
             assert await reader.read() == b""
             writer.close()
-
-    with_peers(test, started=1)
 
 
 async def greet(peer: Peer, *sent: Message) -> tuple[Message, asyncio.StreamReader, asyncio.StreamWriter]:
@@ -509,15 +464,13 @@ async def wait_hung_up(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     writer.close()
 
 
-def test_a_member_of_a_release_that_is_too_old_is_refused_and_the_operator_is_told() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_member_of_a_release_that_is_too_old_is_refused_and_the_operator_is_told() -> None:
+    async with running_peers(started=1) as peers:
         reply, *stream = await greet(peers[0], structs.replace(hello_from("n2", "n1"), knows_pings=False))
         await wait_hung_up(*stream)
 
         assert reply.refusal.startswith("n2 runs a release before 0.3.0")
         assert version_problem(peers[0].transport.refusal()) == reply.refusal
-
-    with_peers(test, started=1)
 
 
 @pytest.mark.parametrize(("theirs", "age"), [(3, "an older"), (5, "a newer")])
@@ -528,8 +481,8 @@ def test_a_refusal_for_the_protocol_version_says_which_side_to_upgrade(theirs: i
 
 
 @pytest.mark.parametrize("address", ["", "no port", "host:0", "2\x07:n"])
-def test_an_unknown_caller_whose_address_cannot_be_dialled_is_refused_and_forgotten(address: str) -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_an_unknown_caller_whose_address_cannot_be_dialled_is_refused_and_forgotten(address: str) -> None:
+    async with running_peers(started=1) as peers:
         reply, *stream = await greet(peers[0], hello_from("n9", "n1", address=address, members_index=6))
         await wait_hung_up(*stream)
         peers[0].transport.set_peers({"n2": peers[0].options.peers["n2"]})
@@ -537,21 +490,17 @@ def test_an_unknown_caller_whose_address_cannot_be_dialled_is_refused_and_forgot
         assert f"n9 gives the address {address!r}, expected host:port" in reply.refusal
         assert [*peers[0].transport._diallers] == ["n2"]
 
-    with_peers(test, started=1)
 
-
-def test_nothing_is_heard_after_a_refused_hello() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_nothing_is_heard_after_a_refused_hello() -> None:
+    async with running_peers(started=1) as peers:
         _, *stream = await greet(peers[0], hello_from("n9", "n1"), hello_from("n2", "n1"), Vote(1))
         await wait_hung_up(*stream)
 
         assert peers[0].events.empty()
 
-    with_peers(test, started=1)
 
-
-def test_a_second_hello_closes_the_connection_and_names_the_peer(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_second_hello_closes_the_connection_and_names_the_peer(caplog: pytest.LogCaptureFixture) -> None:
+    async with running_peers(started=1) as peers:
         _, reader, writer = await greet(peers[0], hello_from("n2", "n1"))
 
         writer.write(encode_frame(encode(hello_from("n3", "n1"))))
@@ -559,11 +508,9 @@ def test_a_second_hello_closes_the_connection_and_names_the_peer(caplog: pytest.
         await wait_hung_up(reader, writer)
         assert "peer=n2 error=a second hello" in caplog.text
 
-    with_peers(test, started=1)
 
-
-def test_a_hello_may_come_in_pieces_and_the_owner_hears_nothing_before_its_end() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_a_hello_may_come_in_pieces_and_the_owner_hears_nothing_before_its_end() -> None:
+    async with running_peers(started=1) as peers:
         reader, writer = await dial(peers[0])
         frame = encode_frame(encode(hello_from("n2", "n1")))
         writer.write(frame[:20])
@@ -576,23 +523,19 @@ def test_a_hello_may_come_in_pieces_and_the_owner_hears_nothing_before_its_end()
         assert await receive(reader) == HelloReply("")
         writer.close()
 
-    with_peers(test, started=1)
 
-
-def test_a_caller_that_says_nothing_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_caller_that_says_nothing_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "HELLO_TIMEOUT_S", 0.01)
 
-    async def test(peers: list[Peer]) -> None:
+    async with running_peers(started=1) as peers:
         await wait_hung_up(*await dial(peers[0]))
 
-    with_peers(test, started=1)
 
-
-def test_silent_callers_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_callers_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "HELLO_TIMEOUT_S", 1000.0)
     monkeypatch.setattr(transport, "UNKNOWN_CONNECTIONS_MAX", 1)
 
-    async def test(peers: list[Peer]) -> None:
+    async with running_peers(started=1) as peers:
         silent = await dial(peers[0])
 
         reply, _, writer = await greet(peers[0], hello_from("n2", "n1"))
@@ -601,16 +544,14 @@ def test_silent_callers_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) 
         await wait_hung_up(*silent)
         writer.close()
 
-    with_peers(test, started=1)
 
-
-def test_strangers_fill_neither_the_log_nor_the_memory(
+async def test_strangers_fill_neither_the_log_nor_the_memory(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(transport, "REFUSED_MAX", 2)
     monkeypatch.setattr("raftpay.wire.limits.LOG_EVERY_S", 1000.0)
 
-    async def test(peers: list[Peer]) -> None:
+    async with running_peers(started=1) as peers:
         for number in range(5):
             await wait_hung_up(*(await greet(peers[0], hello_from(f"stranger{number}", "n1")))[1:])
             reader, writer = await dial(peers[0])
@@ -620,15 +561,14 @@ def test_strangers_fill_neither_the_log_nor_the_memory(
         assert caplog.text.count("peer connection closed") == 1
         assert len(peers[0].transport._refused) <= 2
 
-    with_peers(test, started=1)
-
 
 # A second dial would leave a connection that the test does not close.
 NO_REDIAL = {"reconnect_min_s": 1000.0, "reconnect_max_s": 1000.0}
 
 
-def test_a_peer_that_answers_a_hello_with_something_else_is_hung_up_on() -> None:
-    async def test(peer: Peer, streams: Streams) -> None:
+@pytest.mark.unhurried
+async def test_a_peer_that_answers_a_hello_with_something_else_is_hung_up_on() -> None:
+    async with silent_peer(**NO_REDIAL) as (peer, streams):
         reader, writer = await streams.get()
         await receive(reader)
         writer.write(encode_frame(encode(Vote(1))))
@@ -636,11 +576,10 @@ def test_a_peer_that_answers_a_hello_with_something_else_is_hung_up_on() -> None
         await wait_hung_up(reader, writer)
         assert peer.events.empty()
 
-    with_silent_peer(test, **NO_REDIAL)
 
-
-def test_a_peer_that_does_not_read_is_disconnected(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(peer: Peer, streams: Streams) -> None:
+@pytest.mark.unhurried
+async def test_a_peer_that_does_not_read_is_disconnected(caplog: pytest.LogCaptureFixture) -> None:
+    async with silent_peer(**NO_REDIAL) as (peer, streams):
         _, writer = await streams.get()
         writer.write(encode_frame(encode(HelloReply(""))))
         await peer.wait_event("connected", "n2")
@@ -652,5 +591,3 @@ def test_a_peer_that_does_not_read_is_disconnected(caplog: pytest.LogCaptureFixt
         await peer.wait_event("disconnected", "n2")
         assert caplog.text.count("peer does not read") == 1
         writer.close()
-
-    with_silent_peer(test, **NO_REDIAL)

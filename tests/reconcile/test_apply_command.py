@@ -17,7 +17,7 @@ from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.reconcile.commands import raftpay
-from tests.server.cluster import STEADY, backup_to, run_scenario
+from tests.server.cluster import STEADY, backup_to
 from tests.server.fake_connections import Collected
 from tests.server.restores import restored, running
 from tests.waiting import until
@@ -65,26 +65,21 @@ def recover(addresses, disks):
 
 
 @pytest.mark.long
-def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, tmp_path):
+async def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, tmp_path):
     (target := tmp_path / "target").mkdir()
 
-    async def scenario():
-        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
-            leader, backups = await old.leader(), BackupRepository(FolderStore(target))
-            await (await old.client(leader)).create_accounts("a", "b")
-            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
-            new = restored(target, tmp_path / "new")
-            await asyncio.to_thread(pay, old.config.client_addresses)
-        async with running(new):
-            await new.leader()
-            await asyncio.to_thread(
-                recover, new.config.client_addresses, [one.data for one in old.config.nodes.values()]
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+        leader, backups = await old.leader(), BackupRepository(FolderStore(target))
+        await (await old.client(leader)).create_accounts("a", "b")
+        await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
+        new = restored(target, tmp_path / "new")
+        await asyncio.to_thread(pay, old.config.client_addresses)
+    async with running(new):
+        await new.leader()
+        await asyncio.to_thread(recover, new.config.client_addresses, [one.data for one in old.config.nodes.values()])
+        for role in Role:
+            connection = Collected(known_client("eve", role.value))
+            (await new.leader()).service.begin(
+                RpcCall(connection, 1), Operations.replay, lambda: ReplayRequest(FORGED, 2**62)
             )
-            for role in Role:
-                connection = Collected(known_client("eve", role.value))
-                (await new.leader()).service.begin(
-                    RpcCall(connection, 1), Operations.replay, lambda: ReplayRequest(FORGED, 2**62)
-                )
-                assert connection.only().error.code == "forbidden"
-
-    run_scenario(scenario)
+            assert connection.only().error.code == "forbidden"

@@ -183,7 +183,7 @@ def test_senders_repeat_in_any_order_until_the_loss_is_waived(run_cluster, tmp_p
 
 
 @pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "dead"])
-def test_a_ledger_whose_successor_was_lost_too_gives_no_all_clear(run_cluster, tmp_path, monkeypatch, is_closed):
+async def test_a_ledger_whose_successor_was_lost_too_gives_no_all_clear(run_cluster, tmp_path, monkeypatch, is_closed):
     monkeypatch.setattr("raftpay.failover.takeover._SILENCE_S", 0.0)
     (target := tmp_path / "target").mkdir()
     settings = f"{STEADY}{backup_to(target)}"
@@ -202,21 +202,18 @@ def test_a_ledger_whose_successor_was_lost_too_gives_no_all_clear(run_cluster, t
         assert live.run("reconcile", waive, "--reason=both are reconciled", "--yes").exit_code == 0
         assert live.apply(first.old)[0] == 0
 
-    async def scenario():
-        async with run_cluster(settings) as first:
-            await (await first.client(await first.leader())).create_accounts("a", "b")
-            second, first_id = await lose(first, tmp_path / "second", [Transfer("early", "a", "b", 1)])
-            third = restored(target, tmp_path / "third", settings, first_id)
-            if not is_closed:
-                await first.close()
-            async with running(second):
-                second_id = (await second.leader()).raft.bootstrap_id
-                opened = await asyncio.to_thread(Site(second).run, "open", "--yes", f"--replace={first_id:x}")
-                assert opened.exit_code == 0, opened.output
-                await until(lambda: all(node.replica.machine.epoch.successor for node in first.nodes.values()))
-                await asyncio.to_thread(Site(second).pay, LOST[2:])
-        async with running(third):
-            await third.leader()
-            await asyncio.to_thread(check, Site(first), Site(second), Site(third), second_id)
-
-    run_scenario(scenario)
+    async with run_cluster(settings) as first:
+        await (await first.client(await first.leader())).create_accounts("a", "b")
+        second, first_id = await lose(first, tmp_path / "second", [Transfer("early", "a", "b", 1)])
+        third = restored(target, tmp_path / "third", settings, first_id)
+        if not is_closed:
+            await first.close()
+        async with running(second):
+            second_id = (await second.leader()).raft.bootstrap_id
+            opened = await asyncio.to_thread(Site(second).run, "open", "--yes", f"--replace={first_id:x}")
+            assert opened.exit_code == 0, opened.output
+            await until(lambda: all(node.replica.machine.epoch.successor for node in first.nodes.values()))
+            await asyncio.to_thread(Site(second).pay, LOST[2:])
+    async with running(third):
+        await third.leader()
+        await asyncio.to_thread(check, Site(first), Site(second), Site(third), second_id)

@@ -15,7 +15,6 @@ from nats.js.api import RePublish, StreamSource
 
 from raftpay.relay.endpoints import DeliveryError
 from tests.relay.receivers import Brokers, event, send_all, sender, until
-from tests.server.cluster import run_scenario
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 
@@ -25,151 +24,125 @@ def sequences(events):
 
 
 @pytest.mark.medium
-def test_no_event_overtakes_one_that_the_stream_refuses(tmp_path):
-    async def scenario():
-        events = [event(number, {20: 9000, 150: 2_000_000}.get(number, 0)) for number in range(1, 201)]
-        async with (
-            Brokers(tmp_path, 3) as bus,
-            await bus.connect() as client,
-            sender(tmp_path, bus.table("replicas = 3")) as to,
-        ):
+async def test_no_event_overtakes_one_that_the_stream_refuses(tmp_path):
+    events = [event(number, {20: 9000, 150: 2_000_000}.get(number, 0)) for number in range(1, 201)]
+    async with (
+        Brokers(tmp_path, 3) as bus,
+        await bus.connect() as client,
+        sender(tmp_path, bus.table("replicas = 3")) as to,
+    ):
 
-            async def try_sending(some):
-                with contextlib.suppress(DeliveryError):
-                    await send_all(to, some)
-                    return True
+        async def try_sending(some):
+            with contextlib.suppress(DeliveryError):
+                await send_all(to, some)
+                return True
 
-            await until(lambda: try_sending(events[:1]))
-            config = (await bus.wait_stored(1)).config
-            await client.jetstream().update_stream(config, max_msg_size=5000)
+        await until(lambda: try_sending(events[:1]))
+        config = (await bus.wait_stored(1)).config
+        await client.jetstream().update_stream(config, max_msg_size=5000)
 
-            assert (await to.send(events[1:100]), config.num_replicas) == (18, 3)
-            await send_all(to, events[19:100])
-            await to.send_test()
-            await until(lambda: try_sending(events[90:]))
+        assert (await to.send(events[1:100]), config.num_replicas) == (18, 3)
+        await send_all(to, events[19:100])
+        await to.send_test()
+        await until(lambda: try_sending(events[90:]))
 
-            stored = await bus.stored()
-            assert sequences(stored) == [*range(1, 101), 0, *range(101, 201)]
-            assert sequences(each for each in stored if "fetch" in each) == [20, 150]
-
-    run_scenario(scenario)
+        stored = await bus.stored()
+        assert sequences(stored) == [*range(1, 101), 0, *range(101, 201)]
+        assert sequences(each for each in stored if "fetch" in each) == [20, 150]
 
 
 @pytest.mark.parametrize("other", ["two", "one.two"])
-def test_two_endpoints_share_a_stream_one_event_at_a_time(tmp_path, other):
-    async def scenario():
-        events = list(map(event, range(1, 51)))
-        async with Brokers(tmp_path) as bus:
-            text = bus.table('subject = "one"') + bus.table(f'subject = "{other}"', name="other")
-            async with sender(tmp_path, text) as one, sender(tmp_path, text, 1) as two:
-                assert [await to.send(events) for to in (one, two)] == [1, 1]
-                await asyncio.gather(send_all(one, events), send_all(two, events))
+async def test_two_endpoints_share_a_stream_one_event_at_a_time(tmp_path, other):
+    events = list(map(event, range(1, 51)))
+    async with Brokers(tmp_path) as bus:
+        text = bus.table('subject = "one"') + bus.table(f'subject = "{other}"', name="other")
+        async with sender(tmp_path, text) as one, sender(tmp_path, text, 1) as two:
+            assert [await to.send(events) for to in (one, two)] == [1, 1]
+            await asyncio.gather(send_all(one, events), send_all(two, events))
 
-            for subject in ("one", other):
-                assert sequences(await bus.stored(f"{subject}.transaction.made")) == list(range(1, 51))
-
-    run_scenario(scenario)
+        for subject in ("one", other):
+            assert sequences(await bus.stored(f"{subject}.transaction.made")) == list(range(1, 51))
 
 
-def test_a_stream_that_has_this_one_as_its_source_gets_every_event(tmp_path):
-    async def scenario():
-        async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
-            streams = client.jetstream()
-            await streams.add_stream(name="S", subjects=["raftpay.>"])
-            await streams.add_stream(name="ALL", subjects=["more"], sources=[StreamSource("S")])
-            await streams.publish("more")
+async def test_a_stream_that_has_this_one_as_its_source_gets_every_event(tmp_path):
+    async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
+        streams = client.jetstream()
+        await streams.add_stream(name="S", subjects=["raftpay.>"])
+        await streams.add_stream(name="ALL", subjects=["more"], sources=[StreamSource("S")])
+        await streams.publish("more")
 
-            await send_all(to, list(map(event, range(1, 21))))
+        await send_all(to, list(map(event, range(1, 21))))
 
-            async def has_all():
-                return (await streams.stream_info("ALL")).state.messages == 21
+        async def has_all():
+            return (await streams.stream_info("ALL")).state.messages == 21
 
-            await until(has_all)
-
-    run_scenario(scenario)
+        await until(has_all)
 
 
-def test_a_stream_that_stores_what_this_one_republishes_gets_every_event(tmp_path):
-    async def scenario():
-        async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
-            streams = client.jetstream()
-            await streams.add_stream(name="S", subjects=["raftpay.>"], republish=RePublish("raftpay.>", "shop.>"))
-            await streams.add_stream(name="SHOP", subjects=["shop.>"])
-            await streams.publish("shop.more")
+async def test_a_stream_that_stores_what_this_one_republishes_gets_every_event(tmp_path):
+    async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
+        streams = client.jetstream()
+        await streams.add_stream(name="S", subjects=["raftpay.>"], republish=RePublish("raftpay.>", "shop.>"))
+        await streams.add_stream(name="SHOP", subjects=["shop.>"])
+        await streams.publish("shop.more")
 
-            await send_all(to, list(map(event, range(1, 21))))
+        await send_all(to, list(map(event, range(1, 21))))
 
-            async def has_all():
-                return (await streams.stream_info("SHOP")).state.messages == 21
+        async def has_all():
+            return (await streams.stream_info("SHOP")).state.messages == 21
 
-            await until(has_all)
-
-    run_scenario(scenario)
+        await until(has_all)
 
 
-def test_an_unanswered_query_about_the_stream_is_asked_again(tmp_path, monkeypatch):
+async def test_an_unanswered_query_about_the_stream_is_asked_again(tmp_path, monkeypatch):
     async def unanswered(*_):
         raise nats.errors.TimeoutError
 
-    async def scenario():
-        async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table()) as to:
-            await to.send_test()
-            with monkeypatch.context() as patch:
-                patch.setattr("raftpay.relay.jetstream._ASK_AGAIN_S_FIRST", 0)
-                patch.setattr(JetStreamContext, "stream_info", unanswered)
-                assert await to.send([event(1), event(2)]) == 1
-            assert await to.send([event(2), event(3)]) == 2
-
-    run_scenario(scenario)
+    async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table()) as to:
+        await to.send_test()
+        with monkeypatch.context() as patch:
+            patch.setattr("raftpay.relay.jetstream._ASK_AGAIN_S_FIRST", 0)
+            patch.setattr(JetStreamContext, "stream_info", unanswered)
+            assert await to.send([event(1), event(2)]) == 1
+        assert await to.send([event(2), event(3)]) == 2
 
 
-def test_a_forbidden_query_about_the_stream_is_called_forbidden(tmp_path, caplog):
+async def test_a_forbidden_query_about_the_stream_is_called_forbidden(tmp_path, caplog):
     users = 'authorization {users: [{user: u, password: p, permissions: {publish: {deny: "$JS.API.STREAM.INFO.>"}}}]}'
 
-    async def scenario():
-        async with Brokers(tmp_path, settings=users) as bus:
-            bus.url = bus.url.replace("//", "//u:p@")
-            async with await bus.connect() as client, sender(tmp_path, bus.table().replace('stream = "S"', "")) as to:
-                await client.jetstream().add_stream(name="S", subjects=["raftpay.>"])
-                assert await to.send([event(1), event(2)]) == 1
-
     caplog.set_level("INFO", "raftpay.relay")
-    run_scenario(scenario)
+    async with Brokers(tmp_path, settings=users) as bus:
+        bus.url = bus.url.replace("//", "//u:p@")
+        async with await bus.connect() as client, sender(tmp_path, bus.table().replace('stream = "S"', "")) as to:
+            await client.jetstream().add_stream(name="S", subjects=["raftpay.>"])
+            assert await to.send([event(1), event(2)]) == 1
     assert "may not read the stream's description" in caplog.text
 
 
 @pytest.mark.parametrize(("key", "window_s"), [("", 3600), ("duplicate_window_s = 120", 120)])
-def test_a_new_stream_gets_the_duplicate_window_of_the_file(tmp_path, key, window_s):
-    async def scenario():
-        async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table(key)) as to:
-            await to.send([event(1)])
-            assert (await bus.wait_stored(1)).config.duplicate_window == window_s
-
-    run_scenario(scenario)
+async def test_a_new_stream_gets_the_duplicate_window_of_the_file(tmp_path, key, window_s):
+    async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table(key)) as to:
+        await to.send([event(1)])
+        assert (await bus.wait_stored(1)).config.duplicate_window == window_s
 
 
-def test_the_reply_of_a_plain_subscriber_is_no_acknowledgement(tmp_path, monkeypatch):
+async def test_the_reply_of_a_plain_subscriber_is_no_acknowledgement(tmp_path, monkeypatch):
     async def reply(message):
         for data in (b"", b"+ACK", b"{}", b"\xff"):
             await client.publish(message.reply, data)
 
-    async def scenario():
-        nonlocal client
-        async with Brokers(tmp_path) as bus, await bus.connect() as client:
-            async with sender(tmp_path, bus.table().replace('stream = "S"', "")) as to:
-                with pytest.raises(DeliveryError, match="no stream takes"):
+    async with Brokers(tmp_path) as bus, await bus.connect() as client:
+        async with sender(tmp_path, bus.table().replace('stream = "S"', "")) as to:
+            with pytest.raises(DeliveryError, match="no stream takes"):
+                await to.send([event(1)])
+            await client.subscribe("raftpay.>", cb=reply)
+            await client.flush()
+            with monkeypatch.context() as patch:
+                patch.setattr("raftpay.relay.jetstream._ACK_S_MAX", 0.2)
+                with pytest.raises(DeliveryError, match="no acknowledgement"):
                     await to.send([event(1)])
-                await client.subscribe("raftpay.>", cb=reply)
-                await client.flush()
-                with monkeypatch.context() as patch:
-                    patch.setattr("raftpay.relay.jetstream._ACK_S_MAX", 0.2)
-                    with pytest.raises(DeliveryError, match="no acknowledgement"):
-                        await to.send([event(1)])
-            async with sender(tmp_path, bus.table()) as to:
-                assert await to.send([event(1), event(2)]) == 2
-
-    client = None
-    run_scenario(scenario)
+        async with sender(tmp_path, bus.table()) as to:
+            assert await to.send([event(1), event(2)]) == 2
 
 
 async def outcome(folder, text):
@@ -180,20 +153,17 @@ async def outcome(folder, text):
         return str(error)
 
 
-def test_a_password_may_be_encoded_and_tls_is_never_plain_text(tmp_path):
-    async def scenario():
-        async with Brokers(tmp_path, settings='authorization {user: ann, password: "a/b%41"}') as bus:
+async def test_a_password_may_be_encoded_and_tls_is_never_plain_text(tmp_path):
+    async with Brokers(tmp_path, settings='authorization {user: ann, password: "a/b%41"}') as bus:
 
-            def table(start, more=""):
-                return bus.table(more, url=bus.url.replace("nats://", start))
+        def table(start, more=""):
+            return bus.table(more, url=bus.url.replace("nats://", start))
 
-            assert await outcome(tmp_path, table("nats://ann:a/b%41@")) == "stored"
-            assert await outcome(tmp_path, table("nats://ann:a%2Fb%2541@")) == "stored"
-            assert "Authorization" in await outcome(tmp_path, table("nats://ann:wrong@"))
-            assert "secure connection" in await outcome(tmp_path, table("tls://ann:a/b%41@"))
-            assert "found 1, expected 3" in await outcome(tmp_path, table("nats://ann:a/b%41@", "replicas = 3"))
-
-    run_scenario(scenario)
+        assert await outcome(tmp_path, table("nats://ann:a/b%41@")) == "stored"
+        assert await outcome(tmp_path, table("nats://ann:a%2Fb%2541@")) == "stored"
+        assert "Authorization" in await outcome(tmp_path, table("nats://ann:wrong@"))
+        assert "secure connection" in await outcome(tmp_path, table("tls://ann:a/b%41@"))
+        assert "found 1, expected 3" in await outcome(tmp_path, table("nats://ann:a/b%41@", "replicas = 3"))
 
 
 class NKey:
@@ -217,9 +187,9 @@ class NKey:
         return f"{signed}.{part(self._key.sign(signed.encode()))}"
 
 
-def test_a_server_may_ask_for_a_certificate_and_a_credentials_file(tmp_path):
+async def test_a_server_may_ask_for_a_certificate_and_a_credentials_file(tmp_path):
     made = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=x -addext subjectAltName=IP:127.0.0.1 -keyout k -out c"
-    subprocess.run(made.split(), cwd=tmp_path, check=True, capture_output=True)
+    await asyncio.to_thread(subprocess.run, made.split(), cwd=tmp_path, check=True, capture_output=True)
     operator, system, account, user = map(NKey, "OAAU")
     free = dict.fromkeys(("subs", "data", "payload"), -1)
     limits = free | dict.fromkeys(("conn", "disk_storage", "streams"), -1)
@@ -237,11 +207,8 @@ def test_a_server_may_ask_for_a_certificate_and_a_credentials_file(tmp_path):
             {account.name}: {operator.jwt(account, type="account", limits=limits)}
         }}"""
 
-    async def scenario():
-        keys = ['ca_file = "c"\n', 'certificate_file = "c"\nkey_file = "k"\n', 'credentials_file = "creds"\n']
-        async with Brokers(tmp_path, settings=settings) as bus:
-            assert await outcome(tmp_path, bus.table("".join(keys))) == "stored"
-            for missing in keys:
-                assert "no connection" in await outcome(tmp_path, bus.table("".join(keys).replace(missing, "")))
-
-    run_scenario(scenario)
+    keys = ['ca_file = "c"\n', 'certificate_file = "c"\nkey_file = "k"\n', 'credentials_file = "creds"\n']
+    async with Brokers(tmp_path, settings=settings) as bus:
+        assert await outcome(tmp_path, bus.table("".join(keys))) == "stored"
+        for missing in keys:
+            assert "no connection" in await outcome(tmp_path, bus.table("".join(keys).replace(missing, "")))

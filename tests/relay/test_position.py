@@ -22,7 +22,7 @@ from raftpay_cli.root import run
 from tests.backup.states import saved_states
 from tests.relay.receivers import Receiver, configured, ids_of, pay, relaying, until
 from tests.server import tls_cluster
-from tests.server.cluster import STEADY, backup_to, run_scenario
+from tests.server.cluster import STEADY, backup_to
 from tests.server.limited_shop import TILL, with_shop
 from tests.server.restores import restored, running
 
@@ -38,249 +38,214 @@ async def listed(ledger, client=None):
     return (await (client or ledger.admin).status()).relays
 
 
-def test_relay_status_shows_the_last_report_though_a_follower_lags(run_cluster, capsys, monkeypatch):
-    async def scenario():
-        async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
-            follower, _ = await cluster.followers()
-            follower.raft.pause_applying()
-            report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", is_stopped=True), 0)
-            await client._ask(Operations.report_relay, RelayRequest(report))
+async def test_relay_status_shows_the_last_report_though_a_follower_lags(run_cluster, capsys, monkeypatch):
+    async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+        follower, _ = await cluster.followers()
+        follower.raft.pause_applying()
+        report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", is_stopped=True), 0)
+        await client._ask(Operations.report_relay, RelayRequest(report))
 
-            # Otherwise the command learns all members, and may not ask this one.
-            monkeypatch.setattr("raftpay_cli.settings.CliSettings.addresses", lambda _: [follower.node_config.client])
-            words = ["relay", "status", "--address", follower.node_config.client]
-            assert await asyncio.to_thread(run, words) == 1
-            assert "may lack" not in capsys.readouterr().err
-            assert await asyncio.to_thread(run, [*words, "--local"]) == 0
-            assert f"from {follower.name}, which does not lead" in capsys.readouterr().err
-
-    run_scenario(scenario)
+        # Otherwise the command learns all members, and may not ask this one.
+        monkeypatch.setattr("raftpay_cli.settings.CliSettings.addresses", lambda _: [follower.node_config.client])
+        words = ["relay", "status", "--address", follower.node_config.client]
+        assert await asyncio.to_thread(run, words) == 1
+        assert "may lack" not in capsys.readouterr().err
+        assert await asyncio.to_thread(run, [*words, "--local"]) == 0
+        assert f"from {follower.name}, which does not lead" in capsys.readouterr().err
 
 
-def test_relay_status_shows_a_relay_that_may_not_send(run_cluster, tmp_path, monkeypatch, capsys):
+async def test_relay_status_shows_a_relay_that_may_not_send(run_cluster, tmp_path, monkeypatch, capsys):
     wall_ns, steps_ns = time.time_ns, []
     with monkeypatch.context() as patch:
         patch.setattr(time, "time_ns", lambda: wall_ns() + sum(steps_ns))
         position = EndpointPosition(tmp_path / "webhook.shop", target="ab", holder="host/1")
     position.progress.cursor = "start"
 
-    async def scenario():
-        async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
-            leader = await cluster.leader()
+    async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+        leader = await cluster.leader()
 
-            async def status():
-                code = await asyncio.to_thread(
-                    run, ["relay", "status", "--json", "--address", leader.node_config.client]
-                )
-                return code, json.loads(capsys.readouterr().out)["endpoints"][0]["state"]
+        async def status():
+            code = await asyncio.to_thread(run, ["relay", "status", "--json", "--address", leader.node_config.client])
+            return code, json.loads(capsys.readouterr().out)["endpoints"][0]["state"]
 
-            # The reply to this report comes a minute late, and the next report says so.
-            asyncio.get_running_loop().call_soon(steps_ns.append, 60 * 10**9)
-            await position.report(client)
-            assert not position.is_held
-            await position.report(client)
-            assert await status() == (1, "blocked")
-            await position.report(client)
-            assert await status() == (0, "ok")
+        # The reply to this report comes a minute late, and the next report says so.
+        asyncio.get_running_loop().call_soon(steps_ns.append, 60 * 10**9)
+        await position.report(client)
+        assert not position.is_held
+        await position.report(client)
+        assert await status() == (1, "blocked")
+        await position.report(client)
+        assert await status() == (0, "ok")
 
-            # This relay's time runs out, and no further report arrives.
-            report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start"), sending_s=0.001)
-            await client._ask(Operations.report_relay, RelayRequest(report))
-            assert await status() == (1, "blocked")
-
-    run_scenario(scenario)
+        # This relay's time runs out, and no further report arrives.
+        report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start"), sending_s=0.001)
+        await client._ask(Operations.report_relay, RelayRequest(report))
+        assert await status() == (1, "blocked")
 
 
-def test_the_time_that_a_report_waits_in_the_leader_is_not_taken_from_the_relay(run_cluster, tmp_path):
+async def test_the_time_that_a_report_waits_in_the_leader_is_not_taken_from_the_relay(run_cluster, tmp_path):
     (target := tmp_path / "target").mkdir()
     report = RelayRequest(RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start")))
 
-    async def scenario():
-        settings = f"{STEADY}{backup_to(target)}lease_s = 30\n"
-        async with run_cluster(settings) as cluster, AsyncClient(cluster.config.client_addresses) as client:
-            await client.create_accounts([Account("a", "EUR")])
-            leader = await cluster.leader()
-            logged = leader.raft.last_index
-            resume_applying = leader.raft.pause_applying()
-            reporting = asyncio.create_task(client._ask(Operations.report_relay, report))
-            await until(lambda: leader.raft.last_index > logged)
-            held_s = time.monotonic()
-            await until(lambda: time.monotonic() > held_s + 0.2)
-            resume_applying()
-            end_s = time.monotonic() + leader.fence.lease.left_s
+    settings = f"{STEADY}{backup_to(target)}lease_s = 30\n"
+    async with run_cluster(settings) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+        await client.create_accounts([Account("a", "EUR")])
+        leader = await cluster.leader()
+        logged = leader.raft.last_index
+        resume_applying = leader.raft.pause_applying()
+        reporting = asyncio.create_task(client._ask(Operations.report_relay, report))
+        await until(lambda: leader.raft.last_index > logged)
+        held_s = time.monotonic()
+        await until(lambda: time.monotonic() > held_s + 0.2)
+        resume_applying()
+        end_s = time.monotonic() + leader.fence.lease.left_s
 
-            assert held_s + (await reporting).cluster_lease.left_s > end_s - 0.05
-
-    run_scenario(scenario)
+        assert held_s + (await reporting).cluster_lease.left_s > end_s - 0.05
 
 
-def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(tmp_path):
-    async def scenario():
-        async with with_shop(tmp_path) as ledger, Receiver() as shop:
-            text, admin = shop.table(after="end"), ledger.admin
-            changed = f'{text}kinds = ["transfer.*"]'
-            async with await reader(ledger, "old") as old, await reader(ledger, "new") as new:
-                # As a relay without positions in the cluster has left it.
-                (file := tmp_path / "h0/relay-positions/webhook.shop").parent.mkdir(parents=True)
-                file.write_text(first := (await admin.changes_page("end")).cursor)
-                for host, (client, table) in enumerate([(old, text), (old, text), (new, text), (new, changed)]):
-                    await pay(admin, f"t{host}")
-                    async with relaying(client, tmp_path / f"h{host}", table):
-                        await shop.wait(f"t{host}")
-                assert shop.ids == ["t0", "t1", "t2", "t3"]
+async def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(tmp_path):
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        text, admin = shop.table(after="end"), ledger.admin
+        changed = f'{text}kinds = ["transfer.*"]'
+        async with await reader(ledger, "old") as old, await reader(ledger, "new") as new:
+            # As a relay without positions in the cluster has left it.
+            (file := tmp_path / "h0/relay-positions/webhook.shop").parent.mkdir(parents=True)
+            file.write_text(first := (await admin.changes_page("end")).cursor)
+            for host, (client, table) in enumerate([(old, text), (old, text), (new, text), (new, changed)]):
+                await pay(admin, f"t{host}")
+                async with relaying(client, tmp_path / f"h{host}", table):
+                    await shop.wait(f"t{host}")
+            assert shop.ids == ["t0", "t1", "t2", "t3"]
 
-                file.write_text(first)
-                async with relaying(old, tmp_path / "h0", text):
-                    await until(lambda: len(shop.ids) == 8)
+            file.write_text(first)
+            async with relaying(old, tmp_path / "h0", text):
+                await until(lambda: len(shop.ids) == 8)
 
-                await admin.remove_access("new")
-                assert sorted((one.owner, one.state) for one in await listed(ledger)) == [
-                    ("new", "absent"),
-                    ("old", "absent"),
-                ]
-
-    run_scenario(scenario)
+            await admin.remove_access("new")
+            assert sorted((one.owner, one.state) for one in await listed(ledger)) == [
+                ("new", "absent"),
+                ("old", "absent"),
+            ]
 
 
-def test_a_new_folder_goes_on_and_warns_of_the_earlier_events(tmp_path, caplog):
-    async def scenario():
-        async with with_shop(tmp_path) as ledger, Receiver() as shop:
-            for id_ in ("t1", "t2"):
-                await pay(ledger.admin, id_)
-                async with relaying(ledger.admin, tmp_path / id_, shop.table()):
-                    await shop.wait(id_)
+async def test_a_new_folder_goes_on_and_warns_of_the_earlier_events(tmp_path, caplog):
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        for id_ in ("t1", "t2"):
+            await pay(ledger.admin, id_)
+            async with relaying(ledger.admin, tmp_path / id_, shop.table()):
+                await shop.wait(id_)
 
-            assert shop.ids == ["funds", "t1", "t2"]
-            assert caplog.text.count("raftpay relay replay webhook.shop") == 1
-
-    run_scenario(scenario)
+        assert shop.ids == ["funds", "t1", "t2"]
+        assert caplog.text.count("raftpay relay replay webhook.shop") == 1
 
 
-def test_a_new_relay_that_only_stands_by_gives_no_warning(tmp_path, caplog):
+async def test_a_new_relay_that_only_stands_by_gives_no_warning(tmp_path, caplog):
     caplog.set_level(logging.INFO, "raftpay.relay")
 
-    async def scenario():
-        async with with_shop(tmp_path) as ledger, Receiver() as shop:
-            # A relay that stops stores its position, so that this differs from the second relay's `after`.
-            async with relaying(ledger.admin, tmp_path / "first", shop.table()):
-                await shop.wait("funds")
-            await pay(ledger.admin, "t1")
-            async with relaying(ledger.admin, tmp_path / "first", shop.table()):
-                await shop.wait("t1")
-                caplog.clear()
-                async with relaying(ledger.admin, tmp_path / "second", shop.table()):
-                    await until(lambda: "standing by" in caplog.text)
-
-    run_scenario(scenario)
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        # A relay that stops stores its position, so that this differs from the second relay's `after`.
+        async with relaying(ledger.admin, tmp_path / "first", shop.table()):
+            await shop.wait("funds")
+        await pay(ledger.admin, "t1")
+        async with relaying(ledger.admin, tmp_path / "first", shop.table()):
+            await shop.wait("t1")
+            caplog.clear()
+            async with relaying(ledger.admin, tmp_path / "second", shop.table()):
+                await until(lambda: "standing by" in caplog.text)
 
     assert "NOT sent again" not in caplog.text
     assert any("`after` is not used" in LineFormatter().format(one) for one in caplog.records)
 
 
-def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path):
-    async def scenario():
-        async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop, Receiver() as other:
-            first = relaying(client, tmp_path / "first", shop.table())
-            async with first, relaying(client, tmp_path / "other", other.table()):
-                await until(lambda: shop.taken)
-                shutil.copytree(tmp_path / "first", tmp_path / "second", ignore=shutil.ignore_patterns(".*"))
-                second = Relay(client, configured(tmp_path / "second", shop.table()), tmp_path / "second")
-                task = asyncio.create_task(second.run())
-                await until(lambda: second.followers and second.followers[0].position.reply.record)
-                await pay(client, "t1")
-                await shop.wait("t1")
-                await other.wait("t1")
-            await pay(client, "t2")
-            await shop.wait("t2")
-            task.cancel()
-            await asyncio.wait([task])
+async def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path):
+    async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop, Receiver() as other:
+        first = relaying(client, tmp_path / "first", shop.table())
+        async with first, relaying(client, tmp_path / "other", other.table()):
+            await until(lambda: shop.taken)
+            shutil.copytree(tmp_path / "first", tmp_path / "second", ignore=shutil.ignore_patterns(".*"))
+            second = Relay(client, configured(tmp_path / "second", shop.table()), tmp_path / "second")
+            task = asyncio.create_task(second.run())
+            await until(lambda: second.followers and second.followers[0].position.reply.record)
+            await pay(client, "t1")
+            await shop.wait("t1")
+            await other.wait("t1")
+        await pay(client, "t2")
+        await shop.wait("t2")
+        task.cancel()
+        await asyncio.wait([task])
 
-            assert (shop.ids, second.followers[0].delivery.confirmed) == (["t1", "t2"], 1)
-
-    run_scenario(scenario)
+        assert (shop.ids, second.followers[0].delivery.confirmed) == (["t1", "t2"], 1)
 
 
-def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, monkeypatch):
+async def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, monkeypatch):
     async def report(client, holder, cursor, known=0, name="webhook.shop"):
         asked = RelayReport(name, "ab", holder, RelayProgress(cursor), known)
         return (await client._ask(Operations.report_relay, RelayRequest(asked))).record
 
-    async def scenario():
-        async with with_shop(tmp_path) as ledger:  # noqa: SIM117
-            async with await reader(ledger, "relay") as own, await reader(ledger, "x", accounts="shop:") as other:
-                end = await ledger.admin.changes_page("end")
-                first = await report(own, "one", "start")
-                await report(other, "one", end.cursor, first.time)
-                assert await report(own, "two", end.cursor, first.time) == first
-                assert [one.owner for one in await listed(ledger, other)] == ["x"]
-                assert await ledger.admin.changes_page("end") == end
-                with pytest.raises(Rejected, match="role admin"):
-                    await own._ask(Operations.steer_relay, SteerRelayRequest("forget", "shop"))
-                with pytest.raises(Rejected, match=r"one of webhook\.shop@\w+, webhook\.shop@"):
-                    await ledger.admin._ask(Operations.steer_relay, SteerRelayRequest("resume", "shop"))
+    async with with_shop(tmp_path) as ledger:  # noqa: SIM117
+        async with await reader(ledger, "relay") as own, await reader(ledger, "x", accounts="shop:") as other:
+            end = await ledger.admin.changes_page("end")
+            first = await report(own, "one", "start")
+            await report(other, "one", end.cursor, first.time)
+            assert await report(own, "two", end.cursor, first.time) == first
+            assert [one.owner for one in await listed(ledger, other)] == ["x"]
+            assert await ledger.admin.changes_page("end") == end
+            with pytest.raises(Rejected, match="role admin"):
+                await own._ask(Operations.steer_relay, SteerRelayRequest("forget", "shop"))
+            with pytest.raises(Rejected, match=r"one of webhook\.shop@\w+, webhook\.shop@"):
+                await ledger.admin._ask(Operations.steer_relay, SteerRelayRequest("resume", "shop"))
 
-                monkeypatch.setattr("raftpay.server.operations.relay_positions.LEASE_S", 0)
-                assert (await report(own, "two", end.cursor)).holder == "one"
-                assert (await report(own, "two", end.cursor, first.time)).holder == "two"
+            monkeypatch.setattr("raftpay.server.operations.relay_positions.LEASE_S", 0)
+            assert (await report(own, "two", end.cursor)).holder == "one"
+            assert (await report(own, "two", end.cursor, first.time)).holder == "two"
 
-                monkeypatch.setattr("raftpay.server.operations.relay_positions.ENDPOINTS_OF_OWNER_MAX", 1)
-                assert await report(own, "one", "start", name="webhook.more") is None
-                await ledger.admin.remove_access("x")
-                assert [one.owner for one in await listed(ledger)] == ["relay"]
-
-    run_scenario(scenario)
+            monkeypatch.setattr("raftpay.server.operations.relay_positions.ENDPOINTS_OF_OWNER_MAX", 1)
+            assert await report(own, "one", "start", name="webhook.more") is None
+            await ledger.admin.remove_access("x")
+            assert [one.owner for one in await listed(ledger)] == ["relay"]
 
 
-def test_a_token_without_the_right_writes_nothing_and_its_relay_uses_the_folder(tmp_path):
-    async def scenario():
-        async with with_shop(tmp_path) as ledger, Receiver() as shop:  # noqa: SIM117
-            async with await ledger.bearer(await ledger.admin.add_access("plain", Role.READER)) as plain:
-                for id_ in ("t1", "t2"):
-                    await pay(ledger.admin, id_)
-                    async with relaying(plain, tmp_path / "relay", shop.table()):
-                        await shop.wait(id_)
-
-                assert (shop.ids, await listed(ledger)) == (["funds", "t1", "t2"], [])
-                await pay(ledger.admin, "meanwhile")
-                async with relaying(plain, tmp_path / "other host", shop.table(after="end")):
-                    await shop.wait("meanwhile")
-                with pytest.raises(Rejected, match="only a reader"):
-                    await ledger.admin.add_access("other", Role.PAYER, extra=["relay"])
-
-    run_scenario(scenario)
-
-
-def test_a_limited_token_and_the_filter_leave_events_out(tmp_path):
-    async def scenario():
-        async with with_shop(tmp_path) as ledger, Receiver() as every, Receiver() as some, Receiver() as own:
-            text = every.table() + some.table("internal = false", name="some")
-            async with (
-                await reader(ledger, "shop", accounts="shop:") as limited,
-                relaying(limited, tmp_path / "own", own.table()),
-                relaying(ledger.admin, tmp_path / "all", text),
-            ):
-                await pay(ledger.admin, "foreign")
-                await ledger.admin.create_transfer(Transfer("last", "a", TILL, 1))
-                await until(lambda: all("last" in one.ids for one in (every, some, own)))
-
-            assert every.taken != some.taken == [event for event in every.taken if not event.get("is_internal")]
-            assert own.ids == ["funds", "last"]
-
-    run_scenario(scenario)
-
-
-def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeypatch):
-    async def scenario():
-        monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 4)
-        async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop:
+async def test_a_token_without_the_right_writes_nothing_and_its_relay_uses_the_folder(tmp_path):
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:  # noqa: SIM117
+        async with await ledger.bearer(await ledger.admin.add_access("plain", Role.READER)) as plain:
             for id_ in ("t1", "t2"):
-                await pay(client, id_)
-                async with relaying(client, tmp_path / "relay", shop.table()):
+                await pay(ledger.admin, id_)
+                async with relaying(plain, tmp_path / "relay", shop.table()):
                     await shop.wait(id_)
 
-            assert (shop.ids, (await client.status()).relays) == (["t1", "t2"], [])
+            assert (shop.ids, await listed(ledger)) == (["funds", "t1", "t2"], [])
+            await pay(ledger.admin, "meanwhile")
+            async with relaying(plain, tmp_path / "other host", shop.table(after="end")):
+                await shop.wait("meanwhile")
+            with pytest.raises(Rejected, match="only a reader"):
+                await ledger.admin.add_access("other", Role.PAYER, extra=["relay"])
 
-    run_scenario(scenario)
+
+async def test_a_limited_token_and_the_filter_leave_events_out(tmp_path):
+    async with with_shop(tmp_path) as ledger, Receiver() as every, Receiver() as some, Receiver() as own:
+        text = every.table() + some.table("internal = false", name="some")
+        async with (
+            await reader(ledger, "shop", accounts="shop:") as limited,
+            relaying(limited, tmp_path / "own", own.table()),
+            relaying(ledger.admin, tmp_path / "all", text),
+        ):
+            await pay(ledger.admin, "foreign")
+            await ledger.admin.create_transfer(Transfer("last", "a", TILL, 1))
+            await until(lambda: all("last" in one.ids for one in (every, some, own)))
+
+        assert every.taken != some.taken == [event for event in every.taken if not event.get("is_internal")]
+        assert own.ids == ["funds", "last"]
+
+
+async def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 4)
+    async with tls_cluster.running(tmp_path) as (_, client, _), Receiver() as shop:
+        for id_ in ("t1", "t2"):
+            await pay(client, id_)
+            async with relaying(client, tmp_path / "relay", shop.table()):
+                await shop.wait(id_)
+
+        assert (shop.ids, (await client.status()).relays) == (["t1", "t2"], [])
 
 
 async def backed_up(cluster, target):
@@ -296,42 +261,39 @@ async def open_and_pay(cluster, *ids):
 
 
 @pytest.mark.long
-def test_after_a_loss_a_receiver_rewinds_or_gets_nothing_and_a_copy_is_mute(run_cluster, tmp_path, monkeypatch):
+async def test_after_a_loss_a_receiver_rewinds_or_gets_nothing_and_a_copy_is_mute(run_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("raftpay.server.operations.relay_positions.LEASE_S", 1)
     (target := tmp_path / "target").mkdir()
 
-    async def scenario():
-        async with (
-            Receiver() as stays,
-            Receiver() as moves,
-            Receiver() as plain,
-            run_cluster(STEADY + backup_to(target)) as old,
-        ):
-            staying, moving = stays.table("rewinds = true\nconcurrency = 4"), moves.table("rewinds = true\nbatch = 9")
-            async with AsyncClient(old.config.client_addresses) as client:
-                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
-                await pay(client, "safe")
-                async with relaying(client, tmp_path / "m1", moving), relaying(client, tmp_path / "p1", plain.table()):
-                    await until(lambda: moves.ids and plain.ids)
-                    await backed_up(old, target)
-                    new, copy = restored(target, tmp_path / "new"), restored(target, tmp_path / "copy", is_copy=True)
-                    await pay(client, "lost-1", "lost-2")
-                    await until(lambda: "lost-2" in moves.ids and "lost-2" in plain.ids)
-            both = AsyncClient([*old.config.client_addresses, *new.config.client_addresses])
-            async with both, running(new), relaying(both, tmp_path / "s", staying):
-                await stays.wait("lost-2")
-                await old.close()
-                await open_and_pay(new, "lost-2", "new")
-                await stays.wait("new")
-                # On a new host, whose position has survived although the receiver has got further.
-                async with relaying(both, tmp_path / "m2", moving):
-                    await moves.wait("new")
-                assert ids_of(stays.kept) == ids_of(moves.kept) == ["safe", "lost-2", "new"]
-                await stops_until_told(new, plain, tmp_path)
-                await stops_until_its_file_is_edited(new, tmp_path / "f", monkeypatch)
-            await sends_only_if_told(copy, moves, moving, tmp_path / "test")
-
-    run_scenario(scenario)
+    async with (
+        Receiver() as stays,
+        Receiver() as moves,
+        Receiver() as plain,
+        run_cluster(STEADY + backup_to(target)) as old,
+    ):
+        staying, moving = stays.table("rewinds = true\nconcurrency = 4"), moves.table("rewinds = true\nbatch = 9")
+        async with AsyncClient(old.config.client_addresses) as client:
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+            await pay(client, "safe")
+            async with relaying(client, tmp_path / "m1", moving), relaying(client, tmp_path / "p1", plain.table()):
+                await until(lambda: moves.ids and plain.ids)
+                await backed_up(old, target)
+                new, copy = restored(target, tmp_path / "new"), restored(target, tmp_path / "copy", is_copy=True)
+                await pay(client, "lost-1", "lost-2")
+                await until(lambda: "lost-2" in moves.ids and "lost-2" in plain.ids)
+        both = AsyncClient([*old.config.client_addresses, *new.config.client_addresses])
+        async with both, running(new), relaying(both, tmp_path / "s", staying):
+            await stays.wait("lost-2")
+            await old.close()
+            await open_and_pay(new, "lost-2", "new")
+            await stays.wait("new")
+            # On a new host, whose position has survived although the receiver has got further.
+            async with relaying(both, tmp_path / "m2", moving):
+                await moves.wait("new")
+            assert ids_of(stays.kept) == ids_of(moves.kept) == ["safe", "lost-2", "new"]
+            await stops_until_told(new, plain, tmp_path)
+            await stops_until_its_file_is_edited(new, tmp_path / "f", monkeypatch)
+        await sends_only_if_told(copy, moves, moving, tmp_path / "test")
 
 
 async def stops_until_told(cluster, plain, folder):
@@ -392,45 +354,39 @@ def test_a_relay_leaves_its_receiver_time_to_answer_within_the_lease_of_the_clus
 
 
 @pytest.mark.long
-def test_a_relay_may_not_send_once_the_lease_of_its_cluster_has_ended(run_cluster, tmp_path):
+async def test_a_relay_may_not_send_once_the_lease_of_its_cluster_has_ended(run_cluster, tmp_path):
     (target := tmp_path / "target").mkdir()
 
-    async def scenario():
-        async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster, Receiver() as shop:
-            nodes = cluster.nodes.values()
-            async with (
-                AsyncClient(cluster.config.client_addresses) as client,
-                relaying(client, tmp_path / "relay", shop.table()) as relay,
-            ):
-                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
-                await until(lambda: shop.taken)
+    async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster, Receiver() as shop:
+        nodes = cluster.nodes.values()
+        async with (
+            AsyncClient(cluster.config.client_addresses) as client,
+            relaying(client, tmp_path / "relay", shop.table()) as relay,
+        ):
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+            await until(lambda: shop.taken)
 
-                target.rename(tmp_path / "unmounted")
-                await until(lambda: not any(node.fence.may_acknowledge() for node in nodes))
-                assert not relay.followers[0].position.is_held
+            target.rename(tmp_path / "unmounted")
+            await until(lambda: not any(node.fence.may_acknowledge() for node in nodes))
+            assert not relay.followers[0].position.is_held
 
-                (tmp_path / "unmounted").rename(target)
-                await pay(client, "t1")
-                await shop.wait("t1")
-
-    run_scenario(scenario)
+            (tmp_path / "unmounted").rename(target)
+            await pay(client, "t1")
+            await shop.wait("t1")
 
 
-def test_the_lease_of_a_relay_ends_while_its_machine_is_paused(run_cluster, tmp_path, monkeypatch):
+async def test_the_lease_of_a_relay_ends_while_its_machine_is_paused(run_cluster, tmp_path, monkeypatch):
     wall_ns, steps_ns = time.time_ns, []
     with monkeypatch.context() as patch:
         patch.setattr(time, "time_ns", lambda: wall_ns() + sum(steps_ns))
         position = EndpointPosition(tmp_path / "webhook.shop", target="ab", holder="host/1")
     position.progress.cursor = "start"
 
-    async def scenario():
-        async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
-            await cluster.leader()
-            await position.report(client)
-            assert position.is_held
+    async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+        await cluster.leader()
+        await position.report(client)
+        assert position.is_held
 
-            steps_ns.append(60 * 10**9)
+        steps_ns.append(60 * 10**9)
 
-            assert (position.is_held, position.is_due) == (False, True)
-
-    run_scenario(scenario)
+        assert (position.is_held, position.is_due) == (False, True)

@@ -21,7 +21,6 @@ from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.gateway.web import certify
 from tests.relay.receivers import SECRETS, Brokers, Receiver, pay, relaying, until
-from tests.server.cluster import run_scenario
 from tests.timers import also_with_real_timers
 
 cluster = own_cluster
@@ -49,91 +48,82 @@ async def wait_state(cluster, name, state):
     return await until(look)
 
 
-def test_an_operator_sees_skips_replays_resumes_and_forgets(cluster, tmp_path, end):
+async def test_an_operator_sees_skips_replays_resumes_and_forgets(cluster, tmp_path, end):
     async def code(*words):
         return (await command(cluster, *words)).exit_code
 
-    async def scenario():
-        async with (
-            AsyncClient(cluster.addresses) as client,
-            Receiver(lambda _, body: 500 if b"poison" in body else 204) as shop,
-        ):
-            await pay(client, "first", "poison", "third")
-            _, poison, _ = (await client.changes_page(end)).items
-            async with relaying(client, tmp_path, shop.table(after=end)):
-                seen = await wait_state(cluster, "shop", "failing")
-                assert (seen["event"], seen["lag_events"], seen["error"]) == (poison.cursor, 2, "it answered 500")
-                assert f"event {poison.cursor} at" in (await command(cluster, "status")).stdout
-                for wrong in (
-                    "status",
-                    f"skip shop {end}",
-                    "resume shoe",
-                    "forget shop",
-                    "replay shop --from 2200-01-01",
-                ):
-                    assert await code(*wrong.split()) == 1
-                # This must not move it past the event that fails.
-                assert await code("replay", "shop", "--from", timestamp_of(poison.time + 2)) == 0
-                assert await code("skip", "shop", poison.cursor) == 0
-                await shop.wait("third")
+    async with (
+        AsyncClient(cluster.addresses) as client,
+        Receiver(lambda _, body: 500 if b"poison" in body else 204) as shop,
+    ):
+        await pay(client, "first", "poison", "third")
+        _, poison, _ = (await client.changes_page(end)).items
+        async with relaying(client, tmp_path, shop.table(after=end)):
+            seen = await wait_state(cluster, "shop", "failing")
+            assert (seen["event"], seen["lag_events"], seen["error"]) == (poison.cursor, 2, "it answered 500")
+            assert f"event {poison.cursor} at" in (await command(cluster, "status")).stdout
+            for wrong in (
+                "status",
+                f"skip shop {end}",
+                "resume shoe",
+                "forget shop",
+                "replay shop --from 2200-01-01",
+            ):
+                assert await code(*wrong.split()) == 1
+            # This must not move it past the event that fails.
+            assert await code("replay", "shop", "--from", timestamp_of(poison.time + 2)) == 0
+            assert await code("skip", "shop", poison.cursor) == 0
+            await shop.wait("third")
 
-                shop.answer = lambda *_: 410
-                assert await code("replay", "webhook.shop", "--from", timestamp_of(poison.time)) == 0
-                await wait_state(cluster, "shop", "stopped")
-                assert await code("test", str(tmp_path / "relay.toml"), "shop") == 1
-                shop.answer = lambda *_: 204
-                assert await code("test", str(tmp_path / "relay.toml"), "shop") == 0
-                assert shop.taken[-1]["kind"] == "relay.test"
-                assert await code("resume", "shop") == 0
-                await until(lambda: shop.ids == ["first", "third", "poison", "third"])
-            assert [await code("forget", "shop") for _ in range(2)] == [0, 1]
-            assert f"relay_skip {seen['id']} {poison.cursor}" in [
-                one.act for one in (await client.changes_page(end)).items
-            ]
-
-    run_scenario(scenario)
+            shop.answer = lambda *_: 410
+            assert await code("replay", "webhook.shop", "--from", timestamp_of(poison.time)) == 0
+            await wait_state(cluster, "shop", "stopped")
+            assert await code("test", str(tmp_path / "relay.toml"), "shop") == 1
+            shop.answer = lambda *_: 204
+            assert await code("test", str(tmp_path / "relay.toml"), "shop") == 0
+            assert shop.taken[-1]["kind"] == "relay.test"
+            assert await code("resume", "shop") == 0
+            await until(lambda: shop.ids == ["first", "third", "poison", "third"])
+        assert [await code("forget", "shop") for _ in range(2)] == [0, 1]
+        assert f"relay_skip {seen['id']} {poison.cursor}" in [one.act for one in (await client.changes_page(end)).items]
 
 
-def test_other_accounts_pass_a_failing_event_but_neither_position_nor_memory_does(cluster, tmp_path, end):
-    async def scenario():
-        async with (
-            AsyncClient(cluster.addresses) as client,
-            Receiver(lambda _, body: 500 if b"stuck" in body else 204) as shop,
-        ):
-            await pay(client, "stuck")
-            await client.create_transfer(Transfer("free", "c", "d", 1))
-            await pay(client, *(f"behind-{number}" for number in range(8000)))
-            async with relaying(client, tmp_path, shop.table("concurrency = 8", name="wide", after=end)) as running:
-                await until(lambda: len(shop.requests) > 15)
+async def test_other_accounts_pass_a_failing_event_but_neither_position_nor_memory_does(cluster, tmp_path, end):
+    async with (
+        AsyncClient(cluster.addresses) as client,
+        Receiver(lambda _, body: 500 if b"stuck" in body else 204) as shop,
+    ):
+        await pay(client, "stuck")
+        await client.create_transfer(Transfer("free", "c", "d", 1))
+        await pay(client, *(f"behind-{number}" for number in range(8000)))
+        async with relaying(client, tmp_path, shop.table("concurrency = 8", name="wide", after=end)) as running:
+            await until(lambda: len(shop.requests) > 15)
 
-                assert (shop.ids, (await wait_state(cluster, "wide", "failing"))["cursor"]) == (["free"], end)
-                assert len(running.followers[0].delivery._waiting) < 2100
-
-    run_scenario(scenario)
+            assert (shop.ids, (await wait_state(cluster, "wide", "failing"))["cursor"]) == (["free"], end)
+            assert len(running.followers[0].delivery._waiting) < 2100
 
 
-def test_a_short_form_leads_to_its_event_and_retry_after_delays_one_endpoint(cluster, tmp_path, end):
-    async def scenario():
-        busy = Receiver(lambda *_: web.Response(status=429, headers={"Retry-After": "600"}))
-        async with AsyncClient(cluster.addresses) as client, Receiver() as shop, busy:
-            await client.create_account(Account("large", "EUR", metadata={f"k{n}": "x" * 255 for n in range(16)}))
-            await client.create_transaction(Transaction("large", [Transfer("", "a", "b", 1)] * 20))
-            await pay(client, "small")
-            text = shop.table("bytes_max = 2048", name="small", after=end) + busy.table(name="busy", after=end)
-            async with relaying(client, tmp_path, text):
-                await shop.wait("small")
-                await wait_state(cluster, "busy", "failing")
-                await asyncio.sleep(0.3)
+async def test_a_short_form_leads_to_its_event_and_retry_after_delays_one_endpoint(cluster, tmp_path, end):
+    busy = Receiver(lambda *_: web.Response(status=429, headers={"Retry-After": "600"}))
+    async with AsyncClient(cluster.addresses) as client, Receiver() as shop, busy:
+        await client.create_account(Account("large", "EUR", metadata={f"k{n}": "x" * 255 for n in range(16)}))
+        await client.create_transaction(Transaction("large", [Transfer("", "a", "b", 1)] * 20))
+        await pay(client, "small")
+        text = shop.table("bytes_max = 2048", name="small", after=end) + busy.table(name="busy", after=end)
+        async with relaying(client, tmp_path, text):
+            await shop.wait("small")
+            await wait_state(cluster, "busy", "failing")
+            await asyncio.sleep(0.3)
 
-            short = [one for one in shop.taken if one.get("is_truncated")]
-            assert ([one["kind"] for one in short], len(busy.requests)) == (["account.opened", "transaction.made"], 1)
-            for one in short:
-                assert (await client.changes_page(one["after"], limit=1)).items[0].cursor == one["cursor"]
-
-    run_scenario(scenario)
+        short = [one for one in shop.taken if one.get("is_truncated")]
+        assert ([one["kind"] for one in short], len(busy.requests)) == (["account.opened", "transaction.made"], 1)
+        for one in short:
+            assert (await client.changes_page(one["after"], limit=1)).items[0].cursor == one["cursor"]
 
 
-def test_a_changed_ca_is_loaded_without_a_signal_but_resumes_no_stopped_endpoint(cluster, tmp_path, end, monkeypatch):
+async def test_a_changed_ca_is_loaded_without_a_signal_but_resumes_no_stopped_endpoint(
+    cluster, tmp_path, end, monkeypatch
+):
     monkeypatch.setattr(tls_watch, "POLL_S", 0.01)
     certify(tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -141,68 +131,59 @@ def test_a_changed_ca_is_loaded_without_a_signal_but_resumes_no_stopped_endpoint
     right_ca = (tmp_path / "crt").read_text()
     certify(tmp_path)
 
-    async def scenario():
-        async with (
-            AsyncClient(cluster.addresses) as client,
-            Receiver(lambda *_: 410, tls) as shop,
-            relaying(client, tmp_path, shop.table('ca_file = "crt"', name="renewed", after=end)) as running,
-        ):
-            delivery = running.followers[0].delivery
-            await pay(client, "renewed")
-            await until(lambda: delivery.failures)
-            assert not shop.requests
-            (tmp_path / "crt").write_text(right_ca)
-            await until(lambda: delivery.not_before == math.inf)
+    async with (
+        AsyncClient(cluster.addresses) as client,
+        Receiver(lambda *_: 410, tls) as shop,
+        relaying(client, tmp_path, shop.table('ca_file = "crt"', name="renewed", after=end)) as running,
+    ):
+        delivery = running.followers[0].delivery
+        await pay(client, "renewed")
+        await until(lambda: delivery.failures)
+        assert not shop.requests
+        (tmp_path / "crt").write_text(right_ca)
+        await until(lambda: delivery.not_before == math.inf)
 
-            sender = delivery.sender
-            shop.answer = lambda *_: 204
-            (tmp_path / "crt").write_text(right_ca + "\n")
-            await until(lambda: delivery.sender is not sender)
-            assert delivery.not_before == math.inf
+        sender = delivery.sender
+        shop.answer = lambda *_: 204
+        (tmp_path / "crt").write_text(right_ca + "\n")
+        await until(lambda: delivery.sender is not sender)
+        assert delivery.not_before == math.inf
 
-            running.reload()
-            await shop.wait("renewed")
-
-    run_scenario(scenario)
+        running.reload()
+        await shop.wait("renewed")
 
 
 @also_with_real_timers
-def test_a_reload_changes_the_secret_and_a_stop_waits_for_the_request_in_flight(cluster, tmp_path, end):
-    async def scenario():
-        async with AsyncClient(cluster.addresses) as client, Receiver(lambda *_: asyncio.sleep(0.3, 204)) as shop:
-            async with relaying(client, tmp_path, shop.table(name="slow", after=end)) as running:
-                shop.secrets = [f"whsec_{'A' * 44}"]
-                for secret in (*shop.secrets, "no secret"):
-                    (tmp_path / "secret").write_text(secret)
-                    running.reload()
-                await until(lambda: running.followers[0].next_sender is None)
-                await pay(client, "in-flight")
-                await until(lambda: shop.requests)
+async def test_a_reload_changes_the_secret_and_a_stop_waits_for_the_request_in_flight(cluster, tmp_path, end):
+    async with AsyncClient(cluster.addresses) as client, Receiver(lambda *_: asyncio.sleep(0.3, 204)) as shop:
+        async with relaying(client, tmp_path, shop.table(name="slow", after=end)) as running:
+            shop.secrets = [f"whsec_{'A' * 44}"]
+            for secret in (*shop.secrets, "no secret"):
+                (tmp_path / "secret").write_text(secret)
+                running.reload()
+            await until(lambda: running.followers[0].next_sender is None)
+            await pay(client, "in-flight")
+            await until(lambda: shop.requests)
 
-            assert (await wait_state(cluster, "slow", "absent"))["cursor"] == shop.taken[0]["cursor"]
-
-    run_scenario(scenario)
+        assert (await wait_state(cluster, "slow", "absent"))["cursor"] == shop.taken[0]["cursor"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("turns", range(4))
-def test_a_stop_right_after_a_reload_ends_the_relay(cluster, tmp_path, end, turns):
-    async def scenario():
-        async with AsyncClient(cluster.addresses) as client, Brokers(tmp_path) as bus:
-            async with relaying(client, tmp_path, bus.table().replace("start", end)) as running:
-                await pay(client, f"reload-{turns}")
-                delivery = running.followers[0].delivery
-                await until(lambda: delivery.confirmed)
-                connection = delivery.sender._connection
-                running.reload()
-                while connection.client:  # noqa: ASYNC110 - to stop it while that closes
-                    await asyncio.sleep(0)
-                for _ in range(turns):
-                    await asyncio.sleep(0)
+async def test_a_stop_right_after_a_reload_ends_the_relay(cluster, tmp_path, end, turns):
+    async with AsyncClient(cluster.addresses) as client, Brokers(tmp_path) as bus:
+        async with relaying(client, tmp_path, bus.table().replace("start", end)) as running:
+            await pay(client, f"reload-{turns}")
+            delivery = running.followers[0].delivery
+            await until(lambda: delivery.confirmed)
+            connection = delivery.sender._connection
+            running.reload()
+            while connection.client:  # noqa: ASYNC110 - to stop it while that closes
+                await asyncio.sleep(0)
+            for _ in range(turns):
+                await asyncio.sleep(0)
 
-            assert not running.followers[0].position.reply.record.is_held
-
-    run_scenario(scenario)
+        assert not running.followers[0].position.reply.record.is_held
 
 
 def test_a_file_that_is_called_like_a_command_is_run(cluster, tmp_path, monkeypatch):

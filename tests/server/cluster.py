@@ -21,6 +21,7 @@ from raftpay.local.ports import free_pairs
 from raftpay.raft.engine import Engine
 from raftpay.server.node import Node
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
+from tests.event_loops import with_deadline
 from tests.waiting import until
 
 DEADLINE_S = 20.0
@@ -32,13 +33,8 @@ def backup_to(folder: Path) -> str:
 
 
 def run_scenario(scenario: Callable[[], Coroutine[None, None, None]]) -> None:
-    """Run a test's coroutine on a loop of its own; one that hangs fails."""
-
-    async def with_deadline() -> None:
-        async with asyncio.timeout(3 * DEADLINE_S):
-            await scenario()
-
-    asyncio.run(with_deadline())
+    """Run a coroutine in a test that cannot be async, because its other steps block or start loops of their own."""
+    asyncio.run(with_deadline(scenario)())
 
 
 class Client:

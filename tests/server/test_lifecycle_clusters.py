@@ -104,39 +104,33 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
     assert export("copy") == 0
 
 
-def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_reads_alike(make_config, tmp_path):
-    async def scenario():
-        config = make_config()
-        for is_mistaken in (False, True):
-            standby = StandbyConfig((tmp_path / "elsewhere").as_uri(), None) if is_mistaken else None
-            cluster = Cluster(replace(config, standby=standby), is_bootstrapped=is_mistaken)
-            try:
-                await cluster.start()
-                leader = await cluster.leader()
-                async with AsyncClient(config.client_addresses) as client:
-                    await client.create_account(Account(f"a-{is_mistaken}", "EUR"))
-                    assert await client.lookup_accounts([f"a-{is_mistaken}"]) != [None]
-                assert (leader.standby_follower is not None, leader.service.lifecycle.state) == (is_mistaken, "live")
-            finally:
-                await cluster.close()
-
-    run_scenario(scenario)
+async def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_reads_alike(make_config, tmp_path):
+    config = make_config()
+    for is_mistaken in (False, True):
+        standby = StandbyConfig((tmp_path / "elsewhere").as_uri(), None) if is_mistaken else None
+        cluster = Cluster(replace(config, standby=standby), is_bootstrapped=is_mistaken)
+        try:
+            await cluster.start()
+            leader = await cluster.leader()
+            async with AsyncClient(config.client_addresses) as client:
+                await client.create_account(Account(f"a-{is_mistaken}", "EUR"))
+                assert await client.lookup_accounts([f"a-{is_mistaken}"]) != [None]
+            assert (leader.standby_follower is not None, leader.service.lifecycle.state) == (is_mistaken, "live")
+        finally:
+            await cluster.close()
 
 
-def test_a_new_cluster_whose_disks_are_too_full_for_any_commit_names_the_disks(run_cluster, monkeypatch):
+async def test_a_new_cluster_whose_disks_are_too_full_for_any_commit_names_the_disks(run_cluster, monkeypatch):
     monkeypatch.setattr(FullDisks, "blocking", ["n2", "n3"])
     monkeypatch.setattr(Replication, "committed", lambda _replication: 0)
 
-    async def scenario():
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start()
-            await until(lambda: any(node.raft.is_ready for node in cluster.nodes.values()))
-            leader = next(node for node in cluster.nodes.values() if node.raft.is_ready)
-            assert leader.service.lifecycle.is_empty
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start()
+        await until(lambda: any(node.raft.is_ready for node in cluster.nodes.values()))
+        leader = next(node for node in cluster.nodes.values() if node.raft.is_ready)
+        assert leader.service.lifecycle.is_empty
 
-            client = await cluster.client(leader)
-            code, message = await client.refusal_of(client.send_transfers(Transfer("t", "a", "b", 1)))
+        client = await cluster.client(leader)
+        code, message = await client.refusal_of(client.send_transfers(Transfer("t", "a", "b", 1)))
 
-            assert (code, "the disks of n2 and n3 are full" in message) == ("disk_full", True)
-
-    run_scenario(scenario)
+        assert (code, "the disks of n2 and n3 are full" in message) == ("disk_full", True)

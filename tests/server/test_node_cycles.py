@@ -28,7 +28,7 @@ async def change_leader(cluster):
     return await cluster.leader()
 
 
-def test_payments_sealing_backups_and_elections_leave_no_cycle(run_cluster, target):
+async def test_payments_sealing_backups_and_elections_leave_no_cycle(run_cluster, target):
     async def one_round(cluster, first):
         leader = await change_leader(cluster)
         client = await cluster.client(leader)
@@ -44,15 +44,12 @@ def test_payments_sealing_backups_and_elections_leave_no_cycle(run_cluster, targ
         client.writer.close()
         await until(sealed(cluster, first // 100 + 2))
 
-    async def scenario():
-        async with run_cluster(STEADY + backup_to(target), start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            await (await cluster.client(await cluster.leader())).create_accounts("alice", "bob")
-            await one_round(cluster, 0)
-            with no_cycles():
-                await one_round(cluster, 300)
-
-    run_scenario(scenario)
+    async with run_cluster(STEADY + backup_to(target), start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        await (await cluster.client(await cluster.leader())).create_accounts("alice", "bob")
+        await one_round(cluster, 0)
+        with no_cycles():
+            await one_round(cluster, 300)
 
 
 def test_a_lost_majority_and_a_return_by_snapshot_leave_no_cycle(run_cluster):
@@ -81,16 +78,13 @@ def test_a_lost_majority_and_a_return_by_snapshot_leave_no_cycle(run_cluster):
     run_scenario(scenario)
 
 
-def test_fetching_history_from_peers_leaves_no_cycle(run_cluster):
-    async def scenario():
-        async with refilling(run_cluster) as refill:
-            client = await refill.cluster.client(refill.wiped)
-            with no_cycles():
-                await client.refusal("lookup_transfers", ["t1"], "local")
-                refill.give_back()
-                await until(lambda: not refill.wiped.replica.archive.is_partial)
-
-    run_scenario(scenario)
+async def test_fetching_history_from_peers_leaves_no_cycle(run_cluster):
+    async with refilling(run_cluster) as refill:
+        client = await refill.cluster.client(refill.wiped)
+        with no_cycles():
+            await client.refusal("lookup_transfers", ["t1"], "local")
+            refill.give_back()
+            await until(lambda: not refill.wiped.replica.archive.is_partial)
 
 
 def test_fetching_history_from_the_backup_leaves_no_cycle(in_process_nodes, tmp_path):
@@ -107,16 +101,13 @@ def test_fetching_history_from_the_backup_leaves_no_cycle(in_process_nodes, tmp_
     run_scenario(scenario)
 
 
-def test_an_outage_of_the_target_leaves_no_cycle_in_standby_or_primary(both, target):
-    async def scenario():
-        async with both() as (_, client, standby):
-            await standby_pair.pay(client, "t1")
-            with no_cycles():
-                away = target.rename(target.with_name("away"))
-                await standby_pair.pay(client, "t2")
-                leader = await change_leader(standby)
-                await until(lambda: leader.service.reporter.following().problem)
-                away.rename(target)
-                await until(lambda: has(leader, "t1", "t2"))
-
-    run_scenario(scenario)
+async def test_an_outage_of_the_target_leaves_no_cycle_in_standby_or_primary(both, target):
+    async with both() as (_, client, standby):
+        await standby_pair.pay(client, "t1")
+        with no_cycles():
+            away = target.rename(target.with_name("away"))
+            await standby_pair.pay(client, "t2")
+            leader = await change_leader(standby)
+            await until(lambda: leader.service.reporter.following().problem)
+            away.rename(target)
+            await until(lambda: has(leader, "t1", "t2"))

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.failover import standby
 from tests.failover.standby_pair import Both, both, following_closely, has, stop_shipping, take_over
-from tests.server.cluster import Cluster, run_scenario
+from tests.server.cluster import Cluster
 from tests.server.restores import target
 from tests.waiting import until
 
@@ -41,38 +40,35 @@ async def ending(process: asyncio.subprocess.Process) -> tuple[int | None, str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_lost", [False, True], ids=["switch", "promotion"])
-def test_pay_follows_a_switch_and_reports_a_loss(
+async def test_pay_follows_a_switch_and_reports_a_loss(
     both: Both, tmp_path: Path, is_lost: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standby, "_CLOSING_S_MAX", 0.1)
+    monkeypatch.setattr("raftpay.failover.standby._CLOSING_S_MAX", 0.1)
     path = tmp_path / "file.csv"
     lines = "".join(f"l{number},alice,bob,0.01,EUR\n" for number in range(LINES))
     path.write_text(f"id,debit_account,credit_account,amount,currency\n{lines}")
 
-    async def scenario() -> None:
-        async with both() as (old, _, standby):
-            leader, successor = await old.leader(), await standby.leader()
+    async with both() as (old, _, standby):
+        leader, successor = await old.leader(), await standby.leader()
+        if is_lost:
+            stop_shipping(old)
+        async with command([standby, old], "pay", str(path), "--batch", "1") as paying:
+            await until(lambda: has(leader, "l2"))
+            paying.send_signal(signal.SIGSTOP)
+            assert not has(leader, f"l{LINES - 1}")
             if is_lost:
-                stop_shipping(old)
-            async with command([standby, old], "pay", str(path), "--batch", "1") as paying:
-                await until(lambda: has(leader, "l2"))
-                paying.send_signal(signal.SIGSTOP)
-                assert not has(leader, f"l{LINES - 1}")
-                if is_lost:
-                    await old.close()
-                await take_over(await standby.client(successor), accepts_loss=is_lost)
-                paying.send_signal(signal.SIGCONT)
-                code, said = await ending(paying)
+                await old.close()
+            await take_over(await standby.client(successor), accepts_loss=is_lost)
+            paying.send_signal(signal.SIGCONT)
+            code, said = await ending(paying)
 
-            assert code == (5 if is_lost else 0), said
-            if is_lost:
-                assert "lines that were confirmed may be missing" in said
-                assert "do not pay out again" in said
-            # After a loss this is the advice; after a switch a command that begins finds the new cluster.
-            words = ["pay", str(path)] if is_lost else ["transfer", "alice", "bob", "0.00"]
-            async with command([old, standby], *words) as again:
-                code, said = await ending(again)
-            (bob,) = successor.replica.ledger.lookup_accounts(["bob"])
-            assert (code, bob and bob.credits_posted) == (0, LINES), said
-
-    run_scenario(scenario)
+        assert code == (5 if is_lost else 0), said
+        if is_lost:
+            assert "lines that were confirmed may be missing" in said
+            assert "do not pay out again" in said
+        # After a loss this is the advice; after a switch a command that begins finds the new cluster.
+        words = ["pay", str(path)] if is_lost else ["transfer", "alice", "bob", "0.00"]
+        async with command([old, standby], *words) as again:
+            code, said = await ending(again)
+        (bob,) = successor.replica.ledger.lookup_accounts(["bob"])
+        assert (code, bob and bob.credits_posted) == (0, LINES), said

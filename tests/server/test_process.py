@@ -9,29 +9,24 @@ import pytest
 
 from raftpay.server.process import _note_bug, extended_start, notify_systemd_started
 from raftpay.wire.limits import raise_file_limit
-from tests.server.cluster import run_scenario
 from tests.waiting import until
 
 
-def test_an_error_of_the_system_stops_the_node_if_it_came_through_our_own_code() -> None:
+async def test_an_error_of_the_system_stops_the_node_if_it_came_through_our_own_code() -> None:
     """One of a connection, or of accepting one, concerns that connection alone."""
+    loop = asyncio.get_running_loop()
+    broken: asyncio.Future[Exception] = loop.create_future()
+    loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
+    loop.call_exception_handler({"message": "accept() out of resources", "exception": OSError(24, "too many")})
+    assert not broken.done()
 
-    async def scenario() -> None:
-        loop = asyncio.get_running_loop()
-        broken: asyncio.Future[Exception] = loop.create_future()
-        loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
-        loop.call_exception_handler({"message": "accept() out of resources", "exception": OSError(24, "too many")})
-        assert not broken.done()
+    def half_of_a_write() -> None:
+        raise OSError("the disk")
 
-        def half_of_a_write() -> None:
-            raise OSError("the disk")
+    loop.call_soon(half_of_a_write)
+    await until(broken.done)
 
-        loop.call_soon(half_of_a_write)
-        await until(broken.done)
-
-        assert str(broken.result()) == "the disk"
-
-    run_scenario(scenario)
+    assert str(broken.result()) == "the disk"
 
 
 def test_clients_do_not_use_up_the_files_that_a_shell_allows() -> None:
@@ -46,7 +41,7 @@ def test_clients_do_not_use_up_the_files_that_a_shell_allows() -> None:
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
+async def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
     is_abstract: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -56,28 +51,22 @@ def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
         monkeypatch.setenv("NOTIFY_SOCKET", f"@{path}" if is_abstract else path)
         monkeypatch.setenv("WATCHDOG_USEC", "2000")
 
-        async def scenario() -> None:
-            loop = asyncio.get_running_loop()
-            notify_systemd_started(loop)
-            heard = [await loop.sock_recv(systemd, 99) for _ in range(3)]
+        loop = asyncio.get_running_loop()
+        notify_systemd_started(loop)
+        heard = [await loop.sock_recv(systemd, 99) for _ in range(3)]
 
-            assert heard == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]
-
-        run_scenario(scenario)
+        assert heard == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]
 
 
-def test_systemd_is_asked_for_more_time_while_a_start_goes_on(tmp_path, monkeypatch):
+async def test_systemd_is_asked_for_more_time_while_a_start_goes_on(tmp_path, monkeypatch):
     monkeypatch.setattr("raftpay.server.process._START_EXTENSION_S", 1)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(path := str(tmp_path / "notify"))
         systemd.setblocking(False)
         monkeypatch.setenv("NOTIFY_SOCKET", path)
 
-        async def scenario() -> None:
-            loop = asyncio.get_running_loop()
-            with extended_start(loop):
-                heard = [await loop.sock_recv(systemd, 99) for _ in range(2)]
+        loop = asyncio.get_running_loop()
+        with extended_start(loop):
+            heard = [await loop.sock_recv(systemd, 99) for _ in range(2)]
 
-            assert heard == [b"EXTEND_TIMEOUT_USEC=1000000"] * 2
-
-        run_scenario(scenario)
+        assert heard == [b"EXTEND_TIMEOUT_USEC=1000000"] * 2

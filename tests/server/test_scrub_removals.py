@@ -1,6 +1,5 @@
 """What its owner removes, cuts or replaces while a scrub reads it is no damage, whatever the moment."""
 
-import asyncio
 import time
 from collections.abc import Callable
 
@@ -92,33 +91,27 @@ def cut(desk: Desk) -> None:
 
 @pytest.mark.parametrize("meanwhile", [compact, cut])
 @pytest.mark.parametrize("at", range(6))
-def test_a_segment_that_changes_under_the_scrub_is_not_called_damaged(
+async def test_a_segment_that_changes_under_the_scrub_is_not_called_damaged(
     meanwhile: Callable[[Desk], None], at: int
 ) -> None:
-    async def scenario() -> None:
-        desk = Desk(at, meanwhile)
+    desk = Desk(at, meanwhile)
 
-        await desk.scrubber._pass()
+    await desk.scrubber._pass()
 
-        assert desk.at < 0, "it happened within the pass"
-        assert (desk.scrubber.report.found, desk.scrubber.damaged, desk.failures) == (0, [], [])
-
-    asyncio.run(scenario())
+    assert desk.at < 0, "it happened within the pass"
+    assert (desk.scrubber.report.found, desk.scrubber.damaged, desk.failures) == (0, [], [])
 
 
-def test_what_was_cut_while_it_was_repaired_is_left_alone() -> None:
-    async def scenario() -> None:
-        desk = Desk(-1, compact)
-        number = desk.journal.segment_numbers[2]
-        item = JournalItem(ScrubParts(desk.journal, desk, None, None), number)  # type: ignore[arg-type]  # not asked
-        first = desk.journal._segments[2].first_index
-        desk.disk.flip_bit(item.name, desk.journal._segments[2].offset_of(first) + 100)
-        with pytest.raises(StorageError) as found:
-            list(item.read(desk.disk.open))
-        cut(desk)
+async def test_what_was_cut_while_it_was_repaired_is_left_alone() -> None:
+    desk = Desk(-1, compact)
+    number = desk.journal.segment_numbers[2]
+    item = JournalItem(ScrubParts(desk.journal, desk, None, None), number)  # type: ignore[arg-type]  # not asked
+    first = desk.journal._segments[2].first_index
+    desk.disk.flip_bit(item.name, desk.journal._segments[2].offset_of(first) + 100)
+    with pytest.raises(StorageError) as found:
+        list(item.read(desk.disk.open))
+    cut(desk)
 
-        assert await item.repair(found.value) is None
+    assert await item.repair(found.value) is None
 
-        assert desk.journal.entry(9).term == 2
-
-    asyncio.run(scenario())
+    assert desk.journal.entry(9).term == 2

@@ -20,7 +20,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.snapshots import is_segment_file
-from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario
+from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster
 from tests.server.sealed_history import EXISTS, FAILED, SIZES, LedgerFixture, pay, results_of, sealed, statement
 from tests.waiting import until
 
@@ -50,148 +50,133 @@ async def check_sealed_are_refused(client: Client, node: Node) -> None:
     assert results == [EXISTS] * 9 + [OTHER_AMOUNT] * 9
 
 
-def test_sealed_ids_are_refused_and_sealed_transfers_are_found(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            client = await cluster.client(await cluster.leader())
-            await client.create_accounts("alice", "bob")
-            assert await results_of(client, Transfer("f", "nobody", "bob", 1)) != [0]
-            await pay(client, 0, 1000)
-            await until(sealed(cluster, 9))
+async def test_sealed_ids_are_refused_and_sealed_transfers_are_found(run_cluster: RunCluster) -> None:
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        client = await cluster.client(await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        assert await results_of(client, Transfer("f", "nobody", "bob", 1)) != [0]
+        await pay(client, 0, 1000)
+        await until(sealed(cluster, 9))
 
-            again = await results_of(
-                client,
-                Transfer("t0", "alice", "bob", 1),
-                Transfer("t500", "alice", "bob", 2),
-                Transfer("t999", "alice", "bob", 1),
-                Transfer("f", "alice", "bob", 1),
-                Transfer("r", "", "", None, flags=int(TransferFlag.REVERSAL), target_id="t3"),
-            )
-            (old,) = await client.call("lookup_transfers", ["t7"])
-            lines = await statement(client)
+        again = await results_of(
+            client,
+            Transfer("t0", "alice", "bob", 1),
+            Transfer("t500", "alice", "bob", 2),
+            Transfer("t999", "alice", "bob", 1),
+            Transfer("f", "alice", "bob", 1),
+            Transfer("r", "", "", None, flags=int(TransferFlag.REVERSAL), target_id="t3"),
+        )
+        (old,) = await client.call("lookup_transfers", ["t7"])
+        lines = await statement(client)
 
-            assert again == [EXISTS, OTHER_AMOUNT, EXISTS, FAILED, 0]
-            assert (old["id"], old["amount"], old["debit_account"]) == ("t7", 1, "alice")
-            assert [line["credits_posted"] for line in lines[:1000]] == list(range(1, 1001))
-            digests = {node.replica.archive.sealed.headers[8].manifest.digest for node in cluster.nodes.values()}
-            assert len(digests) == 1
-
-    run_scenario(scenario)
+        assert again == [EXISTS, OTHER_AMOUNT, EXISTS, FAILED, 0]
+        assert (old["id"], old["amount"], old["debit_account"]) == ("t7", 1, "alice")
+        assert [line["credits_posted"] for line in lines[:1000]] == list(range(1, 1001))
+        digests = {node.replica.archive.sealed.headers[8].manifest.digest for node in cluster.nodes.values()}
+        assert len(digests) == 1
 
 
-def test_a_cluster_goes_on_behind_transfer_number_2_31_and_starts_again_there(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(STEADY, start=False) as cluster:
-            sizes = WindowSizes(block_entries=20, segment_entries=100, first_number=2**31 - 50)
-            await cluster.start(sizes=sizes)
-            client = await cluster.client(await cluster.leader())
-            await client.create_accounts("alice", "bob")
-            await pay(client, 0, 200)
-            await until(sealed(cluster, 1))
+async def test_a_cluster_goes_on_behind_transfer_number_2_31_and_starts_again_there(run_cluster: RunCluster) -> None:
+    async with run_cluster(STEADY, start=False) as cluster:
+        sizes = WindowSizes(block_entries=20, segment_entries=100, first_number=2**31 - 50)
+        await cluster.start(sizes=sizes)
+        client = await cluster.client(await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        await pay(client, 0, 200)
+        await until(sealed(cluster, 1))
 
-            node = (await cluster.followers())[0]
+        node = (await cluster.followers())[0]
+        await cluster.close_node(node)
+        await pay(client, 200, 250)
+        await cluster.start(node.name, sizes=sizes)
+        again = cluster.nodes[node.name]
+        await until(lambda: again.replica.ledger.transfer_count == 250)
+
+        assert again.replica.ledger.state_digest() == (await cluster.leader()).replica.ledger.state_digest()
+        assert len(await statement(client)) == 250
+
+
+async def test_ids_of_all_the_past_are_refused_in_the_middle_of_a_load(run_cluster: RunCluster) -> None:
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        leader = await cluster.leader()
+        payer, other = await cluster.client(leader), await cluster.client(leader)
+        await payer.create_accounts("alice", "bob")
+        is_enough = False
+
+        async def pay_on() -> int:
+            paid = 0
+            while not is_enough:
+                await pay(payer, paid, paid + 25)
+                paid += 25
+            return paid
+
+        load = asyncio.create_task(pay_on())
+        for count in (3, 6, 9, 12):
+            await until(sealed(cluster, count))
+            await check_sealed_are_refused(other, leader)
+            assert not load.done()
+        is_enough = True
+        paid = await load
+
+        (bob,) = await other.call("lookup_accounts", ["bob"])
+        assert bob["credits_posted"] == paid
+
+
+async def test_the_disks_of_running_nodes_give_the_ledger_that_they_have(run_cluster: RunCluster) -> None:
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        await pay(client, 0, 300)
+        await until(sealed(cluster, 2))
+        asked = await client.call("state_digest")
+        running = StateDigests(asked["index"], {leader.name: asked["digest"]})
+        paths = {name: node.node_config.data for name, node in cluster.nodes.items()}
+
+        def check() -> DeepCheck:
+            return check_deeply(paths, told=lambda _: None, running=running, sizes=SIZES)
+
+        paying = asyncio.create_task(pay(client, 300, 600))
+        checked = await asyncio.to_thread(check)
+        await paying
+
+        assert (checked.differences, [archive.problems for archive in checked.archives]) == ([], [[], [], []])
+        for archive in checked.archives:
+            assert archive.replay is not None
+            if archive.node == leader.name:
+                assert archive.replay.common is not None
+
+
+async def test_a_node_starts_again_with_what_is_sealed(run_cluster: RunCluster) -> None:
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        client = await cluster.client(await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        await pay(client, 0, 600)
+        await until(sealed(cluster, 5))
+        before = (await client.call("state_digest"))["digest"]
+        for node in list(cluster.nodes.values()):
             await cluster.close_node(node)
-            await pay(client, 200, 250)
-            await cluster.start(node.name, sizes=sizes)
-            again = cluster.nodes[node.name]
-            await until(lambda: again.replica.ledger.transfer_count == 250)
 
-            assert again.replica.ledger.state_digest() == (await cluster.leader()).replica.ledger.state_digest()
-            assert len(await statement(client)) == 250
+        await cluster.start(sizes=SIZES)
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
 
-    run_scenario(scenario)
-
-
-def test_ids_of_all_the_past_are_refused_in_the_middle_of_a_load(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            leader = await cluster.leader()
-            payer, other = await cluster.client(leader), await cluster.client(leader)
-            await payer.create_accounts("alice", "bob")
-            is_enough = False
-
-            async def pay_on() -> int:
-                paid = 0
-                while not is_enough:
-                    await pay(payer, paid, paid + 25)
-                    paid += 25
-                return paid
-
-            load = asyncio.create_task(pay_on())
-            for count in (3, 6, 9, 12):
-                await until(sealed(cluster, count))
-                await check_sealed_are_refused(other, leader)
-                assert not load.done()
-            is_enough = True
-            paid = await load
-
-            (bob,) = await other.call("lookup_accounts", ["bob"])
-            assert bob["credits_posted"] == paid
-
-    run_scenario(scenario)
-
-
-def test_the_disks_of_running_nodes_give_the_ledger_that_they_have(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            await pay(client, 0, 300)
-            await until(sealed(cluster, 2))
-            asked = await client.call("state_digest")
-            running = StateDigests(asked["index"], {leader.name: asked["digest"]})
-            paths = {name: node.node_config.data for name, node in cluster.nodes.items()}
-
-            def check() -> DeepCheck:
-                return check_deeply(paths, told=lambda _: None, running=running, sizes=SIZES)
-
-            paying = asyncio.create_task(pay(client, 300, 600))
-            checked = await asyncio.to_thread(check)
-            await paying
-
-            assert (checked.differences, [archive.problems for archive in checked.archives]) == ([], [[], [], []])
-            for archive in checked.archives:
-                assert archive.replay is not None
-                if archive.node == leader.name:
-                    assert archive.replay.common is not None
-
-    run_scenario(scenario)
-
-
-def test_a_node_starts_again_with_what_is_sealed(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            client = await cluster.client(await cluster.leader())
-            await client.create_accounts("alice", "bob")
-            await pay(client, 0, 600)
-            await until(sealed(cluster, 5))
-            before = (await client.call("state_digest"))["digest"]
-            for node in list(cluster.nodes.values()):
-                await cluster.close_node(node)
-
-            await cluster.start(sizes=SIZES)
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-
-            assert (await client.call("state_digest"))["digest"] == before
-            await check_sealed_are_refused(client, leader)
-            # What was replayed leaves the memory with the commands that follow.
-            await until(lambda: not leader.replica.ledger.segments())
-            await pay(client, 600, 1000)
-            await until(sealed(cluster, 9))
-            await check_sealed_are_refused(client, leader)
-            for node in cluster.nodes.values():
-                found = list(
-                    check_archive(node.replica.archive.disk, cluster.config.cluster_id, node.replica.archive.store)
-                )
-                assert [finding.problems for finding in found] == [[]] * len(found)
-
-    run_scenario(scenario)
+        assert (await client.call("state_digest"))["digest"] == before
+        await check_sealed_are_refused(client, leader)
+        # What was replayed leaves the memory with the commands that follow.
+        await until(lambda: not leader.replica.ledger.segments())
+        await pay(client, 600, 1000)
+        await until(sealed(cluster, 9))
+        await check_sealed_are_refused(client, leader)
+        for node in cluster.nodes.values():
+            found = list(
+                check_archive(node.replica.archive.disk, cluster.config.cluster_id, node.replica.archive.store)
+            )
+            assert [finding.problems for finding in found] == [[]] * len(found)
 
 
 COMPACTING = (
@@ -200,84 +185,78 @@ COMPACTING = (
 
 
 @pytest.mark.long
-def test_segments_with_only_accounts_are_sealed_fetched_and_checked(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(COMPACTING, start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            away = (await cluster.followers())[0]
-            await cluster.close_node(away)
-            for first in range(0, 24_000, 4000):
-                await client.create_accounts(*(f"{number:064}" for number in range(first, first + 4000)))
-            await pay(client, 0, 100)
-            await until(lambda: leader.replica.journal.first_index > 1 and sealed(cluster, 7)())
+async def test_segments_with_only_accounts_are_sealed_fetched_and_checked(run_cluster: RunCluster) -> None:
+    async with run_cluster(COMPACTING, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        away = (await cluster.followers())[0]
+        await cluster.close_node(away)
+        for first in range(0, 24_000, 4000):
+            await client.create_accounts(*(f"{number:064}" for number in range(first, first + 4000)))
+        await pay(client, 0, 100)
+        await until(lambda: leader.replica.journal.first_index > 1 and sealed(cluster, 7)())
 
-            await cluster.start(away.name, sizes=SIZES)
-            back = cluster.nodes[away.name]
-            await until(lambda: back.raft.applied_index == leader.raft.applied_index)
-            await until(sealed(cluster, 7))
+        await cluster.start(away.name, sizes=SIZES)
+        back = cluster.nodes[away.name]
+        await until(lambda: back.raft.applied_index == leader.raft.applied_index)
+        await until(sealed(cluster, 7))
 
-            archive = leader.replica.archive
-            manifests = [header.manifest for header in archive.sealed.headers[:6]]
-            assert [(one.accounts.count >= 4000, one.rows.count) for one in manifests] == [(True, 0)] * 6
-            assert not any(found.problems for found in check_archive(archive.disk, "test", archive.store))
-            assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
-            assert len(await statement(await cluster.client(back))) == 100
-            assert await results_of(client, Transfer("t0", "alice", "bob", 1)) == [EXISTS]
-
-    run_scenario(scenario)
+        archive = leader.replica.archive
+        manifests = [header.manifest for header in archive.sealed.headers[:6]]
+        assert [(one.accounts.count >= 4000, one.rows.count) for one in manifests] == [(True, 0)] * 6
+        assert not any(found.problems for found in check_archive(archive.disk, "test", archive.store))
+        assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+        assert len(await statement(await cluster.client(back))) == 100
+        assert await results_of(client, Transfer("t0", "alice", "bob", 1)) == [EXISTS]
 
 
 @pytest.mark.long
-def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster, monkeypatch) -> None:
+async def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster, monkeypatch) -> None:
     monkeypatch.setattr("raftpay.history.index.account_index.AccountSegmentIndex.width", 2)
 
-    async def scenario() -> None:
-        async with run_cluster(COMPACTING, start=False) as cluster:
-            sizes = WindowSizes(block_entries=200, segment_entries=2000)
-            await cluster.start(sizes=sizes)
-            client = await cluster.client(await cluster.leader())
-            await client.create_accounts("alice", "bob")
-            await pay(client, 0, 3000, per_request=500)
-            await until(sealed(cluster, 1))
-            away = (await cluster.followers())[0]
-            had = {file.name for file in away.replica.archive.files}
-            await cluster.close_node(away)
-            leader = await cluster.leader()
-            for first in range(3000, 20_000, 500):
-                batch = [Transfer(f"t{i}", "alice", "bob", 1, reference="x" * 140) for i in range(first, first + 500)]
-                assert await results_of(client, *batch) == [0] * 500
-            await until(lambda: leader.replica.journal.first_index > 1 and sealed(cluster, 9)())
+    async with run_cluster(COMPACTING, start=False) as cluster:
+        sizes = WindowSizes(block_entries=200, segment_entries=2000)
+        await cluster.start(sizes=sizes)
+        client = await cluster.client(await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        await pay(client, 0, 3000, per_request=500)
+        await until(sealed(cluster, 1))
+        away = (await cluster.followers())[0]
+        had = {file.name for file in away.replica.archive.files}
+        await cluster.close_node(away)
+        leader = await cluster.leader()
+        for first in range(3000, 20_000, 500):
+            batch = [Transfer(f"t{i}", "alice", "bob", 1, reference="x" * 140) for i in range(first, first + 500)]
+            assert await results_of(client, *batch) == [0] * 500
+        await until(lambda: leader.replica.journal.first_index > 1 and sealed(cluster, 9)())
 
-            await cluster.start(away.name, sizes=sizes)
-            back = cluster.nodes[away.name]
-            await until(lambda: back.raft.applied_index == leader.raft.applied_index)
+        await cluster.start(away.name, sizes=sizes)
+        back = cluster.nodes[away.name]
+        await until(lambda: back.raft.applied_index == leader.raft.applied_index)
 
-            await until(lambda: not back.replica.archive.index.has_work)
-            await until(lambda: back.replica.archive.by_account.segments >= 8)
-            assert len(back.replica.archive.index.runs[0].segments) == 4
-            assert back.raft.snapshot_index > 1
-            assert back.replica.snapshots.newest is not None
-            named = {file.name for file in back.replica.snapshots.newest.header.files if is_segment_file(file.name)}
-            assert had < named <= {file.name for file in back.replica.archive.files}
-            assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
-            there = await cluster.client(back)
-            assert len(await statement(there)) == 20_000
-            found = await there.call("lookup_transfers", ["t1", "t2500", "t9000", "t19999"], "local")
-            assert [item["id"] for item in found] == ["t1", "t2500", "t9000", "t19999"]
+        await until(lambda: not back.replica.archive.index.has_work)
+        await until(lambda: back.replica.archive.by_account.segments >= 8)
+        assert len(back.replica.archive.index.runs[0].segments) == 4
+        assert back.raft.snapshot_index > 1
+        assert back.replica.snapshots.newest is not None
+        named = {file.name for file in back.replica.snapshots.newest.header.files if is_segment_file(file.name)}
+        assert had < named <= {file.name for file in back.replica.archive.files}
+        assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+        there = await cluster.client(back)
+        assert len(await statement(there)) == 20_000
+        found = await there.call("lookup_transfers", ["t1", "t2500", "t9000", "t19999"], "local")
+        assert [item["id"] for item in found] == ["t1", "t2500", "t9000", "t19999"]
 
-            # Without the third node there is nobody else to lead.
-            third = next(node for node in cluster.nodes.values() if node not in (leader, back))
-            await cluster.close_node(third)
-            while (leads := await cluster.leader()) is not back:
-                await leads.raft.transfer_leadership(DEADLINE_S)
-            middle = back.replica.archive.sealed.headers[back.replica.archive.segments // 2]
-            assert not had & {file.name for file in middle.files}, "it was fetched"
-            await check_sealed_are_refused(there, back)
-
-    run_scenario(scenario)
+        # Without the third node there is nobody else to lead.
+        third = next(node for node in cluster.nodes.values() if node not in (leader, back))
+        await cluster.close_node(third)
+        while (leads := await cluster.leader()) is not back:
+            await leads.raft.transfer_leadership(DEADLINE_S)
+        middle = back.replica.archive.sealed.headers[back.replica.archive.segments // 2]
+        assert not had & {file.name for file in middle.files}, "it was fetched"
+        await check_sealed_are_refused(there, back)
 
 
 def test_a_closed_segment_is_sealed_and_leaves_memory() -> None:
@@ -384,24 +363,23 @@ def test_a_segment_that_differs_from_what_lies_sealed_stops_the_node() -> None:
 
 
 @pytest.mark.parametrize("held_for", ["", "0.4.0"])
-def test_lookup_files_are_row_major_unless_the_upgrade_is_held(run_cluster: RunCluster, monkeypatch, held_for) -> None:
+async def test_lookup_files_are_row_major_unless_the_upgrade_is_held(
+    run_cluster: RunCluster, monkeypatch, held_for
+) -> None:
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", held_for)
 
-    async def scenario() -> None:
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=SIZES)
-            client = await cluster.client(leader := await cluster.leader())
-            await client.create_accounts("alice", "bob")
-            await pay(client, 0, 300)
-            await until(sealed(cluster, 2))
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        client = await cluster.client(leader := await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        await pay(client, 0, 300)
+        await until(sealed(cluster, 2))
 
-            for node in cluster.nodes.values():
-                starts = {read_whole(node.replica.disk, next(node.replica.archive.derived_of(n)))[:8] for n in (0, 1)}
-                assert starts == {b"raftpayL" if held_for else b"raftpayR"}
-            # The first lookup opens the files. Compiled code answers the next, unless another thread is reading.
-            await until(lambda: "t0" not in leader.replica.ledger.tables.transfers.rows)
-            first, quick = await client.call("lookup_transfers", ["t0"]), leader.service._quick
-            while quick is not None and not quick.reads:
-                assert await client.call("lookup_transfers", ["t0"]) == first
-
-    run_scenario(scenario)
+        for node in cluster.nodes.values():
+            starts = {read_whole(node.replica.disk, next(node.replica.archive.derived_of(n)))[:8] for n in (0, 1)}
+            assert starts == {b"raftpayL" if held_for else b"raftpayR"}
+        # The first lookup opens the files. Compiled code answers the next, unless another thread is reading.
+        await until(lambda: "t0" not in leader.replica.ledger.tables.transfers.rows)
+        first, quick = await client.call("lookup_transfers", ["t0"]), leader.service._quick
+        while quick is not None and not quick.reads:
+            assert await client.call("lookup_transfers", ["t0"]) == first

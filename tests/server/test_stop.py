@@ -18,7 +18,7 @@ from raftpay.admin.probe import probe
 from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError, FormatVersionError, RaftError, StorageError
 from raftpay.ledger import CreateTransferResult, Transfer
-from tests.server.cluster import Cluster, cluster_text, run_scenario
+from tests.server.cluster import Cluster, cluster_text
 from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("processes")
@@ -29,161 +29,139 @@ MakeConfig = Callable[..., ClusterConfig]
 UNHURRIED = "[raft]\nelection_timeout_min_s = 2.0\nelection_timeout_max_s = 3.0\ntransfer_timeout_s = 60\n"
 
 
-def test_a_stopping_leader_finishes_what_it_accepted_and_hands_over(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster(UNHURRIED) as cluster:
-            leader = await cluster.leader()
-            followers = await cluster.followers()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            numbers = [client.send_transfers(Transfer(f"t{i}", "alice", "bob", 1)) for i in range(200)]
-            await until(lambda: len(leader.service.group_commit.proposer.in_flight) > 0)
+async def test_a_stopping_leader_finishes_what_it_accepted_and_hands_over(run_cluster: RunCluster) -> None:
+    async with run_cluster(UNHURRIED) as cluster:
+        leader = await cluster.leader()
+        followers = await cluster.followers()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        numbers = [client.send_transfers(Transfer(f"t{i}", "alice", "bob", 1)) for i in range(200)]
+        await until(lambda: len(leader.service.group_commit.proposer.in_flight) > 0)
 
-            stopping = asyncio.create_task(leader.stop())
-            answers = [await client.response(number) for number in numbers]
-            await stopping
-            del cluster.nodes[leader.name]
+        stopping = asyncio.create_task(leader.stop())
+        answers = [await client.response(number) for number in numbers]
+        await stopping
+        del cluster.nodes[leader.name]
 
-            # Every one has an answer: done, or certainly not done.
-            done = [answer for answer in answers if answer.error is None]
-            refused = {answer.error.code for answer in answers if answer.error is not None}
-            assert done
-            assert refused <= {"unavailable"}
-            # Handed over: the others need no election time-out to agree on one of them.
-            assert {node.raft.leader for node in followers} & {node.name for node in followers}
-            successor = await cluster.leader()
-            assert successor.replica.ledger.transfer_count == len(done)
-
-    run_scenario(scenario)
+        # Every one has an answer: done, or certainly not done.
+        done = [answer for answer in answers if answer.error is None]
+        refused = {answer.error.code for answer in answers if answer.error is not None}
+        assert done
+        assert refused <= {"unavailable"}
+        # Handed over: the others need no election time-out to agree on one of them.
+        assert {node.raft.leader for node in followers} & {node.name for node in followers}
+        successor = await cluster.leader()
+        assert successor.replica.ledger.transfer_count == len(done)
 
 
 @pytest.mark.parametrize(("payments", "is_taken"), [(400, True), (3, False)], ids=["much", "little"])
-def test_a_node_stopped_behind_much_log_takes_a_snapshot(
+async def test_a_node_stopped_behind_much_log_takes_a_snapshot(
     run_cluster: RunCluster, *, payments: int, is_taken: bool
 ) -> None:
-    async def scenario() -> None:
-        async with run_cluster("[snapshot]\nlog_bytes_max = 262144\n") as cluster:
-            client = await cluster.client(await cluster.leader())
-            await client.create_accounts("alice", "bob")
-            transfers = [Transfer(f"t{i}", "alice", "bob", 1, reference="x" * 128) for i in range(payments)]
-            await client.result(client.send_transfers(*transfers))
-            node = (await cluster.followers())[0]
-            await until(lambda: node.replica.ledger.transfer_count == payments)
-            index = node.raft.applied_index
-            assert node.raft.snapshot_index == 0
+    async with run_cluster("[snapshot]\nlog_bytes_max = 262144\n") as cluster:
+        client = await cluster.client(await cluster.leader())
+        await client.create_accounts("alice", "bob")
+        transfers = [Transfer(f"t{i}", "alice", "bob", 1, reference="x" * 128) for i in range(payments)]
+        await client.result(client.send_transfers(*transfers))
+        node = (await cluster.followers())[0]
+        await until(lambda: node.replica.ledger.transfer_count == payments)
+        index = node.raft.applied_index
+        assert node.raft.snapshot_index == 0
 
+        await node.stop()
+        del cluster.nodes[node.name]
+
+        assert (node.raft.snapshot_index >= index) == is_taken
+        await cluster.start(node.name)
+        await until(lambda: cluster.nodes[node.name].replica.ledger.transfer_count == payments)
+
+
+async def test_a_stopped_node_comes_back_with_everything(run_cluster: RunCluster) -> None:
+    async with run_cluster() as cluster:
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        await client.result(client.send_transfers(Transfer("t1", "alice", "bob", 7)))
+        digest = leader.replica.ledger.state_digest()
+
+        for node in list(cluster.nodes.values()):
             await node.stop()
             del cluster.nodes[node.name]
+        await cluster.start()
+        again = await cluster.leader()
+        client = await cluster.client(again)
+        _, results = await client.result(client.send_transfers(Transfer("t1", "alice", "bob", 7)))
 
-            assert (node.raft.snapshot_index >= index) == is_taken
-            await cluster.start(node.name)
-            await until(lambda: cluster.nodes[node.name].replica.ledger.transfer_count == payments)
-
-    run_scenario(scenario)
-
-
-def test_a_stopped_node_comes_back_with_everything(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            await client.result(client.send_transfers(Transfer("t1", "alice", "bob", 7)))
-            digest = leader.replica.ledger.state_digest()
-
-            for node in list(cluster.nodes.values()):
-                await node.stop()
-                del cluster.nodes[node.name]
-            await cluster.start()
-            again = await cluster.leader()
-            client = await cluster.client(again)
-            _, results = await client.result(client.send_transfers(Transfer("t1", "alice", "bob", 7)))
-
-            assert results == bytes([CreateTransferResult.EXISTS])
-            assert again.replica.ledger.transfer_count == 1
-            assert again.replica.ledger.state_digest() == digest
-
-    run_scenario(scenario)
+        assert results == bytes([CreateTransferResult.EXISTS])
+        assert again.replica.ledger.transfer_count == 1
+        assert again.replica.ledger.state_digest() == digest
 
 
-def test_a_write_to_a_stopping_node_did_not_happen(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            before = leader.raft.last_index
+async def test_a_write_to_a_stopping_node_did_not_happen(run_cluster: RunCluster) -> None:
+    async with run_cluster() as cluster:
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        before = leader.raft.last_index
 
-            leader.service.group_commit.close()
-            refused = await client.refusal_of(client.send_transfers(Transfer("t1", "alice", "bob", 1)))
+        leader.service.group_commit.close()
+        refused = await client.refusal_of(client.send_transfers(Transfer("t1", "alice", "bob", 1)))
 
-            assert refused == ("unavailable", "this node is stopping; nothing was written, use another one")
-            assert leader.raft.last_index == before
-
-    run_scenario(scenario)
+        assert refused == ("unavailable", "this node is stopping; nothing was written, use another one")
+        assert leader.raft.last_index == before
 
 
-def test_an_entry_that_cannot_be_applied_stops_the_engine_and_says_which(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            poison = leader.raft.propose(b"\x63rest")
-            pending = client.send_transfers(Transfer("t1", "alice", "bob", 1))
-            index = leader.raft.last_index
+async def test_an_entry_that_cannot_be_applied_stops_the_engine_and_says_which(run_cluster: RunCluster) -> None:
+    async with run_cluster() as cluster:
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        poison = leader.raft.propose(b"\x63rest")
+        pending = client.send_transfers(Transfer("t1", "alice", "bob", 1))
+        index = leader.raft.last_index
 
-            async with asyncio.timeout(20):
-                failure = await leader.wait_failed()
-            refused = await client.refusal_of(pending)
-
-            assert isinstance(failure, RaftError | FormatVersionError)
-            causes = f"{failure!r} {failure.__cause__!r}"
-            assert f"log entry {index}: the command has version 99, this release knows versions 1 to 6" in causes
-            assert refused[0] in ("unknown", "unavailable")
-            assert isinstance(poison.exception(), RaftError)
-
-    run_scenario(scenario)
-
-
-def test_a_node_of_another_cluster_does_not_open_the_data_directory(make_config: MakeConfig, tmp_path: Path) -> None:
-    async def scenario() -> None:
         async with asyncio.timeout(20):
-            cluster = Cluster(make_config())
-            await cluster.start("n1")
-            await cluster.close()
-            text = cluster_text(cluster_id="other")
-            (tmp_path / "other.toml").write_text(text)
+            failure = await leader.wait_failed()
+        refused = await client.refusal_of(pending)
 
-            with pytest.raises(StorageError, match=r"other.*test|test.*other"):
-                await Cluster(load(tmp_path / "other.toml")).start("n1")
-
-    run_scenario(scenario)
+        assert isinstance(failure, RaftError | FormatVersionError)
+        causes = f"{failure!r} {failure.__cause__!r}"
+        assert f"log entry {index}: the command has version 99, this release knows versions 1 to 6" in causes
+        assert refused[0] in ("unknown", "unavailable")
+        assert isinstance(poison.exception(), RaftError)
 
 
-def test_two_nodes_cannot_share_a_data_directory(make_config: MakeConfig, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with asyncio.timeout(20):
-            first = Cluster(make_config())
-            await first.start("n1")
-            try:
-                with pytest.raises(StorageError, match="n1"):
-                    await Cluster(make_config()).start("n1")
-            finally:
-                await first.close()
+async def test_a_node_of_another_cluster_does_not_open_the_data_directory(
+    make_config: MakeConfig, tmp_path: Path
+) -> None:
+    async with asyncio.timeout(20):
+        cluster = Cluster(make_config())
+        await cluster.start("n1")
+        await cluster.close()
+        text = cluster_text(cluster_id="other")
+        (tmp_path / "other.toml").write_text(text)
 
-    run_scenario(scenario)
+        with pytest.raises(StorageError, match=r"other.*test|test.*other"):
+            await Cluster(load(tmp_path / "other.toml")).start("n1")
 
 
-def test_a_taken_peer_port_is_a_configuration_error(make_config: MakeConfig) -> None:
+async def test_two_nodes_cannot_share_a_data_directory(make_config: MakeConfig, tmp_path: Path) -> None:
+    async with asyncio.timeout(20):
+        first = Cluster(make_config())
+        await first.start("n1")
+        try:
+            with pytest.raises(StorageError, match="n1"):
+                await Cluster(make_config()).start("n1")
+        finally:
+            await first.close()
+
+
+async def test_a_taken_peer_port_is_a_configuration_error(make_config: MakeConfig) -> None:
     config = make_config()
     host, _, port = config.nodes["n1"].peer.rpartition(":")
 
-    async def scenario() -> None:
-        with socket.create_server((host, int(port))), pytest.raises(ConfigError, match="cannot listen for peers"):
-            await Cluster(config).start("n1")
-
-    run_scenario(scenario)
+    with socket.create_server((host, int(port))), pytest.raises(ConfigError, match="cannot listen for peers"):
+        await Cluster(config).start("n1")
 
 
 # ---- as processes ----------------------------------------------------------------------------------------------------

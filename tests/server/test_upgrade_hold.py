@@ -6,25 +6,23 @@ from raftpay import __version__
 from raftpay.errors import ConfigError
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node
-from tests.server.cluster import run_scenario
 
 
-def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_permanently(
+async def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_permanently(
     make_config, monkeypatch
 ) -> None:
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", "true")
 
     with pytest.raises(ConfigError, match=r"RAFTPAY_HOLD_UPGRADE: found 'true', expected 0\.3\.0"):
-        run_scenario(lambda: Node.start(make_config(), "n1"))
+        await Node.start(make_config(), "n1")
 
 
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0", __version__])
-def test_a_hold_at_a_release_with_the_present_format_holds_nothing_back(run_cluster, monkeypatch, release) -> None:
+async def test_a_hold_at_a_release_with_the_present_format_holds_nothing_back(
+    run_cluster, monkeypatch, release
+) -> None:
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", release)
 
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            raft = (await cluster.leader()).raft
-            assert (raft.upgrade_holders, raft.command_version) == ([], COMMAND_VERSION)
-
-    run_scenario(scenario)
+    async with run_cluster() as cluster:
+        raft = (await cluster.leader()).raft
+        assert (raft.upgrade_holders, raft.command_version) == ([], COMMAND_VERSION)

@@ -1,29 +1,27 @@
 """Long disk work runs in a thread, takes turns with other work, and reports how it ended."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from raftpay.storage.background import STEP_BYTES, BackgroundWorker, Steps, StepThread
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import call_unguarded
 
 
-def with_worker(test: Callable[[BackgroundWorker], Awaitable[None]]) -> None:
-    async def run() -> None:
-        disk = SimDisk()
-        disk.create("file").preallocate(3 * STEP_BYTES)
-        worker = BackgroundWorker(disk, StepThread(asyncio.get_running_loop()), 0, call_unguarded)
-        try:
-            async with asyncio.timeout(30):
-                await test(worker)
-        finally:
-            await worker.stop()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def background_worker() -> AsyncIterator[BackgroundWorker]:
+    disk = SimDisk()
+    disk.create("file").preallocate(3 * STEP_BYTES)
+    worker = BackgroundWorker(disk, StepThread(asyncio.get_running_loop()), 0, call_unguarded)
+    try:
+        yield worker
+    finally:
+        await worker.stop()
 
 
-def test_other_work_runs_between_the_pieces_of_a_long_read() -> None:
-    async def test(worker: BackgroundWorker) -> None:
+async def test_other_work_runs_between_the_pieces_of_a_long_read() -> None:
+    async with background_worker() as worker:
         order = []
 
         def read() -> Steps:
@@ -40,16 +38,13 @@ def test_other_work_runs_between_the_pieces_of_a_long_read() -> None:
         assert await asyncio.gather(worker.read(read()), worker.finish(write())) == [None, None]
         assert order == ["read", "write", "read", "read"]
 
-    with_worker(test)
 
+async def test_a_bug_in_background_work_is_reported_and_later_work_still_runs() -> None:
+    async with background_worker() as worker:
 
-def test_a_bug_in_background_work_is_reported_and_later_work_still_runs() -> None:
-    async def test(worker: BackgroundWorker) -> None:
         def buggy() -> Steps:
             yield
             raise KeyError("n4")
 
         assert str(await worker.finish(buggy())) == "background work failed: KeyError('n4')"
         assert await worker.finish(iter(())) is None
-
-    with_worker(test)

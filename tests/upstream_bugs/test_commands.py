@@ -13,11 +13,11 @@ from raftpay.raft import messages
 from raftpay.raft.messages import AppendEntries, LogEntry, ReadIndexReply
 from raftpay.replica.state_machine import LedgerStateMachine
 from tests.raft.engine_group import Lab
-from tests.raft.node_group import Group, with_group
+from tests.raft.node_group import running_group
 
 
-def test_s9_a_proposer_that_gave_up_changes_nothing_on_any_node(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
+async def test_s9_a_proposer_that_gave_up_changes_nothing_on_any_node(tmp_path: Path) -> None:
+    async with running_group(tmp_path) as group:
         leader = await group.leader()
 
         leader.raft.propose(b"p0").cancel()
@@ -26,8 +26,6 @@ def test_s9_a_proposer_that_gave_up_changes_nothing_on_any_node(tmp_path: Path) 
         for member in group.members.values():
             await group.wait_applied(member, b"p1")
             assert member.machine.applied == [b"p0", b"p1"]
-
-    with_group(tmp_path, test)
 
 
 def test_s11_a_proposer_is_told_unknown_when_the_new_leader_may_commit(lab: Lab) -> None:

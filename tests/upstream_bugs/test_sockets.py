@@ -18,7 +18,7 @@ from raftpay.errors import ProtocolError
 from raftpay.raft.messages import HelloReply, RequestVote, decode, encode
 from raftpay.wire.frames import encode_frame
 from tests.raft.engine_group import Lab
-from tests.raft.loopback_peers import Peer, dial, hello_from, receive, with_peers
+from tests.raft.loopback_peers import dial, hello_from, receive, running_peers
 
 
 class Intruder:
@@ -44,8 +44,8 @@ def test_open_a_pickle_is_no_message_and_in_an_entry_only_bytes(lab: Lab, tmp_pa
 
 
 @pytest.mark.parametrize("words", [["remove", "n2"], ["transfer"], "readonly", ["status"]], ids=str)
-def test_open_a_stranger_has_no_commands_and_reads_nothing(words: object) -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_open_a_stranger_has_no_commands_and_reads_nothing(words: object) -> None:
+    async with running_peers(started=1) as peers:
         reader, writer = await dial(peers[0])
 
         writer.write(encode_frame(msgspec.msgpack.encode(words)))
@@ -53,13 +53,10 @@ def test_open_a_stranger_has_no_commands_and_reads_nothing(words: object) -> Non
         assert await reader.read() == b""
         writer.close()
 
-    with_peers(test, started=1)
 
-
-def test_open_today_a_caller_who_claims_a_members_name_is_believed_but_is_sent_nothing() -> None:
+async def test_open_today_a_caller_who_claims_a_members_name_is_believed_but_is_sent_nothing() -> None:
     """Without certificates; the cluster file accepts other addresses than loopback only with them."""
-
-    async def test(peers: list[Peer]) -> None:
+    async with running_peers(started=1) as peers:
         reader, writer = await dial(peers[0])
         writer.write(encode_frame(encode(hello_from("n2", "n1"))))
         assert await receive(reader) == HelloReply("")
@@ -73,11 +70,9 @@ def test_open_today_a_caller_who_claims_a_members_name_is_believed_but_is_sent_n
         assert await reader.read() == b""
         writer.close()
 
-    with_peers(test, started=1)
 
-
-def test_open_the_port_is_there_again_when_descriptors_are() -> None:
-    async def test(peers: list[Peer]) -> None:
+async def test_open_the_port_is_there_again_when_descriptors_are() -> None:
+    async with running_peers(started=1) as peers:
         is_short = asyncio.Event()
         asyncio.get_running_loop().set_exception_handler(lambda _, context: is_short.set())
         host, _, port = peers[0].options.peers["n1"].rpartition(":")
@@ -100,5 +95,3 @@ def test_open_the_port_is_there_again_when_descriptors_are() -> None:
 
         assert await receive(reader) == HelloReply("")
         writer.close()
-
-    with_peers(test, started=1)

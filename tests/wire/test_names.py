@@ -30,22 +30,19 @@ def by_name(node):
 
 
 @pytest.mark.medium
-def test_a_slow_lookup_is_named_as_the_cause_and_its_late_answer_counts(dns):
-    async def scenario():
-        async with peers() as (node,), AsyncClient([by_name(node)]) as client:
-            dns.is_answering.clear()
-            node.script.append(answer_with([None]))
-            pinned = asyncio.create_task(client.lookup_accounts(["a"], address=by_name(node)))
-            with pytest.raises(NotCommitted, match=f"DNS has not answered for {NAME}"):
-                await client.create_transfer(PAYMENT, deadline_s=1.3)
-            assert dns.questions == 1
+async def test_a_slow_lookup_is_named_as_the_cause_and_its_late_answer_counts(dns):
+    async with peers() as (node,), AsyncClient([by_name(node)]) as client:
+        dns.is_answering.clear()
+        node.script.append(answer_with([None]))
+        pinned = asyncio.create_task(client.lookup_accounts(["a"], address=by_name(node)))
+        with pytest.raises(NotCommitted, match=f"DNS has not answered for {NAME}"):
+            await client.create_transfer(PAYMENT, deadline_s=1.3)
+        assert dns.questions == 1
 
-            dns.is_answering.set()
+        dns.is_answering.set()
 
-            assert await pinned == [None]
-            assert await client.create_transfer(PAYMENT)
-
-    asyncio.run(scenario())
+        assert await pinned == [None]
+        assert await client.create_transfer(PAYMENT)
 
 
 @pytest.mark.parametrize("resolve", [names.resolve_blocking, lambda host: asyncio.run(names.resolve(host))])
@@ -106,16 +103,13 @@ def test_a_bad_first_address_does_not_hide_the_others(dns, fault):
 
 
 @pytest.mark.parametrize("kind", ["webhook", "nats"])
-def test_a_relay_delivers_to_the_last_known_address(dns, outside_programs, tmp_path, kind):
-    async def scenario():
-        async with Receiver() if kind == "webhook" else Brokers(tmp_path, 1) as endpoint:
-            table = endpoint.table("allow_http = true" if kind == "webhook" else "").replace("127.0.0.1", NAME)
-            for number, answer in enumerate((["127.0.0.2", "127.0.0.1"], socket.EAI_AGAIN), 1):
-                dns.answer = answer
-                async with sender(tmp_path, table) as to:
-                    assert await to.send([event(number)]) == 1
-
-    asyncio.run(scenario())
+async def test_a_relay_delivers_to_the_last_known_address(dns, outside_programs, tmp_path, kind):
+    async with Receiver() if kind == "webhook" else Brokers(tmp_path, 1) as endpoint:
+        table = endpoint.table("allow_http = true" if kind == "webhook" else "").replace("127.0.0.1", NAME)
+        for number, answer in enumerate((["127.0.0.2", "127.0.0.1"], socket.EAI_AGAIN), 1):
+            dns.answer = answer
+            async with sender(tmp_path, table) as to:
+                assert await to.send([event(number)]) == 1
 
 
 @pytest.mark.medium

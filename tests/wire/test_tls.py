@@ -8,8 +8,8 @@ import socket
 import ssl
 import subprocess
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -75,24 +75,20 @@ class Caller(Echo):
 made = sample_certificates.made
 
 
-def with_port(made: Path, test: Callable[[str, NodeTls], Awaitable[None]]) -> None:
-    """Run a test against a port for clients of n1."""
-
-    async def run() -> None:
-        node = NodeTls("pay", "n1", made / "node-n1.crt")
-        address = f"127.0.0.1:{free_ports(1)[0]}"
-        server = await listen(Echo, address, key="client", tls=lambda: node.accepting_clients)
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                await test(address, node)
-        finally:
-            server.close()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def client_port(made: Path) -> AsyncIterator[tuple[str, NodeTls]]:
+    """A port for clients of n1."""
+    node = NodeTls("pay", "n1", made / "node-n1.crt")
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    server = await listen(Echo, address, key="client", tls=lambda: node.accepting_clients)
+    try:
+        yield address, node
+    finally:
+        server.close()
 
 
-def test_what_is_written_arrives_whole_both_ways(made: Path) -> None:
-    async def test(address: str, _: NodeTls) -> None:
+async def test_what_is_written_arrives_whole_both_ways(made: Path) -> None:
+    async with client_port(made) as (address, _):
         caller = await dial(Caller, address, tls=client_tls(made / "client-alice.crt"))
 
         assert await caller.ask(b"x") == b"x"
@@ -101,8 +97,6 @@ def test_what_is_written_arrives_whole_both_ways(made: Path) -> None:
 
         caller.transport.close()
         assert await caller.lost is None
-
-    with_port(made, test)
 
 
 def no_certificate(folder: Path) -> OutgoingTls:
@@ -136,22 +130,20 @@ def older_tls(folder: Path) -> OutgoingTls:
     ],
     ids=["no certificate", "another cluster", "expired", "TLS 1.2", "wrong name", "wrong CA of the node"],
 )
-def test_a_stranger_is_refused_and_told_once(
+async def test_a_stranger_is_refused_and_told_once(
     made: Path,
     make_call: Callable[[Path], OutgoingTls],
     told_the_caller: str,
     told_the_log: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def test(address: str, _: NodeTls) -> None:
+    caplog.set_level(logging.WARNING)
+    async with client_port(made) as (address, _):
         for _ in range(2):
             with pytest.raises(TlsError, match=told_the_caller):
                 await dial(Caller, address, tls=make_call(made))
         # One who is welcome comes behind them, so their refusals have been told by then.
         (await dial(Caller, address, tls=client_tls(made / "client-alice.crt"))).transport.close()
-
-    with caplog.at_level(logging.WARNING):
-        with_port(made, test)
 
     refused = [record.getMessage() for record in caplog.records]
     assert len(refused) == 1
@@ -159,26 +151,24 @@ def test_a_stranger_is_refused_and_told_once(
     assert any(words in refused[0] for words in told_the_log.split("|"))
 
 
-def test_one_who_speaks_no_tls_is_hung_up_on(made: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def test(address: str, _: NodeTls) -> None:
+async def test_one_who_speaks_no_tls_is_hung_up_on(made: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with client_port(made) as (address, _):
         caller = await dial(Caller, address)
         caller.transport.write(encode_request(1, "status", []))
         await caller.lost
         with pytest.raises(ProtocolError, match="speaks TLS only: pass a certificate"):
             RpcDecoder().feed(bytes(caller.received))
 
-    with_port(made, test)
-
     assert "it does not speak TLS" in caplog.text
 
 
-def test_half_a_handshake_ends_in_time_and_holds_up_nobody(
+async def test_half_a_handshake_ends_in_time_and_holds_up_nobody(
     made: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(tls_transport, "HANDSHAKES_MAX", 5)
     monkeypatch.setattr(tls_transport, "HANDSHAKE_TIMEOUT_S", 0.3)
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         hanging = [await dial(Caller, address) for _ in range(20)]
         for caller in hanging:
             caller.transport.write(b"\x16\x03\x01")
@@ -190,16 +180,14 @@ def test_half_a_handshake_ends_in_time_and_holds_up_nobody(
         assert await welcome.ask(b"y") == b"y"
         welcome.transport.close()
 
-    with_port(made, test)
-
     assert "more than 5 handshakes are under way" in caplog.text
     assert "no whole handshake within 0.3 s" in caplog.text
 
 
-def test_handshakes_take_turns_and_a_small_share_of_the_time(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handshakes_take_turns_and_a_small_share_of_the_time(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls_transport, "UNUSED_S_MAX", 0.0)
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         call = client_tls(made / "client-alice.crt")
         known, *others = await asyncio.gather(*(dial(Caller, address, tls=call) for _ in range(5)))
 
@@ -214,22 +202,20 @@ def test_handshakes_take_turns_and_a_small_share_of_the_time(made: Path, monkeyp
         for caller in (known, *others):
             caller.transport.close()
 
-    with_port(made, test)
 
-
-def test_handshakes_also_get_the_time_that_nothing_else_needs(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handshakes_also_get_the_time_that_nothing_else_needs(
+    made: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tls_transport, "HANDSHAKES_SHARE", 1e-6)
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         call = client_tls(made / "client-alice.crt")
         for caller in await asyncio.gather(*(dial(Caller, address, tls=call) for _ in range(10))):
             assert await caller.ask(b"x") == b"x"
             caller.transport.close()
 
-    with_port(made, test)
 
-
-def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     begun = []
     wrap = TlsContext.wrap_bio
 
@@ -237,7 +223,7 @@ def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monkeypatc
         begun.append(options.get("server_side"))
         return wrap(context, *arguments, **options)
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         call, said = client_tls(made / "client-alice.crt"), ssl.MemoryBIO()
         with pytest.raises(ssl.SSLWantReadError):
             call.context.wrap_bio(ssl.MemoryBIO(), said, server_hostname=call.name).do_handshake()
@@ -251,8 +237,6 @@ def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monkeypatc
         assert await patient.ask(b"x") == b"x"
         assert begun.count(True) == 1
         patient.transport.close()
-
-    with_port(made, test)
 
 
 def test_a_crowd_is_accepted_several_in_a_turn_of_uvloop() -> None:
@@ -297,7 +281,7 @@ class Line(asyncio.Transport):
     def abort(self) -> None: ...
 
 
-def test_a_member_does_not_wait_for_strangers(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_member_does_not_wait_for_strangers(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = NodeTls("pay", "n1", made / "node-n1.crt")
     call, said = node.call("n1"), ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
@@ -307,19 +291,16 @@ def test_a_member_does_not_wait_for_strangers(made: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(tls_transport.time, "thread_time", itertools.count(0, 0.001).__next__)
     monkeypatch.setattr(tls_transport, "UNUSED_S_MAX", 0.0)
 
-    async def run() -> None:
-        handshakes = Handshakes(Echo, lambda: node.accepting_peers, lambda host: host == "member")
-        answered: asyncio.Queue[str] = asyncio.Queue()
-        for host in ("first", "stranger", "member", "late", "later"):
-            caller = handshakes.begin()
-            caller.connection_made(Line(host, answered))
-            caller.data_received(hello)
+    handshakes = Handshakes(Echo, lambda: node.accepting_peers, lambda host: host == "member")
+    answered: asyncio.Queue[str] = asyncio.Queue()
+    for host in ("first", "stranger", "member", "late", "later"):
+        caller = handshakes.begin()
+        caller.connection_made(Line(host, answered))
+        caller.data_received(hello)
 
-        async with asyncio.timeout(DEADLINE_S):
-            assert [await answered.get() for _ in range(5)] == ["first", "member", "later", "late", "stranger"]
-        handshakes.close()
-
-    asyncio.run(run())
+    async with asyncio.timeout(DEADLINE_S):
+        assert [await answered.get() for _ in range(5)] == ["first", "member", "later", "late", "stranger"]
+    handshakes.close()
 
 
 def test_a_node_goes_on_with_its_certificates_until_new_ones_work(made: Path, tmp_path: Path) -> None:
@@ -370,11 +351,11 @@ def test_a_replaced_ca_is_believed_until_it_is_dropped(made: Path, tmp_path: Pat
         NodeTls("pay", "n2", folder / "node-n2.crt")
 
 
-def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: Path, tmp_path: Path) -> None:
+async def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: Path, tmp_path: Path) -> None:
     folder = tmp_path / "tls"
     shutil.copytree(made, folder)
 
-    async def test(address: str, node: NodeTls) -> None:
+    async with client_port(folder) as (address, node):
         thief = await dial(Caller, address, tls=client_tls(folder / "node-n2.crt"))
         host, port = address.split(":")
         hanging = await asyncio.open_connection(host, int(port))
@@ -397,16 +378,14 @@ def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: Path, 
         assert await alice.ask(b"x") == b"x"
         alice.transport.close()
 
-    with_port(folder, test)
-
 
 @pytest.mark.long
-def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
+async def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
     """The strict rules of newer Pythons, asked of OpenSSL itself."""
     context = ssl.create_default_context(cafile=made / "nodes-ca.crt")
     context.verify_flags |= ssl.VERIFY_X509_STRICT
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         context.load_cert_chain(made / "client-alice.crt", made / "client-alice.key")
         host, port = address.split(":")
 
@@ -418,8 +397,6 @@ def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
                 return secure.getpeercert()
 
         assert await asyncio.to_thread(call)
-
-    with_port(made, test)
 
 
 @pytest.mark.long
@@ -433,8 +410,8 @@ def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
         ("-cert client-alice.crt -key client-alice.key -tls1_1 -cipher ALL:@SECLEVEL=0", "protocol version"),
     ],
 )
-def test_the_client_of_openssl_is_told_why_it_is_refused(made: Path, options: str, told: str) -> None:
-    async def test(address: str, _: NodeTls) -> None:
+async def test_the_client_of_openssl_is_told_why_it_is_refused(made: Path, options: str, told: str) -> None:
+    async with client_port(made) as (address, _):
         command = f"openssl s_client -quiet -verify_return_error -CAfile nodes-ca.crt -connect {address} {options}"
 
         ended = await asyncio.to_thread(
@@ -442,8 +419,6 @@ def test_the_client_of_openssl_is_told_why_it_is_refused(made: Path, options: st
         )
 
         assert (ended.stdout, told in ended.stderr.decode().lower()) == (b"", True), ended.stderr
-
-    with_port(made, test)
 
 
 def sealed_record(secrets: Path, number: int, content: bytes) -> bytes:
@@ -459,12 +434,12 @@ def sealed_record(secrets: Path, number: int, content: bytes) -> bytes:
     return head + AESGCM(derived(b"tls13 key", 32)).encrypt(nonce, content, head)
 
 
-def test_half_a_change_of_keys_ends_its_connection_and_nothing_else(made: Path, tmp_path: Path) -> None:
+async def test_half_a_change_of_keys_ends_its_connection_and_nothing_else(made: Path, tmp_path: Path) -> None:
     """In the middle of one, OpenSSL neither writes nor shows the certificate. An unhandled error stops a node."""
     call, errors = client_tls(made / "client-alice.crt"), []
     call.context.keylog_filename = secrets = tmp_path / "secrets"
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
         reader, writer = await asyncio.open_connection(*split_address(address))
         received, said = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -483,12 +458,12 @@ def test_half_a_change_of_keys_ends_its_connection_and_nothing_else(made: Path, 
         await reader.read()
         writer.close()
 
-    with_port(made, test)
-
     assert errors == []
 
 
-def test_a_session_is_not_resumed_once_its_certificate_has_expired(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_is_not_resumed_once_its_certificate_has_expired(
+    made: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     call, sessions = client_tls(made / "client-alice.crt"), [None]
 
     def is_served(address: str) -> bool:
@@ -503,15 +478,13 @@ def test_a_session_is_not_resumed_once_its_certificate_has_expired(made: Path, m
             return echo == b"x"
         return False
 
-    async def test(address: str, _: NodeTls) -> None:
+    async with client_port(made) as (address, _):
         assert [await asyncio.to_thread(is_served, address) for _ in range(2)] == [True, True]
 
         in_two_years = time.time() + 2 * 365 * 86_400
         monkeypatch.setattr(time, "time", lambda: in_two_years)
 
         assert not await asyncio.to_thread(is_served, address)
-
-    with_port(made, test)
 
 
 def test_a_node_is_no_client_whatever_its_cluster_is_called() -> None:

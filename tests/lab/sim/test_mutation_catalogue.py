@@ -94,4 +94,5 @@ def test_what_is_out_of_reach_is_held_by_a_test_that_exists() -> None:
 
 @cache
 def _functions_in(path: Path) -> set[str]:
-    return {node.name for node in ast.parse(path.read_text()).body if isinstance(node, ast.FunctionDef)}
+    statements = ast.parse(path.read_text()).body
+    return {node.name for node in statements if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}

@@ -23,7 +23,6 @@ from tests.conftest import own_cluster
 from tests.payments.iso20022.back_office import Office
 from tests.payments.iso20022.messages import ANN, UETRS, Payment, pacs004, pacs008, pain001, statuses, valid
 from tests.payments.scripted_node import Fate, ScriptedNode
-from tests.server.cluster import run_scenario
 from tests.server.tls_cluster import level, running
 
 cluster = own_cluster
@@ -194,58 +193,55 @@ def test_no_refusal_has_a_code_that_reads_as_paid_or_is_no_status_reason():
     assert codes.isdisjoint({None, "AM05", "NOOR", "ARDT", "RF01"})
 
 
-def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_of_others(in_process_nodes, tmp_path):
-    async def scenario():
-        async with running(tmp_path) as (cluster, admin, tls):
-            await admin.create_account(Account("shop", "EUR", flags=LIMITED))
-            await admin.create_transfer(Transfer("fund", "a", "shop", 1500))
-            token = await admin.add_access("shop", Role.PAYER, accounts="shop")
-            await level(cluster)
-            own = pain001(Payment("E1", "b", debtor="shop"), Payment("E2", "b", debtor="shop"))
-            foreign = pain001(Payment("E1", "b", debtor="a"))
-            async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as shop:
-                first = await pay_message(own, shop)
-                assert statuses(first.xml) == ["PART", "ACSC", "RJCT AM04"]
-                assert [(await pay_message(own, each)).xml for each in (shop, admin)] == [first.xml] * 2
-                assert (await pay_message(own.replace(b"E2", b"E3"), shop)).reason == "DU01"
+async def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_of_others(
+    in_process_nodes, tmp_path
+):
+    async with running(tmp_path) as (cluster, admin, tls):
+        await admin.create_account(Account("shop", "EUR", flags=LIMITED))
+        await admin.create_transfer(Transfer("fund", "a", "shop", 1500))
+        token = await admin.add_access("shop", Role.PAYER, accounts="shop")
+        await level(cluster)
+        own = pain001(Payment("E1", "b", debtor="shop"), Payment("E2", "b", debtor="shop"))
+        foreign = pain001(Payment("E1", "b", debtor="a"))
+        async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as shop:
+            first = await pay_message(own, shop)
+            assert statuses(first.xml) == ["PART", "ACSC", "RJCT AM04"]
+            assert [(await pay_message(own, each)).xml for each in (shop, admin)] == [first.xml] * 2
+            assert (await pay_message(own.replace(b"E2", b"E3"), shop)).reason == "DU01"
 
+            with pytest.raises(Rejected):
+                await pay_message(pain001(Payment("E", debtor="shop"), Payment("E", debtor="a"), message_id="2"), shop)
+            # Another payer with the same MsgId.
+            paid = await pay_message(foreign, admin)
+            assert paid.status == "ACSC"
+            record_id = valid(paid.xml).findtext(".//AcctSvcrRef").removesuffix(":1")
+            assert [bool((await each.lookup_transfers([record_id]))[0]) for each in (admin, shop)] == [True, False]
+            mine = record_id.replace(":a:", ":shop:") + ":9"
+            for attempt in (
+                register_record(f"{record_id}:done"),
+                register_record("other"),
+                Transfer(f"{record_id}:2", "shop", "b", 0),
+                Transfer(mine, FILES, RUNS, 1),
+                Transfer(mine, FILES, RUNS, 0, flags=2 | 64),
+                Transfer(mine, "a", "b", 0),
+            ):
                 with pytest.raises(Rejected):
-                    await pay_message(
-                        pain001(Payment("E", debtor="shop"), Payment("E", debtor="a"), message_id="2"), shop
-                    )
-                # Another payer with the same MsgId.
-                paid = await pay_message(foreign, admin)
-                assert paid.status == "ACSC"
-                record_id = valid(paid.xml).findtext(".//AcctSvcrRef").removesuffix(":1")
-                assert [bool((await each.lookup_transfers([record_id]))[0]) for each in (admin, shop)] == [True, False]
-                mine = record_id.replace(":a:", ":shop:") + ":9"
-                for attempt in (
-                    register_record(f"{record_id}:done"),
-                    register_record("other"),
-                    Transfer(f"{record_id}:2", "shop", "b", 0),
-                    Transfer(mine, FILES, RUNS, 1),
-                    Transfer(mine, FILES, RUNS, 0, flags=2 | 64),
-                    Transfer(mine, "a", "b", 0),
-                ):
-                    with pytest.raises(Rejected):
-                        await shop.create_transfer(attempt)
+                    await shop.create_transfer(attempt)
+            with pytest.raises(Rejected):
+                await shop.create_account(Account(FILES, "EUR"))
+
+            late = pacs008(Payment("E8", "b", "1", debtor="shop", uetr=UETRS[0]))
+            late = late.replace(b"<ChrgBr>", b"<SttlmTmReq><RjctTm>10:00:00</RjctTm></SttlmTmReq><ChrgBr>")
+            assert statuses((await pay_message(late, shop)).xml) == ["RJCT", "RJCT TM01"]
+
+            received = Payment("E9", "shop", debtor="a")
+            await pay_message(pain001(received, message_id="in"), admin)
+            answers = [await pay_message(pacs004(received, original="in"), each) for each in (shop, shop, admin)]
+            assert [(each.status, each.created) for each in answers] == [("ACSC", 1), ("ACSC", 0), ("ACSC", 0)]
+            for not_received in (Payment("E1"), Payment("unknown")):
                 with pytest.raises(Rejected):
-                    await shop.create_account(Account(FILES, "EUR"))
-
-                late = pacs008(Payment("E8", "b", "1", debtor="shop", uetr=UETRS[0]))
-                late = late.replace(b"<ChrgBr>", b"<SttlmTmReq><RjctTm>10:00:00</RjctTm></SttlmTmReq><ChrgBr>")
-                assert statuses((await pay_message(late, shop)).xml) == ["RJCT", "RJCT TM01"]
-
-                received = Payment("E9", "shop", debtor="a")
-                await pay_message(pain001(received, message_id="in"), admin)
-                answers = [await pay_message(pacs004(received, original="in"), each) for each in (shop, shop, admin)]
-                assert [(each.status, each.created) for each in answers] == [("ACSC", 1), ("ACSC", 0), ("ACSC", 0)]
-                for not_received in (Payment("E1"), Payment("unknown")):
-                    with pytest.raises(Rejected):
-                        await pay_message(pacs004(not_received, message_id="R2"), shop)
-            assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
-
-    run_scenario(scenario)
+                    await pay_message(pacs004(not_received, message_id="R2"), shop)
+        assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
 
 
 HOSTILE = '=1+1 <b>&"\x00\x1b\r\n'

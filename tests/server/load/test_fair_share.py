@@ -26,8 +26,7 @@ from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.server.writes.requests import ITEMS_MAX, check_create_transactions, check_create_transfers
 from raftpay.wire.fair_share import TURN_BUDGET_S
 from raftpay.wire.rpc import encode_request
-from tests.client.clock import run_unhurried
-from tests.server.cluster import STEADY, run_scenario
+from tests.server.cluster import STEADY
 from tests.server.fake_connections import GREEDY, MODEST, Collected, connect
 from tests.server.sealed_history import LedgerFixture
 from tests.waiting import until
@@ -46,96 +45,79 @@ def refunds(name, count, flags=0):
     ]
 
 
-def test_a_full_node_takes_connections_from_the_caller_that_has_most():
-    async def scenario():
-        rpc_server = RpcServer(
-            LimitsConfig(connections_max=6), lambda *_: None, dict, lambda _: "", PaymentPriority(int)
-        )
-        for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
-            connect(rpc_server, caller)
+async def test_a_full_node_takes_connections_from_the_caller_that_has_most():
+    rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None, dict, lambda _: "", PaymentPriority(int))
+    for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
+        connect(rpc_server, caller)
 
-        assert sorted(one.caller.name for one in rpc_server.connections) == ["greedy"] * 3 + ["modest"] * 3
-
-    run_scenario(scenario)
+    assert sorted(one.caller.name for one in rpc_server.connections) == ["greedy"] * 3 + ["modest"] * 3
 
 
-def test_the_oldest_connection_without_a_login_gives_way(monkeypatch):
+async def test_the_oldest_connection_without_a_login_gives_way(monkeypatch):
     monkeypatch.setattr("raftpay.server.rpc.rpc_server.UNAUTHENTICATED_MAX", 2)
 
-    async def scenario():
-        server = RpcServer(LimitsConfig(), lambda *_: None, dict, lambda _: "", PaymentPriority(int))
+    server = RpcServer(LimitsConfig(), lambda *_: None, dict, lambda _: "", PaymentPriority(int))
 
-        connections = [connect(server, UNAUTHENTICATED) for _ in range(3)]
+    connections = [connect(server, UNAUTHENTICATED) for _ in range(3)]
 
-        assert [connection._transport.is_read for connection in connections] == [False, True, True]
-
-    run_scenario(scenario)
+    assert [connection._transport.is_read for connection in connections] == [False, True, True]
 
 
-def test_the_longest_idle_connection_gives_way_and_a_refusal_is_reported(monkeypatch):
-    async def scenario():
-        server = RpcServer(LimitsConfig(connections_max=3), begin, dict, lambda _: "", PaymentPriority(int))
-        polling, paying, greeting = (connect(server, GREEDY) for _ in range(3))
-        for connection, method in ((polling, "changes"), (paying, "status"), (greeting, "greet")):
-            connection.data_received(encode_request(1, method, []))
-        await until(lambda: paying.is_idle and greeting.is_idle)
-
-        with monkeypatch.context() as patch:
-            patch.setattr("raftpay.server.rpc.rpc_server.IDLE_S", 0)
-            first = connect(server, GREEDY)
-            assert server.connections == {polling, paying, first}
-            second = connect(server, GREEDY)
-        assert server.occupancy() == (3, False)
-        connect(server, GREEDY)
-
-        assert server.connections == {polling, first, second}
-        assert server.occupancy() == (3, True)
-        assert server.refused == {"overloaded/connections": 1}
-
+async def test_the_longest_idle_connection_gives_way_and_a_refusal_is_reported(monkeypatch):
     def begin(call, operation, _):
         if operation.name != "changes":
             call.answer(None)
 
-    run_scenario(scenario)
+    server = RpcServer(LimitsConfig(connections_max=3), begin, dict, lambda _: "", PaymentPriority(int))
+    polling, paying, greeting = (connect(server, GREEDY) for _ in range(3))
+    for connection, method in ((polling, "changes"), (paying, "status"), (greeting, "greet")):
+        connection.data_received(encode_request(1, method, []))
+    await until(lambda: paying.is_idle and greeting.is_idle)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("raftpay.server.rpc.rpc_server.IDLE_S", 0)
+        first = connect(server, GREEDY)
+        assert server.connections == {polling, paying, first}
+        second = connect(server, GREEDY)
+    assert server.occupancy() == (3, False)
+    connect(server, GREEDY)
+
+    assert server.connections == {polling, first, second}
+    assert server.occupancy() == (3, True)
+    assert server.refused == {"overloaded/connections": 1}
 
 
-def test_slow_requests_on_many_connections_delay_another_caller_by_one():
-    async def scenario():
-        begun = []
+async def test_slow_requests_on_many_connections_delay_another_caller_by_one():
+    begun = []
 
-        def begin(call, *_):
-            begun.append(call.caller.name)
-            time.sleep(TURN_BUDGET_S)
+    def begin(call, *_):
+        begun.append(call.caller.name)
+        time.sleep(TURN_BUDGET_S)
 
-        rpc_server = RpcServer(LimitsConfig(), begin, dict, lambda _: "", PaymentPriority(int))
-        for caller in [GREEDY] * 5 + [MODEST]:
-            connect(rpc_server, caller).data_received(encode_request(1, "status", []))
+    rpc_server = RpcServer(LimitsConfig(), begin, dict, lambda _: "", PaymentPriority(int))
+    for caller in [GREEDY] * 5 + [MODEST]:
+        connect(rpc_server, caller).data_received(encode_request(1, "status", []))
 
-        await until(lambda: len(begun) == 6)
-        assert begun.index("modest") == 1
-
-    run_scenario(scenario)
+    await until(lambda: len(begun) == 6)
+    assert begun.index("modest") == 1
 
 
-def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
-    async def scenario():
-        queries, done, running, most = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(int)), [], set(), 0
+async def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
+    queries, done, running, most = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(int)), [], set(), 0
 
-        def steps(call):
-            nonlocal most
-            running.add(call)
-            most = max(most, len(running))
-            yield from [None] * 10
-            running.remove(call)
-            done.append(call.caller.name)
+    def steps(call):
+        nonlocal most
+        running.add(call)
+        most = max(most, len(running))
+        yield from [None] * 10
+        running.remove(call)
+        done.append(call.caller.name)
 
-        for caller in [GREEDY] * 50 + [MODEST]:
-            queries.add(call := RpcCall(Collected(caller), 0), steps(call), is_heavy=True)
+    for caller in [GREEDY] * 50 + [MODEST]:
+        queries.add(call := RpcCall(Collected(caller), 0), steps(call), is_heavy=True)
 
-        await until(lambda: len(done) == 51)
-        assert (done[0], most) == ("modest", HEAVY_MAX + 1)
-
-    run_scenario(scenario)
+    await until(lambda: len(done) == 51)
+    assert (done[0], most) == ("modest", HEAVY_MAX + 1)
 
 
 @pytest.mark.parametrize(("size_bytes_max", "requests_max"), [(MIB, 50), (1500, 1000)])
@@ -150,55 +132,50 @@ def test_a_caller_that_fills_the_write_queue_neither_keeps_another_out_nor_goes_
     assert write in queue.take_batch(2, MIB)
 
 
-def test_a_caller_rests_after_a_slow_command_only_if_others_write():
-    async def scenario():
-        large, small = write_of(GREEDY, 20), write_of(GREEDY)
-        pacing = WriteThrottle(Ledger(), PaymentPriority(int), small_events_max=10, memory_free_bytes=lambda: None)
-        pacing.ended([large], 0.6)
-        assert not pacing.held([large])
+@pytest.mark.unhurried
+async def test_a_caller_rests_after_a_slow_command_only_if_others_write():
+    large, small = write_of(GREEDY, 20), write_of(GREEDY)
+    pacing = WriteThrottle(Ledger(), PaymentPriority(int), small_events_max=10, memory_free_bytes=lambda: None)
+    pacing.ended([large], 0.6)
+    assert not pacing.held([large])
 
-        pacing.ended([write_of(MODEST)], 0.001)
-        pacing.ended([large], 0.6)
-        assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
-        await until(lambda: not pacing.held([large]))
-
-    run_unhurried(scenario())
+    pacing.ended([write_of(MODEST)], 0.001)
+    pacing.ended([large], 0.6)
+    assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
+    await until(lambda: not pacing.held([large]))
 
 
-def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluster, monkeypatch):
+async def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluster, monkeypatch):
     monkeypatch.setattr("raftpay.server.load.write_queue.UNSEALED_BYTES_MAX", MIB)
 
     def payroll(id_):
         return [Transaction(id_, [LEG] * 256, [], MOST)]
 
-    async def scenario():
-        async with run_cluster(STEADY + "[limits]\nrequest_timeout_s = 60\n", start=False) as cluster:
-            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
-            leader = await cluster.leader()
-            commit, (one, other, small) = leader.service.group_commit, [await cluster.client(leader) for _ in range(3)]
-            await one.create_accounts("alice", "bob")
-            leader.replica.sealer._retry_at_s = float("inf")
-            await one.call("create_transactions", payroll("first"))
+    async with run_cluster(STEADY + "[limits]\nrequest_timeout_s = 60\n", start=False) as cluster:
+        await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+        leader = await cluster.leader()
+        commit, (one, other, small) = leader.service.group_commit, [await cluster.client(leader) for _ in range(3)]
+        await one.create_accounts("alice", "bob")
+        leader.replica.sealer._retry_at_s = float("inf")
+        await one.call("create_transactions", payroll("first"))
 
-            shared, inherited = (
-                one.send("create_transactions", payroll("second")),
-                other.send_transfers(*refunds("r", 200)),
-            )
-            await until(lambda: len(commit._queue.held) == 2)
-            assert (await small.call("create_transfers", [Transfer("fat", "alice", "bob", 1, metadata=MOST)]))[
-                1
-            ] == bytes(1)
-            assert leader.replica.ledger.transfer_count == 257
+        shared, inherited = (
+            one.send("create_transactions", payroll("second")),
+            other.send_transfers(*refunds("r", 200)),
+        )
+        await until(lambda: len(commit._queue.held) == 2)
+        assert (await small.call("create_transfers", [Transfer("fat", "alice", "bob", 1, metadata=MOST)]))[1] == bytes(
+            1
+        )
+        assert leader.replica.ledger.transfer_count == 257
 
-            leader.replica.sealer._retry_at_s = 0
-            leader.replica.sealer.look()
-            assert ((await one.result(shared))[1], (await other.result(inherited))[1]) == (bytes(1), bytes(200))
+        leader.replica.sealer._retry_at_s = 0
+        leader.replica.sealer.look()
+        assert ((await one.result(shared))[1], (await other.result(inherited))[1]) == (bytes(1), bytes(200))
 
-            leader._memory_free_bytes = lambda: 130 * MIB
-            code, message = await one.refusal("create_transactions", payroll("third"))
-            assert (code, "it has 130" in message) == ("overloaded", True)
-
-    run_scenario(scenario)
+        leader._memory_free_bytes = lambda: 130 * MIB
+        code, message = await one.refusal("create_transactions", payroll("third"))
+        assert (code, "it has 130" in message) == ("overloaded", True)
 
 
 def test_long_chains_are_read_one_at_a_time(monkeypatch):
@@ -270,88 +247,76 @@ def test_the_client_splits_such_a_list_between_its_chains():
         encode_events(TRANSFER_EVENTS, [*continuing(1), *continuing(4096, linked=TransferFlag.LINKED)])
 
 
-def test_more_steps_of_holds_than_fit_into_a_request_arrive_from_one_call_or_from_many(run_cluster):
+async def test_more_steps_of_holds_than_fit_into_a_request_arrive_from_one_call_or_from_many(run_cluster):
     def capture(number):
         return Transfer(
             f"c{number}", "", "", 1, flags=TransferFlag.POST_PENDING | TransferFlag.KEEP_REST, target_id="h"
         )
 
-    async def scenario():
-        async with (
-            run_cluster(STEADY) as cluster,
-            AsyncClient(cluster.config.client_addresses, deadline_s=50) as client,
-        ):
-            await client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
-            await client.create_transfer(Transfer("h", "alice", "bob", 10_000, flags=TransferFlag.PENDING))
-            calls = [range(4200), range(4200, 6300), range(6300, 8400)]
-            results = await asyncio.gather(*(client.create_transfers([*map(capture, one)]) for one in calls))
-            (bob,) = await client.lookup_accounts(["bob"])
+    async with (
+        run_cluster(STEADY) as cluster,
+        AsyncClient(cluster.config.client_addresses, deadline_s=50) as client,
+    ):
+        await client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
+        await client.create_transfer(Transfer("h", "alice", "bob", 10_000, flags=TransferFlag.PENDING))
+        calls = [range(4200), range(4200, 6300), range(6300, 8400)]
+        results = await asyncio.gather(*(client.create_transfers([*map(capture, one)]) for one in calls))
+        (bob,) = await client.lookup_accounts(["bob"])
 
-            assert [(len(one), one.are_ok) for one in results] == [(4200, True), (2100, True), (2100, True)]
-            assert (bob.credits_posted, bob.credits_pending) == (8400, 1600)
-
-    run_scenario(scenario)
+        assert [(len(one), one.are_ok) for one in results] == [(4200, True), (2100, True), (2100, True)]
+        assert (bob.credits_posted, bob.credits_pending) == (8400, 1600)
 
 
-def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
-    async def scenario():
-        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
-            for size in (2 * MIB, 9 * MIB):
-                with pytest.raises(Rejected) as caught:
-                    await client.update_account("alice", {"k": "v" * size})
-                assert caught.value.code == "limit"
-
-    run_scenario(scenario)
+async def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
+    async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+        for size in (2 * MIB, 9 * MIB):
+            with pytest.raises(Rejected) as caught:
+                await client.update_account("alice", {"k": "v" * size})
+            assert caught.value.code == "limit"
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_METADATA_BYTES_MAX", 3 * MIB), ("_ROWS_MAX", 400)])
-def test_a_follower_that_seals_slowly_stops_applying_and_then_catches_up(run_cluster, monkeypatch, limit, value):
+async def test_a_follower_that_seals_slowly_stops_applying_and_then_catches_up(run_cluster, monkeypatch, limit, value):
     monkeypatch.setattr(f"raftpay.replica.sealer.{limit}", value)
 
-    async def scenario():
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
-            client, slow = await cluster.client(await cluster.leader()), (await cluster.followers())[0]
-            await client.create_accounts("alice", "bob")
-            may_seal = threading.Event()
-            slow.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+        client, slow = await cluster.client(await cluster.leader()), (await cluster.followers())[0]
+        await client.create_accounts("alice", "bob")
+        may_seal = threading.Event()
+        slow.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
 
-            for number in range(4):
-                await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256, [], MOST)])
-            await until(lambda: slow.replica.sealer._resume)
-            applied = slow.replica.ledger.transfer_count
-            may_seal.set()
+        for number in range(4):
+            await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256, [], MOST)])
+        await until(lambda: slow.replica.sealer._resume)
+        applied = slow.replica.ledger.transfer_count
+        may_seal.set()
 
-            assert applied == 2 * 256
-            await until(lambda: slow.replica.ledger.transfer_count == 4 * 256)
-
-    run_scenario(scenario)
+        assert applied == 2 * 256
+        await until(lambda: slow.replica.ledger.transfer_count == 4 * 256)
 
 
-def test_a_leader_with_too_many_unsealed_rows_makes_payments_wait_and_keeps_its_term(run_cluster, monkeypatch):
+async def test_a_leader_with_too_many_unsealed_rows_makes_payments_wait_and_keeps_its_term(run_cluster, monkeypatch):
     monkeypatch.setattr("raftpay.replica.sealer._ROWS_MAX", 400)
 
-    async def scenario():
-        async with run_cluster(STEADY, start=False) as cluster:
-            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            term = leader.replica.raft.term
-            may_seal = threading.Event()
-            leader.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
+    async with run_cluster(STEADY, start=False) as cluster:
+        await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+        leader = await cluster.leader()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        term = leader.replica.raft.term
+        may_seal = threading.Event()
+        leader.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
 
-            async def pay():
-                for number in range(4):
-                    await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256)])
+        async def pay():
+            for number in range(4):
+                await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256)])
 
-            paying = asyncio.create_task(pay())
-            await until(lambda: leader.replica.sealer._resume)
-            applied = leader.replica.ledger.transfer_count
-            may_seal.set()
-            await paying
+        paying = asyncio.create_task(pay())
+        await until(lambda: leader.replica.sealer._resume)
+        applied = leader.replica.ledger.transfer_count
+        may_seal.set()
+        await paying
 
-            assert (applied, leader.replica.ledger.transfer_count) == (2 * 256, 4 * 256)
-            assert leader.replica.raft.term == term
-
-    run_scenario(scenario)
+        assert (applied, leader.replica.ledger.transfer_count) == (2 * 256, 4 * 256)
+        assert leader.replica.raft.term == term

@@ -11,203 +11,179 @@ from raftpay.server.rpc.calls import Call
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
 from raftpay.wire.rpc import encode_request
-from tests.server.cluster import run_scenario
 from tests.server.fake_connections import Collected, Line
 from tests.waiting import until
 
 
-def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
+async def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
     """And not for the hundred queries, of a thousand steps each, that one of them has asked before."""
+    queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
+    greedy, modest = Collected(), Collected()
+    steps_done = steps_before_modest = 0
 
-    async def scenario() -> None:
-        queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
-        greedy, modest = Collected(), Collected()
-        steps_done = steps_before_modest = 0
-
-        def long(call: Call) -> Iterator[None]:
-            nonlocal steps_done
-            for _ in range(1000):
-                steps_done += 1
-                yield
-            call.answer("long")
-
-        def short(call: Call) -> Iterator[None]:
-            nonlocal steps_before_modest
-            steps_before_modest = steps_done
-            call.answer("short")
+    def long(call: Call) -> Iterator[None]:
+        nonlocal steps_done
+        for _ in range(1000):
+            steps_done += 1
             yield
+        call.answer("long")
 
-        for number in range(100):
-            call = RpcCall(greedy, number)
-            queries.add(call, long(call))
-        call = RpcCall(modest, 0)
-        queries.add(call, short(call))
-        await until(lambda: modest.responses)
+    def short(call: Call) -> Iterator[None]:
+        nonlocal steps_before_modest
+        steps_before_modest = steps_done
+        call.answer("short")
+        yield
 
-        assert steps_before_modest == 1
-        await until(lambda: len(greedy.responses) == 100)
-        assert queries.count == 0
+    for number in range(100):
+        call = RpcCall(greedy, number)
+        queries.add(call, long(call))
+    call = RpcCall(modest, 0)
+    queries.add(call, short(call))
+    await until(lambda: modest.responses)
 
-    run_scenario(scenario)
-
-
-def test_a_balance_that_waits_for_the_disk_holds_up_no_other():
-    async def scenario():
-        jobs, answered = [], []
-        queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
-        gateway = Collected()
-
-        def answer(call, name):
-            if name != "warm":
-                yield from as_disk_job(int)
-            answered.append(name)
-            call.answer(name)
-
-        for number, name in enumerate(["hanging", "cold", "warm"]):
-            queries.update_counts(call := RpcCall(gateway, number), 1)
-            queries.add_counted(PendingQuery(call, answer(call, name), is_balance=True))
-        await until(lambda: answered == ["warm"])
-        jobs.pop()()
-        await until(lambda: answered == ["warm", "cold"])
-        queries.close()
-        jobs.pop()()
-
-        assert (len(gateway.responses), queries.count, queries.has_work_of(gateway)) == (3, 0, False)
-
-    run_scenario(scenario)
+    assert steps_before_modest == 1
+    await until(lambda: len(greedy.responses) == 100)
+    assert queries.count == 0
 
 
-def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
-    async def scenario() -> None:
-        jobs = []
-        queries = QueryScheduler("n1", lambda job, then: jobs.append((job, then)), PaymentPriority(int))
-        reader, other = Collected(), Collected()
+async def test_a_balance_that_waits_for_the_disk_holds_up_no_other():
+    jobs, answered = [], []
+    queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
+    gateway = Collected()
 
-        def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
-            call.answer((yield from as_disk_job(lambda: "read")) if is_cold else "known")
+    def answer(call, name):
+        if name != "warm":
+            yield from as_disk_job(int)
+        answered.append(name)
+        call.answer(name)
 
-        for number, connection in enumerate((reader, reader, other)):
-            call = RpcCall(connection, number)
-            queries.add(call, answer(call, is_cold=number == 0))
-        await until(lambda: other.responses)
-        assert not reader.responses
+    for number, name in enumerate(["hanging", "cold", "warm"]):
+        queries.update_counts(call := RpcCall(gateway, number), 1)
+        queries.add_counted(PendingQuery(call, answer(call, name), is_balance=True))
+    await until(lambda: answered == ["warm"])
+    jobs.pop()()
+    await until(lambda: answered == ["warm", "cold"])
+    queries.close()
+    jobs.pop()()
 
-        ((job, then),) = jobs
-        list(job.steps)
-        then()
-        await until(lambda: len(reader.responses) == 2)
-
-        assert [bytes(message.result) for message in reader.messages()] == [b"\xa4read", b"\xa5known"]
-
-    run_scenario(scenario)
+    assert (len(gateway.responses), queries.count, queries.has_work_of(gateway)) == (3, 0, False)
 
 
-def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_end() -> None:
-    async def scenario() -> None:
-        jobs, begun = [], []
-        queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
-        client = Collected()
+async def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
+    jobs = []
+    queries = QueryScheduler("n1", lambda job, then: jobs.append((job, then)), PaymentPriority(int))
+    reader, other = Collected(), Collected()
 
-        def answer(call: Call, kinds: str) -> Iterator[object]:
-            for kind in kinds:
-                yield LongWork(kind)
-            begun.append(call.message_id)
-            call.answer((yield from as_disk_job(lambda: "built")) if kinds.endswith("a") else "known")
+    def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
+        call.answer((yield from as_disk_job(lambda: "read")) if is_cold else "known")
 
-        for number, kinds in enumerate(("a", "aa", "b", "", "ba")):
-            call = RpcCall(client, number)
-            queries.add(call, answer(call, kinds), is_heavy=True)
-        await until(lambda: len(client.responses) == 2 and jobs)
-        assert (sorted(begun), queries.count) == ([0, 2, 3], 3)
+    for number, connection in enumerate((reader, reader, other)):
+        call = RpcCall(connection, number)
+        queries.add(call, answer(call, is_cold=number == 0))
+    await until(lambda: other.responses)
+    assert not reader.responses
 
-        jobs.pop()()
-        await until(lambda: jobs)
-        queries.close()
-        jobs.pop()()
+    ((job, then),) = jobs
+    list(job.steps)
+    then()
+    await until(lambda: len(reader.responses) == 2)
 
-        outcomes = {one.message_id: one.error and one.error.code for one in client.messages()}
-        assert outcomes == {0: None, 1: "unavailable", 2: None, 3: None, 4: "unavailable"}
-        assert queries.count == 0
-
-    run_scenario(scenario)
+    assert [bytes(message.result) for message in reader.messages()] == [b"\xa4read", b"\xa5known"]
 
 
-def test_a_query_that_raises_is_the_only_one_refused() -> None:
-    async def scenario() -> None:
-        queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
-        client = Collected()
+async def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_end() -> None:
+    jobs, begun = [], []
+    queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
+    client = Collected()
 
-        def answer(call: Call, reply: int) -> Iterator[None]:
-            if reply > 9:
-                raise OverflowError("a sum is too large")
-            call.answer(reply)
-            yield
+    def answer(call: Call, kinds: str) -> Iterator[object]:
+        for kind in kinds:
+            yield LongWork(kind)
+        begun.append(call.message_id)
+        call.answer((yield from as_disk_job(lambda: "built")) if kinds.endswith("a") else "known")
 
-        for number, reply in ((1, 10), (2, 9)):
-            call = RpcCall(client, number)
-            queries.add(call, answer(call, reply))
-        await until(lambda: len(client.responses) == 2)
+    for number, kinds in enumerate(("a", "aa", "b", "", "ba")):
+        call = RpcCall(client, number)
+        queries.add(call, answer(call, kinds), is_heavy=True)
+    await until(lambda: len(client.responses) == 2 and jobs)
+    assert (sorted(begun), queries.count) == ([0, 2, 3], 3)
 
-        refused, answered = client.messages()
-        assert refused.error is not None
-        assert refused.error.code == "unavailable"
-        assert refused.error.message == "n1 could not answer this query, ask another node: a sum is too large"
-        assert answered.error is None
+    jobs.pop()()
+    await until(lambda: jobs)
+    queries.close()
+    jobs.pop()()
 
-    run_scenario(scenario)
+    outcomes = {one.message_id: one.error and one.error.code for one in client.messages()}
+    assert outcomes == {0: None, 1: "unavailable", 2: None, 3: None, 4: "unavailable"}
+    assert queries.count == 0
 
 
-def test_bulk_senders_are_read_in_parts_and_only_a_few_per_loop_iteration() -> None:
+async def test_a_query_that_raises_is_the_only_one_refused() -> None:
+    queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
+    client = Collected()
+
+    def answer(call: Call, reply: int) -> Iterator[None]:
+        if reply > 9:
+            raise OverflowError("a sum is too large")
+        call.answer(reply)
+        yield
+
+    for number, reply in ((1, 10), (2, 9)):
+        call = RpcCall(client, number)
+        queries.add(call, answer(call, reply))
+    await until(lambda: len(client.responses) == 2)
+
+    refused, answered = client.messages()
+    assert refused.error is not None
+    assert refused.error.code == "unavailable"
+    assert refused.error.message == "n1 could not answer this query, ask another node: a sum is too large"
+    assert answered.error is None
+
+
+async def test_bulk_senders_are_read_in_parts_and_only_a_few_per_loop_iteration() -> None:
     """uvloop reads eight megabytes of one connection in a row, if it may."""
+    rpc_server = RpcServer(
+        LimitsConfig(), lambda call, operation, read: call.answer(None), dict, lambda _: "", PaymentPriority(int)
+    )
+    part = encode_request(1, "create_transfers", [bytes(4 * 1024 * 1024)])[:BULK_BYTES]
+    lines = [Line() for _ in range(3 * BULK_PER_TURN)]
+    for line in lines:
+        connection = rpc_server.connect()
+        connection.connection_made(line)
+        connection.data_received(part)
+    modest, quick = Line(), rpc_server.connect()
+    quick.connection_made(modest)
+    quick.data_received(encode_request(1, "status", [])[:-1])
 
-    async def scenario() -> None:
-        rpc_server = RpcServer(
-            LimitsConfig(), lambda call, operation, read: call.answer(None), dict, lambda _: "", PaymentPriority(int)
-        )
-        part = encode_request(1, "create_transfers", [bytes(4 * 1024 * 1024)])[:BULK_BYTES]
-        lines = [Line() for _ in range(3 * BULK_PER_TURN)]
-        for line in lines:
-            connection = rpc_server.connect()
-            connection.connection_made(line)
-            connection.data_received(part)
-        modest, quick = Line(), rpc_server.connect()
-        quick.connection_made(modest)
-        quick.data_received(encode_request(1, "status", [])[:-1])
+    read = []
+    for _ in range(4):
+        read.append(sum(line.is_read for line in lines))
+        await asyncio.sleep(0)
 
-        read = []
-        for _ in range(4):
-            read.append(sum(line.is_read for line in lines))
-            await asyncio.sleep(0)
-
-        assert read == [0, BULK_PER_TURN, 2 * BULK_PER_TURN, 3 * BULK_PER_TURN]
-        assert modest.is_read
-
-    run_scenario(scenario)
+    assert read == [0, BULK_PER_TURN, 2 * BULK_PER_TURN, 3 * BULK_PER_TURN]
+    assert modest.is_read
 
 
-def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_order() -> None:
-    async def scenario() -> None:
-        added = []
-        queries, reader = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int)), Collected()
-        # On a busy machine the slice could end before the queries are added.
-        queries._now_s = float
+async def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_order() -> None:
+    added = []
+    queries, reader = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int)), Collected()
+    # On a busy machine the slice could end before the queries are added.
+    queries._now_s = float
 
-        def add(wanted: str) -> bool:
-            added.append(wanted)
-            return wanted == "deep"
+    def add(wanted: str) -> bool:
+        added.append(wanted)
+        return wanted == "deep"
 
-        def answer(call: Call) -> Iterator[PageWait]:
-            for _ in range(2 if call.message_id == 0 else 0):
-                yield PageWait(iter(()), add)
-            call.answer(None)
+    def answer(call: Call) -> Iterator[PageWait]:
+        for _ in range(2 if call.message_id == 0 else 0):
+            yield PageWait(iter(()), add)
+        call.answer(None)
 
-        for number, wanted in enumerate(("first", "cached", None, "deep")):
-            call = RpcCall(reader, number)
-            queries.update_counts(call, 1)
-            queries.add_counted(PendingQuery(call, answer(call), wanted=wanted))
-        await until(lambda: len(reader.responses) == 4)
+    for number, wanted in enumerate(("first", "cached", None, "deep")):
+        call = RpcCall(reader, number)
+        queries.update_counts(call, 1)
+        queries.add_counted(PendingQuery(call, answer(call), wanted=wanted))
+    await until(lambda: len(reader.responses) == 4)
 
-        assert added == ["cached", "deep", "deep"]
-        assert [message.message_id for message in reader.messages()] == [0, 1, 2, 3]
-
-    run_scenario(scenario)
+    assert added == ["cached", "deep", "deep"]
+    assert [message.message_id for message in reader.messages()] == [0, 1, 2, 3]

@@ -11,7 +11,7 @@ from raftpay.server.load.slow_clients import SlowClientGuard
 from raftpay.server.rpc.callers import known_client
 from raftpay.wire.limits import LOG_EVERY_S, LogThrottle
 from raftpay.wire.rpc import encode_request
-from tests.server.cluster import Cluster, run_scenario
+from tests.server.cluster import Cluster
 from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
@@ -114,27 +114,24 @@ def test_repeated_events_are_logged_once_and_then_counted() -> None:
     assert repeats.should_log(2 * LOG_EVERY_S)
 
 
-def test_connections_with_incomplete_messages_are_closed(
+async def test_connections_with_incomplete_messages_are_closed(
     run_cluster: RunCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each held twice the longest message, for ever; and each wrote a line to the log."""
     settings = "[limits]\nmessage_bytes_max = 65536\nwaiting_bytes_max = 131072\nmessage_timeout_s = 0.2\n"
     half = encode_request(1, "create_transfers", (bytes(60_000),))[:-1]
 
-    async def scenario() -> None:
-        async with run_cluster(settings, start=False) as cluster:
-            await cluster.start("n1")
-            node = cluster.nodes["n1"]
-            clients = [await cluster.client(node) for _ in range(6)]
-            for client in clients:
-                client.writer.write(half)
+    async with run_cluster(settings, start=False) as cluster:
+        await cluster.start("n1")
+        node = cluster.nodes["n1"]
+        clients = [await cluster.client(node) for _ in range(6)]
+        for client in clients:
+            client.writer.write(half)
 
-            answers = await asyncio.gather(*(client.rest() for client in clients))
+        answers = await asyncio.gather(*(client.rest() for client in clients))
 
-            assert sum(b"waiting_bytes_max" in answer for answer in answers) >= 4
-            assert sum(b"message_timeout_s" in answer for answer in answers) <= 2
-            await until(lambda: not node.rpc_server.connections)
-
-    run_scenario(scenario)
+        assert sum(b"waiting_bytes_max" in answer for answer in answers) >= 4
+        assert sum(b"message_timeout_s" in answer for answer in answers) <= 2
+        await until(lambda: not node.rpc_server.connections)
 
     assert caplog.text.count("client disconnected") == 1

@@ -13,7 +13,7 @@ from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import MembershipError
 from raftpay.ledger import Account, CreateTransferResult, Transfer
 from raftpay.local.ports import free_ports
-from tests.server.cluster import Cluster, run_scenario
+from tests.server.cluster import Cluster
 from tests.waiting import until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
@@ -43,65 +43,58 @@ async def assert_no_empty_node_leads(cluster: Cluster) -> None:
     assert [name for name in ("n1", "n2", "n3") if cluster.nodes[name].raft.role == "leader"] == []
 
 
-def test_volumes_that_are_mounted_too_late_found_no_second_ledger(run_cluster: RunCluster) -> None:
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            client = await pay_salary(cluster)
-            volumes = [node.data for node in cluster.config.nodes.values()]
-            for node in list(cluster.nodes.values()):
-                await cluster.close_node(node)
-            for path in volumes:
-                path.rename(path.with_name(f"{path.name}.unmounted"))
-            await cluster.start()
+async def test_volumes_that_are_mounted_too_late_found_no_second_ledger(run_cluster: RunCluster) -> None:
+    async with run_cluster() as cluster:
+        client = await pay_salary(cluster)
+        volumes = [node.data for node in cluster.config.nodes.values()]
+        for node in list(cluster.nodes.values()):
+            await cluster.close_node(node)
+        for path in volumes:
+            path.rename(path.with_name(f"{path.name}.unmounted"))
+        await cluster.start()
 
-            await assert_no_empty_node_leads(cluster)
-            assert "mount missing volumes" in cluster.nodes["n1"].service.reporter.status().waits_for
+        await assert_no_empty_node_leads(cluster)
+        assert "mount missing volumes" in cluster.nodes["n1"].service.reporter.status().waits_for
 
-            for node in list(cluster.nodes.values()):
-                await cluster.close_node(node)
-            for path in volumes:
-                shutil.rmtree(path)
-                path.with_name(f"{path.name}.unmounted").rename(path)
-            await cluster.start()
-            assert (await client.create_transfer(SALARY)).result is CreateTransferResult.EXISTS
-            await client.close()
-
-    run_scenario(scenario)
+        for node in list(cluster.nodes.values()):
+            await cluster.close_node(node)
+        for path in volumes:
+            shutil.rmtree(path)
+            path.with_name(f"{path.name}.unmounted").rename(path)
+        await cluster.start()
+        assert (await client.create_transfer(SALARY)).result is CreateTransferResult.EXISTS
+        await client.close()
 
 
 @pytest.mark.parametrize("are_replaced", [True, False])
-def test_founders_with_empty_disks_bootstrap_nothing_beside_later_members_with_the_ledger(
+async def test_founders_with_empty_disks_bootstrap_nothing_beside_later_members_with_the_ledger(
     run_cluster: RunCluster, are_replaced: bool
 ) -> None:
     """are_replaced: n2 and n3 were removed, run with empty disks, and n1 loses its own. Else all three lose theirs."""
-
-    async def scenario() -> None:
-        async with run_cluster() as cluster:
-            client = await pay_salary(cluster)
-            cluster.config = with_joiners(cluster.config, "n4", "n5")
-            for new, old in (("n4", "n2"), ("n5", "n3")):
-                await cluster.start(new)
-                node = cluster.config.node(new)
-                await client.add_member(new, peer=node.peer, client=node.client)
-                await until(lambda new=new: cluster.nodes[new].raft.is_voter)
-                if are_replaced:
-                    await client.remove_member(old)
-            for name in ("n1", "n2", "n3"):
-                await cluster.close_node(cluster.nodes[name])
-                shutil.rmtree(cluster.config.node(name).data)
-            await cluster.start("n2", "n3")
+    async with run_cluster() as cluster:
+        client = await pay_salary(cluster)
+        cluster.config = with_joiners(cluster.config, "n4", "n5")
+        for new, old in (("n4", "n2"), ("n5", "n3")):
+            await cluster.start(new)
+            node = cluster.config.node(new)
+            await client.add_member(new, peer=node.peer, client=node.client)
+            await until(lambda new=new: cluster.nodes[new].raft.is_voter)
             if are_replaced:
-                await asyncio.sleep(LONG_S / 3)
-            await cluster.start("n1")
+                await client.remove_member(old)
+        for name in ("n1", "n2", "n3"):
+            await cluster.close_node(cluster.nodes[name])
+            shutil.rmtree(cluster.config.node(name).data)
+        await cluster.start("n2", "n3")
+        if are_replaced:
+            await asyncio.sleep(LONG_S / 3)
+        await cluster.start("n1")
 
-            await until(lambda: cluster.nodes["n1"].raft.bootstrap_id == cluster.nodes["n4"].raft.bootstrap_id)
-            with pytest.raises(MembershipError, match="not bootstrapped again"):
-                cluster.try_bootstrap()
-            if are_replaced:  # One disk of three: n1 is filled, and the cluster goes on.
-                await until(lambda: cluster.nodes["n1"].raft.is_voter)
-                assert (await client.create_transfer(SALARY)).result is CreateTransferResult.EXISTS
-            else:
-                await assert_no_empty_node_leads(cluster)
-            await client.close()
-
-    run_scenario(scenario)
+        await until(lambda: cluster.nodes["n1"].raft.bootstrap_id == cluster.nodes["n4"].raft.bootstrap_id)
+        with pytest.raises(MembershipError, match="not bootstrapped again"):
+            cluster.try_bootstrap()
+        if are_replaced:  # One disk of three: n1 is filled, and the cluster goes on.
+            await until(lambda: cluster.nodes["n1"].raft.is_voter)
+            assert (await client.create_transfer(SALARY)).result is CreateTransferResult.EXISTS
+        else:
+            await assert_no_empty_node_leads(cluster)
+        await client.close()

@@ -8,7 +8,7 @@ from raftpay.protocol import OPERATIONS, LookupRequest, Operations, Role, Write
 from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.lone_node import node
-from tests.server.cluster import Cluster, run_scenario
+from tests.server.cluster import Cluster
 from tests.server.fake_connections import Collected
 from tests.server.lone_service import LoneService
 from tests.waiting import until
@@ -109,24 +109,21 @@ def test_a_call_is_of_whoever_made_it_though_another_logs_in_on_its_connection()
     assert call.caller.name == "ann"
 
 
-def test_long_queries_wait_within_a_budget_and_short_ones_still_get_in(
+async def test_long_queries_wait_within_a_budget_and_short_ones_still_get_in(
     run_cluster: Callable[..., AbstractAsyncContextManager[Cluster]],
 ) -> None:
-    async def scenario() -> None:
-        async with run_cluster(start=False) as cluster:
-            await cluster.start("n1")
-            first, longest = cluster.nodes["n1"], cluster.config.limits.message_bytes_max
+    async with run_cluster(start=False) as cluster:
+        await cluster.start("n1")
+        first, longest = cluster.nodes["n1"], cluster.config.limits.message_bytes_max
 
-            def is_taken(size_bytes: int) -> bool:
-                call = RpcCall(connection, 1, size_bytes)
-                first.service.begin(call, Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local"))
-                return call.is_open
+        def is_taken(size_bytes: int) -> bool:
+            call = RpcCall(connection, 1, size_bytes)
+            first.service.begin(call, Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local"))
+            return call.is_open
 
-            for connection in (Collected(), Collected()):
-                assert [*map(is_taken, [longest] * 5 + [100])] == [True] * 4 + [False, True]
-                await until(lambda connection=connection: len(connection.responses) == 6)
-
-    run_scenario(scenario)
+        for connection in (Collected(), Collected()):
+            assert [*map(is_taken, [longest] * 5 + [100])] == [True] * 4 + [False, True]
+            await until(lambda connection=connection: len(connection.responses) == 6)
 
 
 def test_every_write_of_a_client_that_knows_another_lineage_is_refused(node):

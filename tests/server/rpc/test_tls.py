@@ -11,7 +11,7 @@ from raftpay.client import AsyncClient
 from raftpay.config import ClusterConfig
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer
-from tests.server.cluster import Cluster, run_scenario
+from tests.server.cluster import Cluster
 from tests.server.tls_cluster import NODES, make_config
 from tests.waiting import until
 
@@ -48,50 +48,47 @@ async def refuse_who_may_not(config: ClusterConfig, tls: Path) -> None:
                 await reader.create_transfer(Transfer("stolen", "a", "b", 1))
 
 
-def test_a_cluster_under_tls_pays_while_its_certificates_and_its_ca_are_replaced(
+async def test_a_cluster_under_tls_pays_while_its_certificates_and_its_ca_are_replaced(
     in_process_nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = make_config(tmp_path)
     assert config.tls is not None
     tls = config.tls.folder
 
-    async def scenario() -> None:
-        cluster = Cluster(config)
-        try:
-            await cluster.start()
-            async with AsyncClient(config.client_addresses, certificate=config.certificate, deadline_s=60) as client:
-                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
-                await refuse_who_may_not(config, tls)
-                payer = Payer(client)
+    caplog.set_level(logging.INFO)
+    cluster = Cluster(config)
+    try:
+        await cluster.start()
+        async with AsyncClient(config.client_addresses, certificate=config.certificate, deadline_s=60) as client:
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+            await refuse_who_may_not(config, tls)
+            payer = Payer(client)
 
-                def renew() -> None:
-                    for node in cluster.nodes.values():
-                        node.renew_certificates()
+            def renew() -> None:
+                for node in cluster.nodes.values():
+                    node.renew_certificates()
 
-                certificates.make_authorities("pay", tls, replace=True)
-                renew()
-                for name in NODES:
-                    certificates.make_node_certificate("pay", tls, name)
-                certificates.make_client_certificate("pay", tls, "operator")
-                renew()
-                certificates.drop_old_authorities(tls)
-                renew()
-                await payer.more()
+            certificates.make_authorities("pay", tls, replace=True)
+            renew()
+            for name in NODES:
+                certificates.make_node_certificate("pay", tls, name)
+            certificates.make_client_certificate("pay", tls, "operator")
+            renew()
+            certificates.drop_old_authorities(tls)
+            renew()
+            await payer.more()
 
-                # A node that comes back now has only connections of the new CA.
-                follower = next(iter(await cluster.followers()))
-                await cluster.close_node(follower)
-                await payer.more()
-                await cluster.start(follower.name)
-                leader = await cluster.leader()
-                await until(lambda: cluster.nodes[follower.name].raft.applied_index >= leader.raft.applied_index - 5)
-                await payer.more()
-                payer.task.cancel()
-        finally:
-            await cluster.close()
-
-    with caplog.at_level(logging.INFO):
-        run_scenario(scenario)
+            # A node that comes back now has only connections of the new CA.
+            follower = next(iter(await cluster.followers()))
+            await cluster.close_node(follower)
+            await payer.more()
+            await cluster.start(follower.name)
+            leader = await cluster.leader()
+            await until(lambda: cluster.nodes[follower.name].raft.applied_index >= leader.raft.applied_index - 5)
+            await payer.more()
+            payer.task.cancel()
+    finally:
+        await cluster.close()
 
     assert "the new certificates are not used" not in caplog.text
     assert caplog.text.count("certificates read") == 9

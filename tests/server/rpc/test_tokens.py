@@ -11,7 +11,7 @@ from raftpay.health import status_checks
 from raftpay.ledger import Access, AuditEvent, Command, Ledger, Transfer
 from raftpay.protocol import Role
 from raftpay.server.rpc.tokens import USES_NAME, expiring_tokens
-from tests.server.cluster import Cluster, run_scenario
+from tests.server.cluster import Cluster
 from tests.server.tls_cluster import level, make_config, running
 from tests.waiting import until
 
@@ -60,105 +60,92 @@ def test_a_token_is_reported_near_its_expiry(life_days, left_days, is_reported):
     assert bool(expiring_tokens(ledger, expires_at - int(left_days * DAY))) is is_reported
 
 
-def test_an_expiry_ends_open_connections_and_refuses_new_ones(in_process_nodes, tmp_path, caplog):
-    async def scenario():
-        cluster, ahead_ns = Cluster(make_config(tmp_path)), 0
-        await cluster.start(clock_ns=lambda: time.time_ns() + ahead_ns)
-        try:
-            async with bearer(cluster, "") as admin:
-                token = await admin.add_access("shop", Role.PAYER, expires=after(days=90))
-                leader = await cluster.leader()
-                await level(cluster)
+async def test_an_expiry_ends_open_connections_and_refuses_new_ones(in_process_nodes, tmp_path, caplog):
+    cluster, ahead_ns = Cluster(make_config(tmp_path)), 0
+    await cluster.start(clock_ns=lambda: time.time_ns() + ahead_ns)
+    try:
+        async with bearer(cluster, "") as admin:
+            token = await admin.add_access("shop", Role.PAYER, expires=after(days=90))
+            leader = await cluster.leader()
+            await level(cluster)
 
-                async def move_clocks(days):
-                    nonlocal ahead_ns
-                    ahead_ns, goal = days * DAY, time.time_ns() + days * DAY
-                    await until(
-                        lambda: all(
-                            (one.raft._engine.cross_checks.clocks.agreed_ns or 0) >= goal
-                            for one in cluster.nodes.values()
-                        )
+            async def move_clocks(days):
+                nonlocal ahead_ns
+                ahead_ns, goal = days * DAY, time.time_ns() + days * DAY
+                await until(
+                    lambda: all(
+                        (one.raft._engine.cross_checks.clocks.agreed_ns or 0) >= goal for one in cluster.nodes.values()
                     )
+                )
 
-                async def warning():
-                    return status_checks.tokens(await admin.status(address=leader.node_config.client))
+            async def warning():
+                return status_checks.tokens(await admin.status(address=leader.node_config.client))
 
-                async with bearer(cluster, token) as shop, bearer(cluster, token) as idle:
-                    await idle.lookup_accounts(["a"])
-                    assert await warning() == ""
-                    await move_clocks(85)
-                    assert await warning() == "That of shop expires in 5 d"
-                    assert await shop.lookup_accounts(["a"]) == [None]
-
-                    await move_clocks(90)
-
-                    with pytest.raises(Rejected, match="the access of shop expired at"):
-                        await shop.create_transfer(Transfer("late", "a", "b", 1))
-                    for node in cluster.nodes.values():
-                        await until(lambda at=node: all(one.caller.name != "shop" for one in at.rpc_server.connections))
-                async with bearer(cluster, token) as late:
-                    with pytest.raises(Rejected, match="the access of shop expired at"):
-                        await late.lookup_accounts(["a"], read="local")
-                assert await warning() == "That of shop has expired"
-                assert (await admin.list_access())[0].is_expired
-                await admin.remove_access("shop")
+            async with bearer(cluster, token) as shop, bearer(cluster, token) as idle:
+                await idle.lookup_accounts(["a"])
                 assert await warning() == ""
-                assert "login refused" in caplog.messages
-                assert token.partition(".")[2] not in repr([vars(record) for record in caplog.records])
-        finally:
-            await cluster.close()
+                await move_clocks(85)
+                assert await warning() == "That of shop expires in 5 d"
+                assert await shop.lookup_accounts(["a"]) == [None]
 
-    run_scenario(scenario)
+                await move_clocks(90)
+
+                with pytest.raises(Rejected, match="the access of shop expired at"):
+                    await shop.create_transfer(Transfer("late", "a", "b", 1))
+                for node in cluster.nodes.values():
+                    await until(lambda at=node: all(one.caller.name != "shop" for one in at.rpc_server.connections))
+            async with bearer(cluster, token) as late:
+                with pytest.raises(Rejected, match="the access of shop expired at"):
+                    await late.lookup_accounts(["a"], read="local")
+            assert await warning() == "That of shop has expired"
+            assert (await admin.list_access())[0].is_expired
+            await admin.remove_access("shop")
+            assert await warning() == ""
+            assert "login refused" in caplog.messages
+            assert token.partition(".")[2] not in repr([vars(record) for record in caplog.records])
+    finally:
+        await cluster.close()
 
 
-def test_an_expiry_lies_ahead_and_within_the_life_of_its_granter(in_process_nodes, tmp_path):
-    async def scenario():
-        async with running(tmp_path) as (cluster, admin, _):
-            for wrong, why in (after(hours=-1), "after the ledger's"), (datetime.max, "with a zone"):
-                with pytest.raises(Rejected, match=why):
-                    await admin.add_access("old", Role.READER, expires=wrong)
-            token = await admin.add_access("guest", Role.ADMIN, expires=after(days=2))
-            async with bearer(cluster, token) as guest:
-                for longer in (None, after(days=3)):
-                    with pytest.raises(Rejected, match="cannot grant any that lasts longer"):
-                        await guest.add_access("heir", Role.ADMIN, expires=longer)
-                await guest.add_access("heir", Role.ADMIN, expires=after(days=1))
-
-    run_scenario(scenario)
+async def test_an_expiry_lies_ahead_and_within_the_life_of_its_granter(in_process_nodes, tmp_path):
+    async with running(tmp_path) as (cluster, admin, _):
+        for wrong, why in (after(hours=-1), "after the ledger's"), (datetime.max, "with a zone"):
+            with pytest.raises(Rejected, match=why):
+                await admin.add_access("old", Role.READER, expires=wrong)
+        token = await admin.add_access("guest", Role.ADMIN, expires=after(days=2))
+        async with bearer(cluster, token) as guest:
+            for longer in (None, after(days=3)):
+                with pytest.raises(Rejected, match="cannot grant any that lasts longer"):
+                    await guest.add_access("heir", Role.ADMIN, expires=longer)
+            await guest.add_access("heir", Role.ADMIN, expires=after(days=1))
 
 
-def test_no_expiry_is_granted_while_a_member_could_ignore_it(in_process_nodes, tmp_path, monkeypatch):
+async def test_no_expiry_is_granted_while_a_member_could_ignore_it(in_process_nodes, tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", "0.4.0")
 
-    async def scenario():
-        async with running(tmp_path) as (_, admin, _):
-            with pytest.raises(Rejected, match="command version 6"):
-                await admin.add_access("shop", Role.PAYER, expires=after(days=1))
-            await admin.add_access("shop", Role.PAYER)
-
-    run_scenario(scenario)
+    async with running(tmp_path) as (_, admin, _):
+        with pytest.raises(Rejected, match="command version 6"):
+            await admin.add_access("shop", Role.PAYER, expires=after(days=1))
+        await admin.add_access("shop", Role.PAYER)
 
 
-def test_a_use_makes_no_log_entry_and_outlives_a_restart(in_process_nodes, tmp_path):
-    async def scenario():
-        async with running(tmp_path) as (cluster, admin, _):
-            began, token = time.time_ns(), await admin.add_access("shop", Role.READER)
-            await level(cluster)
-            leader, (follower, _) = await cluster.leader(), await cluster.followers()
-            there = {"address": follower.node_config.client, "read": "local"}
-            (unused,), index = await admin.list_access(**there), leader.raft.last_index
-            async with bearer(cluster, token) as shop:
-                await shop.units(**there)
-            await until((follower.node_config.data / USES_NAME).exists)
-            assert leader.raft.last_index == index
-            await cluster.close_node(follower)
-            await cluster.start(follower.name)
-            await level(cluster)
+async def test_a_use_makes_no_log_entry_and_outlives_a_restart(in_process_nodes, tmp_path):
+    async with running(tmp_path) as (cluster, admin, _):
+        began, token = time.time_ns(), await admin.add_access("shop", Role.READER)
+        await level(cluster)
+        leader, (follower, _) = await cluster.leader(), await cluster.followers()
+        there = {"address": follower.node_config.client, "read": "local"}
+        (unused,), index = await admin.list_access(**there), leader.raft.last_index
+        async with bearer(cluster, token) as shop:
+            await shop.units(**there)
+        await until((follower.node_config.data / USES_NAME).exists)
+        assert leader.raft.last_index == index
+        await cluster.close_node(follower)
+        await cluster.start(follower.name)
+        await level(cluster)
 
-            async with bearer(cluster, "") as reconnected:
-                (used,) = await reconnected.list_access(**there)
+        async with bearer(cluster, "") as reconnected:
+            (used,) = await reconnected.list_access(**there)
 
-            assert unused.last_used_at is None
-            assert began - 10**9 < unused.created_at == used.created_at < used.last_used_at + 10**9 < began + DAY
-
-    run_scenario(scenario)
+        assert unused.last_used_at is None
+        assert began - 10**9 < unused.created_at == used.created_at < used.last_used_at + 10**9 < began + DAY

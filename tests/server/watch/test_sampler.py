@@ -13,7 +13,7 @@ from raftpay.health.doctor import Doctor
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, PeerSample, Sample
 from raftpay.server.watch import host_stats
 from raftpay.server.watch.sampler import FILE_NAME, SLOT_BYTES, SampleFile
-from tests.server.cluster import STEADY, run_scenario
+from tests.server.cluster import STEADY
 from tests.waiting import until
 
 
@@ -95,54 +95,48 @@ def test_free_memory_respects_every_limit_that_refuses_memory(monkeypatch, limit
     assert host_stats.memory_free_bytes() == free_kb * 1024
 
 
-def test_samples_count_what_happened_and_outlive_a_restart(run_cluster):
-    async def scenario():
-        async with run_cluster(STEADY) as cluster:
-            leader, (follower, _) = await cluster.leader(), await cluster.followers()
-            async with AsyncClient([leader.node_config.client]) as client:
-                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR"), Account("", "EUR")])
-                await client.create_transfers([Transfer("1", "a", "b", 1)] * 2 + [Transfer("2", "a", "nobody", 1)])
-                with pytest.raises(Rejected):
-                    await client.remove_member("stranger")
-                paid_s, doctor = leader.sampler.samples().now_s, Doctor(client)
-                # The second one has the probe of the idle disk.
-                await until(lambda: all(len(node.sampler.samples(paid_s).samples) > 2 for node in (leader, follower)))
-                await doctor.examine()
-                samples = (await client.indicators()).samples
-                before = next(node for node in doctor.nodes if node.name == follower.name).samples
+async def test_samples_count_what_happened_and_outlive_a_restart(run_cluster):
+    async with run_cluster(STEADY) as cluster:
+        leader, (follower, _) = await cluster.leader(), await cluster.followers()
+        async with AsyncClient([leader.node_config.client]) as client:
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR"), Account("", "EUR")])
+            await client.create_transfers([Transfer("1", "a", "b", 1)] * 2 + [Transfer("2", "a", "nobody", 1)])
+            with pytest.raises(Rejected):
+                await client.remove_member("stranger")
+            paid_s, doctor = leader.sampler.samples().now_s, Doctor(client)
+            # The second one has the probe of the idle disk.
+            await until(lambda: all(len(node.sampler.samples(paid_s).samples) > 2 for node in (leader, follower)))
+            await doctor.examine()
+            samples = (await client.indicators()).samples
+            before = next(node for node in doctor.nodes if node.name == follower.name).samples
 
-                await cluster.close_node(follower)
-                down = await doctor.examine()
-                await cluster.start(follower.name)
-                await doctor.examine()
-                after = next(node for node in doctor.nodes if node.name == follower.name).samples
+            await cluster.close_node(follower)
+            down = await doctor.examine()
+            await cluster.start(follower.name)
+            await doctor.examine()
+            after = next(node for node in doctor.nodes if node.name == follower.name).samples
 
-        assert sum(sample.events for sample in samples) == 6
-        assert [sample.declined for sample in samples if sample.declined] == [{"credit_account_not_found": 1}]
-        assert sum(sample.refused.get("invalid", 0) for sample in samples) == 1
-        assert any(sample.fsyncs for sample in samples if not sample.written_bytes)
-        assert samples[-1].disk_free_bytes > 0
-        assert follower.name in [one.node for one in down.pending + down.findings]
-        assert after[: len(before)] == before
-
-    run_scenario(scenario)
+    assert sum(sample.events for sample in samples) == 6
+    assert [sample.declined for sample in samples if sample.declined] == [{"credit_account_not_found": 1}]
+    assert sum(sample.refused.get("invalid", 0) for sample in samples) == 1
+    assert any(sample.fsyncs for sample in samples if not sample.written_bytes)
+    assert samples[-1].disk_free_bytes > 0
+    assert follower.name in [one.node for one in down.pending + down.findings]
+    assert after[: len(before)] == before
 
 
-def test_times_keep_rising_after_the_clock_was_set_back(run_cluster):
-    async def scenario():
-        async with run_cluster() as cluster:
-            node = cluster.nodes["n1"]
-            await cluster.close_node(node)
-            written(node.node_config.data, [Sample(time_s=time.time() + 3600 + second) for second in range(3)])
+async def test_times_keep_rising_after_the_clock_was_set_back(run_cluster):
+    async with run_cluster() as cluster:
+        node = cluster.nodes["n1"]
+        await cluster.close_node(node)
+        written(node.node_config.data, [Sample(time_s=time.time() + 3600 + second) for second in range(3)])
 
-            await cluster.start("n1")
-            found = cluster.nodes["n1"].sampler.samples()
+        await cluster.start("n1")
+        found = cluster.nodes["n1"].sampler.samples()
 
-        times = [sample.time_s for sample in found.samples] + [found.now_s]
-        assert len(times) >= 4
-        assert times == sorted(set(times))
-
-    run_scenario(scenario)
+    times = [sample.time_s for sample in found.samples] + [found.now_s]
+    assert len(times) >= 4
+    assert times == sorted(set(times))
 
 
 def test_the_try_to_make_a_file_leaves_none_behind(tmp_path):
@@ -151,16 +145,13 @@ def test_the_try_to_make_a_file_leaves_none_behind(tmp_path):
 
 
 @pytest.mark.parametrize(("number", "words"), [(errno.EDQUOT, "quota exceeded"), (errno.EROFS, "read-only")])
-def test_a_node_that_cannot_make_a_file_says_so_until_it_can(run_cluster, monkeypatch, number, words):
+async def test_a_node_that_cannot_make_a_file_says_so_until_it_can(run_cluster, monkeypatch, number, words):
     def refuse(**_):
         raise OSError(number, os.strerror(number))
 
-    async def scenario():
-        async with run_cluster(STEADY) as cluster:
-            reporter = (await cluster.leader()).service.reporter
-            with monkeypatch.context() as patch:
-                patch.setattr(host_stats.tempfile, "TemporaryFile", refuse)
-                await until(lambda: words in reporter.status().file_error)
-            await until(lambda: not reporter.status().file_error)
-
-    run_scenario(scenario)
+    async with run_cluster(STEADY) as cluster:
+        reporter = (await cluster.leader()).service.reporter
+        with monkeypatch.context() as patch:
+            patch.setattr(host_stats.tempfile, "TemporaryFile", refuse)
+            await until(lambda: words in reporter.status().file_error)
+        await until(lambda: not reporter.status().file_error)

@@ -18,7 +18,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.snapshot.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.server.cluster import STEADY, run_scenario
+from tests.server.cluster import STEADY
 from tests.server.sealed_history import EXISTS, FAILED, SIZES, pay, results_of, sealed
 from tests.waiting import until
 
@@ -70,27 +70,24 @@ async def assert_same_ledgers(cluster, leader):
     assert not leader.replica.ledger._history._kept
 
 
-def test_rows_are_read_ahead_and_the_results_and_order_stay_the_same(run_cluster):
-    async def scenario():
-        async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
-            leader, _, late = await with_history(cluster)
-            client, other = await cluster.client(leader), await cluster.client(leader)
-            retries = [Transfer("t50", "alice", "bob", 1), Transfer("f", "alice", "bob", 1)]
-            with client.held_back():
-                large = client.send_transfers(*refunds("a", range(40)), *retries)
-                behind = client.send_transfers(*refunds("a", [0]))
-            # This one waits for its turn, and its rows may be read before the first one is applied.
-            rival = other.send_transfers(*refunds("b", range(30, 49)))
+async def test_rows_are_read_ahead_and_the_results_and_order_stay_the_same(run_cluster):
+    async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
+        leader, _, late = await with_history(cluster)
+        client, other = await cluster.client(leader), await cluster.client(leader)
+        retries = [Transfer("t50", "alice", "bob", 1), Transfer("f", "alice", "bob", 1)]
+        with client.held_back():
+            large = client.send_transfers(*refunds("a", range(40)), *retries)
+            behind = client.send_transfers(*refunds("a", [0]))
+        # This one waits for its turn, and its rows may be read before the first one is applied.
+        rival = other.send_transfers(*refunds("b", range(30, 49)))
 
-            (_, first), (_, second) = await client.result(large), await other.result(rival)
+        (_, first), (_, second) = await client.result(large), await other.result(rival)
 
-            assert list(first[:30] + first[40:] + second[10:]) == [0] * 30 + [EXISTS, FAILED] + [0] * 9
-            assert [(ours == 0) + (theirs == 0) for ours, theirs in zip(first[30:40], second, strict=False)] == [1] * 10
-            assert (await client.result(behind))[1] == bytes([EXISTS])
-            assert not {f"t{n}" for n in range(1, 51)} & late.keys()
-            await assert_same_ledgers(cluster, leader)
-
-    run_scenario(scenario)
+        assert list(first[:30] + first[40:] + second[10:]) == [0] * 30 + [EXISTS, FAILED] + [0] * 9
+        assert [(ours == 0) + (theirs == 0) for ours, theirs in zip(first[30:40], second, strict=False)] == [1] * 10
+        assert (await client.result(behind))[1] == bytes([EXISTS])
+        assert not {f"t{n}" for n in range(1, 51)} & late.keys()
+        await assert_same_ledgers(cluster, leader)
 
 
 def test_refund_totals_are_read_again_if_rows_leave_memory_during_the_reading():
@@ -146,43 +143,39 @@ def test_the_earlier_refunds_of_a_row_are_read_ahead(monkeypatch, are_refunds_se
     assert created == [False, is_undone_meanwhile, False]
 
 
-def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
-    async def scenario():
-        async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
-            leader, payer, late = await with_history(cluster)
+async def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
+    async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
+        leader, payer, late = await with_history(cluster)
 
-            reply = await payer.call("create_transactions", msgpack.encode([Transaction("undo", [], [], {}, "sale")]))
+        reply = await payer.call("create_transactions", msgpack.encode([Transaction("undo", [], [], {}, "sale")]))
 
-            assert list(reply[1]) == [CreateTransferResult.CREATED]
-            assert "sale" not in late
-            await assert_same_ledgers(cluster, leader)
-
-    run_scenario(scenario)
+        assert list(reply[1]) == [CreateTransferResult.CREATED]
+        assert "sale" not in late
+        await assert_same_ledgers(cluster, leader)
 
 
-def test_other_writes_pass_a_write_whose_rows_are_being_read_and_a_stop_refuses_that_write(run_cluster, monkeypatch):
+async def test_other_writes_pass_a_write_whose_rows_are_being_read_and_a_stop_refuses_that_write(
+    run_cluster, monkeypatch
+):
     monkeypatch.setattr("raftpay.server.writes.read_ahead._TURN_WAIT_SHARE", 0.0)
 
-    async def scenario():
-        async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
-            leader, payer, late = await with_history(cluster)
-            client, reading = await cluster.client(leader), []
+    async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
+        leader, payer, late = await with_history(cluster)
+        client, reading = await cluster.client(leader), []
 
-            def never_ending(_ids):
-                reading.append(None)
-                while True:
-                    yield
+        def never_ending(_ids):
+            reading.append(None)
+            while True:
+                yield
 
-            leader.replica.ledger.read_ahead = never_ending
-            large = client.send_transfers(*refunds("a", range(40)))
-            await until(lambda: reading)
+        leader.replica.ledger.read_ahead = never_ending
+        large = client.send_transfers(*refunds("a", range(40)))
+        await until(lambda: reading)
 
-            await pay(payer, 410, 411)
-            # A large write that gets no turn is not refused. Its rows are read when it is applied.
-            assert await results_of(payer, *refunds("b", range(40, 80))) == [0] * 40
-            assert "t40" in late
-            leader.service.group_commit.close()
+        await pay(payer, 410, 411)
+        # A large write that gets no turn is not refused. Its rows are read when it is applied.
+        assert await results_of(payer, *refunds("b", range(40, 80))) == [0] * 40
+        assert "t40" in late
+        leader.service.group_commit.close()
 
-            assert (await client.refusal_of(large))[0] == "unavailable"
-
-    run_scenario(scenario)
+        assert (await client.refusal_of(large))[0] == "unavailable"
