@@ -380,7 +380,12 @@ class _Reader:
         self.path = path
 
     def error(self, where: str, key: str, message: str) -> ConfigError:
-        place = f"[{where}] {key}" if where and key else f"[{where}]" if where else key
+        if where and key:
+            place = f"[{where}] {key}"
+        elif where:
+            place = f"[{where}]"
+        else:
+            place = key
         return ConfigError(f"{self.path}: {place}: {message}")
 
     def check_keys(self, where: str, table: Mapping[str, object], known: Iterable[str]) -> None:

@@ -39,7 +39,9 @@ class LineFormatter(logging.Formatter):
         line += "".join(f" {key}={_shown(value)}" for key, value in fields.items())
         if record.exc_info:
             line += f" traceback={json.dumps(self.formatException(record.exc_info))}"
-        return line if line.isprintable() else "".join(one if one.isprintable() else repr(one)[1:-1] for one in line)
+        if line.isprintable():
+            return line
+        return "".join(one if one.isprintable() else repr(one)[1:-1] for one in line)
 
 
 class JsonFormatter(logging.Formatter):

@@ -91,9 +91,12 @@ class Duration(click.FloatRange):
 
     def _describe_range(self) -> str:
         """Describe the range in words for help and error messages, instead of click's `0<x<=86400.0`."""
-        lower = "" if self.min is None else f"{'above' if self.min_open else 'from'} {self.min:g}"
-        upper = "" if self.max is None else f"{'below' if self.max_open else 'up to'} {self.max:g}"
-        return ", ".join(filter(None, (lower, upper)))
+        bounds = []
+        if self.min is not None:
+            bounds.append(f"above {self.min:g}" if self.min_open else f"from {self.min:g}")
+        if self.max is not None:
+            bounds.append(f"below {self.max:g}" if self.max_open else f"up to {self.max:g}")
+        return ", ".join(bounds)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = float(super().convert(value, param, ctx))

@@ -164,7 +164,11 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
 def _use(kind: str) -> str:
     if _ZONED_TYPE.search(kind):
         return "zoned"
-    return "time" if "TIMESTAMP" in kind else "date" if '"DATE"' in kind else "text"
+    if "TIMESTAMP" in kind:
+        return "time"
+    if '"DATE"' in kind:
+        return "date"
+    return "text"
 
 
 def _utc_text(text: str) -> str:

@@ -46,7 +46,12 @@ class RequestCounts:
         """Count an answered API request and its duration. `code` is the code of its error, or "ok"."""
         if not path.startswith("/v1/"):
             return
-        row = _WRITE if method not in ("GET", "HEAD") else _CHANGES if path.startswith("/v1/changes") else _READ
+        if method not in ("GET", "HEAD"):
+            row = _WRITE
+        elif path.startswith("/v1/changes"):
+            row = _CHANGES
+        else:
+            row = _READ
         cells = self._cells
         row = row + self.worker * len(_CELLS)
         cells[row + _ROW.get(code, _DECLINED)] += 1

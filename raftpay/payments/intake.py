@@ -260,7 +260,8 @@ class _PaymentIntake:
             if difference.gone and difference.unpaid:
                 # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
                 self._check_answer(earlier, difference, Overlap())
-        since = (earlier[0] if earlier else run).since if run.has_ids else 0
+        first_run = earlier[0] if earlier else run
+        since = first_run.since if run.has_ids else 0
         return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
 
     async def _begin(self, choice: RunChoice) -> RunChoice | None:

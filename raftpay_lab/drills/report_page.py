@@ -54,7 +54,7 @@ def render_page(report: DrillReport) -> str:
         scope=escape(report.scope),
         facts=escape(facts),
         mood="good" if report.is_good else "bad",
-        verdict="PASSED" if report.is_good else "FAILED" if report.is_checked else "NO VERDICT",
+        verdict=_verdict(report),
         figures="\n".join(_figures(report)),
         picture=_picture(report),
         tables="\n".join(_tables(report)),
@@ -179,6 +179,12 @@ def amounts(some: PaymentSums) -> str:
 def _grouped(amount: str) -> str:
     whole, point, decimals = amount.partition(".")
     return f"{int(whole):,}{point}{decimals}"
+
+
+def _verdict(report: DrillReport) -> str:
+    if report.is_good:
+        return "PASSED"
+    return "FAILED" if report.is_checked else "NO VERDICT"
 
 
 def _figures(report: DrillReport) -> Iterator[str]:

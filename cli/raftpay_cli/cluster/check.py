@@ -70,7 +70,10 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
     for archive in checked.archives:
         digest = archive.findings[-1].manifest.digest.hex()[:16] if archive.findings else "-"
-        verdict = styled_word("incomplete" if archive.is_partial else "differs" if archive.problems else "ok")
+        if archive.is_partial:
+            verdict = styled_word("incomplete")
+        else:
+            verdict = styled_word("differs" if archive.problems else "ok")
         shown.add_row(archive.node, f"{len(archive.findings):,}", f"{archive.rows:,}", digest, verdict)
     yield shown
     yield ""

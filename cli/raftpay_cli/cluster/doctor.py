@@ -178,9 +178,13 @@ def _write_bundle(name: str, nodes: Sequence[ObservedNode], diagnosis: Diagnosis
 def _diagnosis_parts(
     diagnosis: Diagnosis, nodes: Sequence[ObservedNode], *, is_explained: bool
 ) -> Iterator[Table | Text]:
-    yield Text(
-        diagnosis.summary, style="bold red" if diagnosis.findings else "yellow" if diagnosis.pending else "green"
-    )
+    if diagnosis.findings:
+        style = "bold red"
+    elif diagnosis.pending:
+        style = "yellow"
+    else:
+        style = "green"
+    yield Text(diagnosis.summary, style=style)
     for finding in diagnosis.findings:
         yield Text.assemble("\n", (finding.title, "bold"), f" [{finding.condition}]")
         rows = [("when", _format_when(finding, diagnosis.time_s))] if finding.since_s is not None else []

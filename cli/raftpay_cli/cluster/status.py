@@ -157,7 +157,11 @@ def tables(settings: CliSettings, view: ClusterSurvey, findings: list[Finding]) 
 def _role(node: SurveyedNode, found: NodeStatus) -> str:
     if not node.is_member:
         return "no member"
-    return found.role if found.is_voter else "spare" if found.is_spare else "learner"
+    if found.is_voter:
+        return found.role
+    if found.is_spare:
+        return "spare"
+    return "learner"
 
 
 def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:

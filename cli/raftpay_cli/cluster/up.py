@@ -173,10 +173,11 @@ def _show_ready(
 ) -> None:
     status = try_status(cluster.address(leader), cluster.config.certificate)
     spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
+    roles = dict.fromkeys(spares, "spare") | {leader: "leader"}
     nodes: list[dict[str, Any]] = [
         {
             "name": node.name,
-            "role": "leader" if node.name == leader else "spare" if node.name in spares else "follower",
+            "role": roles.get(node.name, "follower"),
             "client": node.client,
             "peer": node.peer,
             "metrics": f"http://{node.metrics}/metrics" if node.metrics else None,

@@ -137,7 +137,12 @@ def _totals(options: PayOptions, totals: dict[str, CurrencyTotal]) -> dict[str, 
 
 def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
     is_payments = options.noun is Noun.PAYMENTS
-    done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
+    if not is_payments:
+        done = "opened"
+    elif summary.has_pending:
+        done = "paid or reserved"
+    else:
+        done = "paid"
     yield from _format_notes(summary)
     if summary.answer:
         yield Text(f"The answer is in {summary.answer}")

@@ -73,10 +73,11 @@ def tail(
     """
     if after is not None and begin is not None:
         raise click.UsageError("--after and --from cannot be combined")
-    after = after if begin is None else f"@{parse_time_ns(begin)}"
-    cursor = (cursor_file and saved_cursor(cursor_file)) or (
-        ("start" if no_follow else "end") if after is None else after
-    )
+    if begin is not None:
+        after = f"@{parse_time_ns(begin)}"
+    elif after is None:
+        after = "start" if no_follow else "end"
+    cursor = (cursor_file and saved_cursor(cursor_file)) or after
     if cursor_file is not None:
         end_last_line(_LINE_START)
     with open_client(settings, follows_switch=True) as client:

@@ -104,7 +104,11 @@ def create(
             return parse_account_amount(account_id, account.currency, text, is_minor=minor)
 
         def bound(account_id: str, text: str) -> int:
-            return -read(account_id, text[1:]) if text.startswith("-") else 0 if text == "0" else read(account_id, text)
+            if text.startswith("-"):
+                return -read(account_id, text[1:])
+            if text == "0":
+                return 0
+            return read(account_id, text)
 
         def leg(debit: str, credit: str, text: str) -> Transfer:
             own = {"debit_account": debit, "credit_account": credit, "amount": read(debit, text)}

@@ -243,7 +243,12 @@ def _step_kind(one: TransferRecord) -> str:
     if one.flags & TransferFlag.ADJUST:
         return f"adjusts {one.hold_id} to {format_money(one.hold_total, one.currency)}"
     if one.target_id:
-        kind = "reversal" if not one.hold_id else "post" if one.flags & TransferFlag.POST_PENDING else "void"
+        if not one.hold_id:
+            kind = "reversal"
+        elif one.flags & TransferFlag.POST_PENDING:
+            kind = "post"
+        else:
+            kind = "void"
         return f"{kind} of {one.hold_id or one.target_id}"
     sums = {"captured": one.captured, "remaining": one.remaining}
     parts = (f"{format_money(minor, one.currency)} {name}" for name, minor in sums.items() if minor)

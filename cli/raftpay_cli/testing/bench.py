@@ -77,7 +77,12 @@ def _comparison_tables(found: Sequence[RunDifference], others: Sequence[str]) ->
     shown = table("load", "figure", *numbers, "", right=numbers, whole=["load", "figure"])
     for one in found:
         chance = "-" if one.noise is None else f"± {one.noise:.0%}"
-        verdict = Text("differs", style="bold") if one.is_real else Text("too short" if one.noise is None else "noise")
+        if one.is_real:
+            verdict = Text("differs", style="bold")
+        elif one.noise is None:
+            verdict = Text("too short")
+        else:
+            verdict = Text("noise")
         shown.add_row(
             one.load, one.figure, _digits(one.before), _digits(one.after), f"{one.change:+.0%}", chance, verdict
         )
@@ -90,7 +95,11 @@ def _digits(value: float | None) -> str:
     """Format a measurement with about three significant digits, or as "-" if it is missing."""
     if value is None:
         return "-"
-    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+    if value >= 100:
+        return f"{value:,.0f}"
+    if value >= 10:
+        return f"{value:.1f}"
+    return f"{value:.2f}"
 
 
 # Each payer may need its own connection, and --rate runs on select(), which handles only 1,024 open files.

@@ -246,7 +246,11 @@ def _mark(*, is_good: bool) -> Text:
 
 
 def _ms(value: float | None) -> str:
-    return "-" if value is None else f"{value:,.1f} ms" if value < 100 else f"{value:,.0f} ms"
+    if value is None:
+        return "-"
+    if value < 100:
+        return f"{value:,.1f} ms"
+    return f"{value:,.0f} ms"
 
 
 def _rate(value: float | None) -> str:

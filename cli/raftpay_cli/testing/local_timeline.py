@@ -132,7 +132,12 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
         say(f"Paying {rate:,} times a second. Break the cluster from another terminal; Ctrl-C here gives the verdict.")
         say(_HEADS)
         report, folder = run_drill(drill_log, out or directory / FOLDER_NAME, lambda _folder: local_load.run())
-    code = ExitCode.OK if report.is_good else ExitCode.REFUSED if report.is_checked else ExitCode.NODE_FAILED
+    if report.is_good:
+        code = ExitCode.OK
+    elif report.is_checked:
+        code = ExitCode.REFUSED
+    else:
+        code = ExitCode.NODE_FAILED
     settings.mark_done(f"The report of the load is {folder / PAGE_NAME}.", code)
     value = {**msgspec.to_builtins(report), "report": str(folder / PAGE_NAME)}
     emit(value, is_json=settings.is_json, table=lambda: _verdict_parts(report, folder / PAGE_NAME))
@@ -152,7 +157,12 @@ def _verdict_parts(report: "DrillReport", page: Path) -> Iterator[Table | Text]:
     )
     checks = table("checked", "", "found")
     for finding in report.findings:
-        word = "ok" if finding.is_good else "differs" if report.is_checked else "no"
+        if finding.is_good:
+            word = "ok"
+        elif report.is_checked:
+            word = "differs"
+        else:
+            word = "no"
         checks.add_row(finding.claim, styled_word(word), finding.found)
     yield checks
     if report.is_good:

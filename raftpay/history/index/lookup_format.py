@@ -159,7 +159,12 @@ def encode_lookup(
     # Omit the fields that older releases do not write, so that they can read the header. The first version has no
     # `version` in the manifest, versions before CALLERS_VERSION have no `marks`, and columnar files have no `records`.
     stored_manifest = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
-    end = None if is_row_major else -1 if segment.version >= CALLERS_VERSION else -2
+    if is_row_major:
+        end = None
+    elif segment.version >= CALLERS_VERSION:
+        end = -1
+    else:
+        end = -2
     encoded = msgspec.msgpack.encode((stored_manifest, *astuple(header)[1:end]))
     head = _HEAD.pack(_ROW_MAJOR_MAGIC if is_row_major else _COLUMNAR_MAGIC, manifest.version, len(encoded)) + encoded
     return PagedContent(head, *body.parts.values())

@@ -219,7 +219,9 @@ class AmountReader:
         self._is_mark_given = bool(options.layout.decimal)
         marks = survey.marks
         # The table's decimal separator, or "" if neither the options nor the amounts reveal it.
-        self.mark = options.layout.decimal or ("" if not marks else "," if marks[","] > marks["."] else ".")
+        self.mark = options.layout.decimal
+        if marks and not self.mark:
+            self.mark = "," if marks[","] > marks["."] else "."
         # Whether an amount like 12.34 can be used as it is, without conversion.
         self.is_plain = self.mark != "," and not (columns.unit or columns.is_negated or columns.amount == MINOR)
 

@@ -125,7 +125,12 @@ def formatted(digits: str, code: str) -> str:
 def _section(code: str, number: Decimal) -> list[str]:
     sections = _sections(code)
     if not any(condition for condition, _ in sections):
-        wanted = 0 if number > 0 else 1 if number < 0 else 2
+        if number > 0:
+            wanted = 0
+        elif number < 0:
+            wanted = 1
+        else:
+            wanted = 2
         return sections[wanted if wanted < len(sections) else 0][1]
     fitting = (tokens for test, tokens in sections if not test or _TESTS[test[1]](number, Decimal(test[2])))
     return next(fitting, ["General"])

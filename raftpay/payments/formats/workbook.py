@@ -34,6 +34,11 @@ def is_workbook(head: bytes) -> bool:
     return head.startswith((_ZIP, _OLE))
 
 
+def _decode_cell(stored: tuple[bool, str, str, str]) -> WorkbookCell:
+    is_number, *texts = stored
+    return NumberCell(*texts) if is_number else WorkbookCell(*texts)
+
+
 @dataclass(frozen=True, slots=True)
 class _Sheet:
     """One sheet of a parsed workbook. Its rows are stored as lines of JSON in `file`, from the offset `start` on."""
@@ -57,9 +62,7 @@ class _Sheet:
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
             line, is_hidden, row = _ROW.decode(data)
-            fields = [
-                cell if isinstance(cell, str) else (NumberCell if cell[0] else WorkbookCell)(*cell[1:]) for cell in row
-            ]
+            fields = [cell if isinstance(cell, str) else _decode_cell(cell) for cell in row]
             if any(cell.strip() or isinstance(cell, WorkbookCell) for cell in fields):
                 yield TableRow(line, fields), is_hidden
 

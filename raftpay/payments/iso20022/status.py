@@ -176,7 +176,11 @@ class PaymentStatuses:
 
 
 def _status_of(result: int) -> str:
-    return PAID if result == _R.CREATED else PENDING if result in (_UNKNOWN, _NOT_DUE) else REFUSED
+    if result == _R.CREATED:
+        return PAID
+    if result in (_UNKNOWN, _NOT_DUE):
+        return PENDING
+    return REFUSED
 
 
 def _common_status(results: bytearray) -> str:

@@ -39,7 +39,12 @@ _ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\t": 
 
 def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
     found = fields.get(path)
-    shown = "missing" if found is None else repr(found[:50]) if found else "empty"
+    if found is None:
+        shown = "missing"
+    elif found:
+        shown = repr(found[:50])
+    else:
+        shown = "empty"
     raise MessageError(code, f"{path} is {shown}: expected {expected}")
 
 

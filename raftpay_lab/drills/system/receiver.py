@@ -51,7 +51,8 @@ class WebhookReceiver:
         if transfer is None or transfer["currency"] != CURRENCY:
             return None
         amount = int(transfer["amount"])
-        moved, held = (0, amount) if kind == "hold.placed" else (0 if kind == "hold.voided" else amount, 0)
+        moved = 0 if kind in ("hold.placed", "hold.voided") else amount
+        held = amount if kind == "hold.placed" else 0
         if kind in ("hold.posted", "hold.voided"):
             held = -sum(one.held for one in self.bookings if one.id == transfer["target_id"])
         return BookedTransfer(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)

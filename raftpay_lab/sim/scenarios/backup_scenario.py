@@ -158,7 +158,8 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
         return None
     (ending,) = rng.choices([*ScenarioEnding], weights=[9, 4, 5, 2])
     is_kept = ending is ScenarioEnding.KEPT
-    lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) or is_synchronous else None
+    lease_share = 0.4 if is_kept else 0.7
+    lease_s = LEASE_S if rng.random() < lease_share or is_synchronous else None
     # Runs with a failover never lose STATES objects: if LEASES are lost too, nothing would reveal the primary's lease.
     kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
     return BackupScenario(

@@ -223,7 +223,9 @@ class CardGenerator:
         if flags == ADJUST:
             return replace(step, amount=rng.choice([None, rng.randrange(200)]), timeout_s=rng.choice([0, 0, 3]))
         self._payments.append(id_)
-        return replace(step, amount=rng.randrange(20) if flags & KEEP_REST else 150 if flags & FORCED else None)
+        if flags & KEEP_REST:
+            return replace(step, amount=rng.randrange(20))
+        return replace(step, amount=150 if flags & FORCED else None)
 
     def _draw_action(self, account: str) -> ClientAction:
         rng = self.rng
@@ -303,13 +305,11 @@ class QueryGenerator:
     def draw(self) -> ClientAction:
         rng = self._rng
         choice = rng.random()
-        read: Read = (
-            "local"
-            if choice < LOCAL_READ_SHARE
-            else AGE_MAX_S
-            if choice < LOCAL_READ_SHARE + RECENT_READ_SHARE
-            else "linearizable"
-        )
+        read: Read = "linearizable"
+        if choice < LOCAL_READ_SHARE:
+            read = "local"
+        elif choice < LOCAL_READ_SHARE + RECENT_READ_SHARE:
+            read = AGE_MAX_S
         account = rng.choice(self._accounts)
         limit = rng.choice(PAGE_SIZES)
         is_new = rng.random() < 0.5
