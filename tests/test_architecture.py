@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.ledger import AccountFlag, TransferFlag, flags
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = {
     "raftpay": ROOT / "raftpay",
@@ -194,6 +196,46 @@ def test_one_class_name_has_one_meaning(modules: dict[str, Module]) -> None:
                 places[node.name].append(module.name)
 
     assert {name for name, found in places.items() if len(found) > 1} == PUBLIC_TWICE
+
+
+def flags_in(expression: ast.expr, bits: dict[str, int]) -> int | None:
+    """Return the value of an expression that only combines flags, or None for any other."""
+    match expression:
+        case ast.Name(name):
+            return bits.get(name)
+        case ast.Attribute(ast.Name("TransferFlag"), name):
+            return TransferFlag.__members__.get(name)
+        case ast.Attribute(ast.Name("AccountFlag"), name):
+            return AccountFlag.__members__.get(name)
+        case ast.Call(ast.Name("int"), [inner]) | ast.Attribute(inner, "value"):
+            return flags_in(inner, bits)
+        case ast.BinOp(left, ast.BitOr(), right):
+            first, second = flags_in(left, bits), flags_in(right, bits)
+            return first | second if first and second else None
+    return None
+
+
+def test_each_flag_is_defined_once(modules: dict[str, Module]) -> None:
+    bits = {name: value for name, value in vars(flags).items() if name.isupper()}
+    defining = set()
+    for module in modules.values():
+        for statement in module.tree.body:
+            match statement:
+                case ast.AnnAssign(ast.Name(name), _, value) | ast.Assign([ast.Name(name)], value) if value:
+                    is_number = re.fullmatch(r"[\d <]+", ast.unparse(value))
+                    repeats_a_number = is_number and eval(ast.unparse(value)) == bits.get(name.lstrip("_"))
+                    if repeats_a_number or flags_in(value, bits) in bits.values():
+                        defining.add((module.name, name))
+
+    assert defining == {(flags.__name__, name) for name in bits}
+
+
+def test_the_compiled_code_defines_no_flag_of_its_own() -> None:
+    native = ROOT / "raftpay" / "native"
+    sources = [*native.glob("*.pyx"), *native.rglob("*.pxi")]
+    definition = re.compile(rf"\b({'|'.join(filter(str.isupper, vars(flags)))}) = ")
+
+    assert {path for path in sources if definition.search(path.read_text())} == set(native.glob("generated/*.pxi"))
 
 
 @pytest.mark.parametrize("package", SUBPACKAGES)

@@ -16,7 +16,8 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from raftpay import Account, Transfer, TransferFlag
+from raftpay import Account, Transfer
+from raftpay.ledger.flags import LINKED, PENDING, POST, REVERSAL
 
 FEES: Final = "income:fees"
 CUSTOMERS: Final = "customers:"
@@ -29,8 +30,7 @@ BATCH_PAYMENTS: Final = 3776
 _CHANNELS: Final = ("ios", "android", "web")
 _COUNTRIES: Final = ("DE", "FR", "NL", "ES", "IT")
 _UUID_DIGITS: Final = [place for place in range(36) if place not in (8, 13, 18, 23)]
-_LINKED: Final = int(TransferFlag.LINKED)
-_HOLD: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
+_HOLD: Final = LINKED | PENDING
 _SUMMED_AT_ONCE: Final = 1 << 20
 # A prime that scatters the busy customers among all accounts.
 _SCATTER: Final = 15_485_863
@@ -116,15 +116,15 @@ class Wallet(Struct, kw_only=True):
             order = order_of(number)
             reference = f"Order {number:010d}"
             metadata = {"order": order, "channel": _CHANNELS[amount % 3], "country": _COUNTRIES[amount % 5]}
-            flags = _LINKED if number % HOLD_EVERY else _HOLD
+            flags = LINKED if number % HOLD_EVERY else _HOLD
             day = value_date if number % BACK_DATED_EVERY == 1 else None
             payment = Transfer(id_, customer, merchant, amount, 1, flags, reference, metadata=metadata, value_date=day)
             metadata = {"order": order, "type": "fee"}
             fee = Transfer(fee_id, merchant, FEES, 1 + amount // 50, 2, reference=reference, metadata=metadata)
             payments.append([payment, fee])
         for (own, targets), draw, amount, flag in (
-            (self._captures(numbers), _Draw.CAPTURE_ID, None, TransferFlag.POST_PENDING),
-            (self._refunds(numbers), _Draw.REFUND_ID, 1, TransferFlag.REVERSAL),
+            (self._captures(numbers), _Draw.CAPTURE_ID, None, POST),
+            (self._refunds(numbers), _Draw.REFUND_ID, 1, REVERSAL),
         ):
             target_ids = self._ids(targets, _Draw.PAYMENT_ID)
             for number, id_, target_id in zip(own.tolist(), self._ids(own, draw), target_ids, strict=True):

@@ -24,8 +24,8 @@ from raftpay.analytics.sql_views import CARD_COLUMNS, MARKED_ACCOUNTS, views
 from raftpay.errors import StorageError
 from raftpay.history.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns, pieces_of
 from raftpay.history.parquet.store import memory_file, quoted
+from raftpay.ledger.flags import NOTE
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
-from raftpay.ledger.row import NOTE
 from raftpay.ledger.system_rows import NoteDetails
 
 if TYPE_CHECKING:

@@ -14,22 +14,11 @@ from raftpay.history.chain import Manifest, file_name
 from raftpay.history.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS, TableSchema
 from raftpay.history.parquet.store import column_types, quoted
 from raftpay.ledger.audit import SUBJECT_KEY, SubjectKind
+from raftpay.ledger.flags import ADJUST, EXPIRY, FORCED, KEEP_REST, NOTE, PENDING, POST, REVERSAL, TARGETED, VOID
 from raftpay.ledger.internal_accounts import MARK_PREFIX, PREFIXES
 from raftpay.ledger.legacy_audit_text import SUBJECT_SQL
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import (
-    ADJUST,
-    EXPIRY,
-    FORCED,
-    KEEP_REST,
-    LATER_COLUMNS,
-    NOTE,
-    PENDING,
-    POST,
-    REVERSAL,
-    TARGETED,
-    VOID,
-)
+from raftpay.ledger.row import LATER_COLUMNS
 from raftpay.ledger.system_rows import NoteKind
 from raftpay.ledger.types import AUDIT_ACCOUNT, CARDS_VERSION, TIME_MAX
 

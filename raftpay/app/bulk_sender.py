@@ -13,14 +13,14 @@ from msgspec.structs import replace
 from raftpay.app.requests import TransactionSettlement
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Transaction, Transfer, TransferFlag
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, Result, Transaction, Transfer
+from raftpay.ledger.flags import IMPORTED, LINKED, OPENED_IMPORTED
 
 Event = Account | Transfer | Transaction | TransactionSettlement
 Some = TypeVar("Some", bound=Event)
 
 # The most events in a batch, unless one linked chain is longer. Each batch gets its own timeout.
 BATCH_EVENTS: Final = 500
-_LINKED: Final = int(TransferFlag.LINKED)
 
 
 def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
@@ -51,8 +51,8 @@ def transact(client: Client, event: Transaction | TransactionSettlement, *, sent
 
 
 def _is_imported(event: Event) -> bool:
-    flag = AccountFlag.IMPORTED if isinstance(event, Account) else TransferFlag.IMPORTED
-    return isinstance(event, Account | Transfer) and bool(event.flags & flag.value)
+    flag = OPENED_IMPORTED if isinstance(event, Account) else IMPORTED
+    return isinstance(event, Account | Transfer) and bool(event.flags & flag)
 
 
 def _check_order(events: Iterable[Event]) -> None:
@@ -91,7 +91,7 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
         part: list[Any] = [event for chain in chains for event in chain]
         # Make a dry run by flagging every event LINKED. The ledger tries such an unterminated chain up to its first
         # refusal, and always rolls it back.
-        tried = [] if is_known else [*_create(client, [replace(one, flags=one.flags | _LINKED) for one in part])]
+        tried = [] if is_known else [*_create(client, [replace(one, flags=one.flags | LINKED) for one in part])]
         bad = next((at for at, one in enumerate(tried[:-1]) if one.result.wire_name != "linked_event_failed"), None)
         good = len(part) if bad is None else max(end for end in accumulate(map(len, chains), initial=0) if end <= bad)
         if good:
@@ -135,7 +135,7 @@ def _chains(events: Iterable[Some]) -> Iterator[list[Some]]:
                 f"most {BATCH_EVENTS_MAX:,}. Nothing was sent"
             )
         chain.append(event)
-        if not isinstance(event, Account | Transfer) or not event.flags & _LINKED:
+        if not isinstance(event, Account | Transfer) or not event.flags & LINKED:
             yield chain
             chain = []
     if chain:

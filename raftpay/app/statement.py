@@ -23,15 +23,15 @@ from raftpay.ledger import (
     BalanceSheet,
     BalancesQuery,
     Page,
-    TransferFlag,
     TransferRecord,
     ValueQuery,
 )
+from raftpay.ledger.flags import PENDING, POST, REVERSAL, VOID
 
 # This page size limits the reader's memory, and costs a node's event loop only a few milliseconds per request.
 PAGE_TRANSFERS: Final = 250
-_MOVES_NOTHING: Final = int(TransferFlag.PENDING | TransferFlag.VOID_PENDING)
-_KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reversal"}
+_HOLD_OR_VOID: Final = PENDING | VOID
+_KINDS: Final = {POST: "post", REVERSAL: "reversal"}
 _NOTHING_YET: Final = BalanceRecord(0, 0, 0, 0, 0)
 
 
@@ -73,7 +73,7 @@ def lines_of(
 
     `balance` is the balance before the page's first transfer, or after it if the page is sorted newest first.
     """
-    for transfer in (one for one in page.items if one.amount and not one.flags & _MOVES_NOTHING):
+    for transfer in (one for one in page.items if one.amount and not one.flags & _HOLD_OR_VOID):
         is_debit = transfer.debit_account == account_id
         change = -transfer.amount if is_debit else transfer.amount
         yield StatementLine(transfer, is_debit, balance if newest_first else balance + change)

@@ -17,8 +17,8 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
+from raftpay.ledger.flags import ADJUST, PENDING, POST, VOID
 from raftpay.ledger.records import AccountStatus, PendingStatus
-from raftpay.ledger.row import ADJUST, PENDING, POST, VOID
 from raftpay.ledger.system_rows import is_successor
 from raftpay.money.units import NO_UNITS, Units, decimals_of
 

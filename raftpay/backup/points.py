@@ -26,9 +26,10 @@ from raftpay.history.parquet.store import ExpectedRows, ParquetStore
 from raftpay.history.summaries import decode_summary, decode_summary_file
 from raftpay.ledger import TransferFlag
 from raftpay.ledger.command_codec import read_command
+from raftpay.ledger.flags import NOTE
 from raftpay.ledger.ledger import time_after
 from raftpay.ledger.query.recent_history import places_with
-from raftpay.ledger.row import COLUMNS, NOTE, TEXT
+from raftpay.ledger.row import COLUMNS, TEXT
 from raftpay.ledger.snapshot.messages import (
     BlockHead,
     LedgerHead,

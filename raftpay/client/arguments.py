@@ -22,8 +22,8 @@ from raftpay.addresses import split_address
 from raftpay.client.log import warn
 from raftpay.client.outcomes import ACCOUNT_RESULTS, TRANSFER_RESULTS, ResultKind, ResultTable
 from raftpay.errors import Rejected
-from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Transaction, Transfer, TransferFlag, command_codec
-from raftpay.ledger.row import CONTINUING
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Transaction, Transfer, command_codec
+from raftpay.ledger.flags import CONTINUING, IMPORTED, LINKED, OPENED_IMPORTED
 from raftpay.ledger.system_rows import successors_max
 from raftpay.protocol import LookupRequest, Operation, Operations, Read, RequestType
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
@@ -37,9 +37,7 @@ Event = TypeVar("Event", bound=Account | Transfer | Transaction)
 Item = TypeVar("Item")
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_LINKED: Final = int(TransferFlag.LINKED)
-assert _LINKED == AccountFlag.LINKED
-_TIED: Final = int(TransferFlag.LINKED | TransferFlag.IMPORTED)
+_TIED: Final = LINKED | IMPORTED
 _UNENCODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _flags_of: Final = attrgetter("flags")
 _PLACE: Final = re.compile(r" - at `\$(?P<path>[^`]*)`$")
@@ -69,7 +67,7 @@ ACCOUNT_EVENTS: Final = EventKind(
     Account,
     msgspec.msgpack.Decoder(list[Account]),
     ACCOUNT_RESULTS,
-    int(AccountFlag.IMPORTED),
+    OPENED_IMPORTED,
 )
 TRANSFER_EVENTS: Final = EventKind(
     "transfers",
@@ -77,7 +75,7 @@ TRANSFER_EVENTS: Final = EventKind(
     Transfer,
     msgspec.msgpack.Decoder(list[Transfer]),
     TRANSFER_RESULTS,
-    int(TransferFlag.IMPORTED),
+    IMPORTED,
 )
 
 
@@ -223,7 +221,7 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
         warn_of_account_flags(events)
     is_import = all_flags & kind.imported
     more = successors_max(events) if all_flags & CONTINUING and kind.struct is Transfer else 0
-    return body, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED), more
+    return body, bool(is_import or all_flags & LINKED), bool(is_import or last_flags & LINKED), more
 
 
 @cache

@@ -40,7 +40,7 @@ from raftpay.ledger import (
     Transfer,
     TransferRecord,
 )
-from raftpay.ledger.rules.batches import LINKED
+from raftpay.ledger.flags import LINKED
 from raftpay.ledger.rules.transactions import leg_id
 from raftpay.protocol import (
     AccountUpdate,

@@ -37,7 +37,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.command_codec import encode_transactions, scan_transactions
-from raftpay.ledger.row import CONTINUING, FORCED, PENDING, POST, TAKE_REST
+from raftpay.ledger.flags import CONTINUING, FORCED, PENDING, POST, TAKE_REST
 from raftpay.ledger.spent_ids import RetryAdvice, repeat_sentence, retry_advice
 from raftpay.ledger.system_rows import successors_max
 from raftpay.protocol import Operations

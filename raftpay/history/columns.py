@@ -19,18 +19,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftpay import native
+from raftpay.ledger.flags import EXPIRY, PENDING, POST, VOID
 from raftpay.ledger.results import NO_REFUSAL
 from raftpay.ledger.row import (
     ACCOUNT,
-    EXPIRY,
     FIRST_VERSION,
     INT64,
-    PENDING,
-    POST,
     TEXT,
     UINT16,
     VERSIONS,
-    VOID,
     Column,
     columns_of,
     has_values,

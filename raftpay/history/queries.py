@@ -27,7 +27,8 @@ from raftpay.history.columns import BALANCES, TRANSFERS
 from raftpay.history.index.keys import KeyKind, PackedKeys, key_of
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.missing import MissingSegments
-from raftpay.ledger.row import COLUMNS, EXPIRY, NOTE, TARGETED, LedgerRow
+from raftpay.ledger.flags import EXPIRY, NOTE, TARGETED
+from raftpay.ledger.row import COLUMNS, LedgerRow
 from raftpay.ledger.sealed_history import (
     MOVES,
     AccountRow,

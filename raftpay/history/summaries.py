@@ -21,7 +21,7 @@ from raftpay.history.columns import SegmentColumns
 from raftpay.history.files import publish, sha256
 from raftpay.history.index.id_ranges import IdRange, ranges_of
 from raftpay.history.index.keys import PackedKeys
-from raftpay.ledger.row import TARGETED
+from raftpay.ledger.flags import TARGETED
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk

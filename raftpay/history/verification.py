@@ -39,9 +39,8 @@ from raftpay.history.index.pages import check_pages
 from raftpay.history.parquet.store import TableStore
 from raftpay.history.summaries import decode_summary_file, summary_of
 from raftpay.ledger.fields import decode_metadata, encode_metadata
-from raftpay.ledger.row import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, TARGETED, VOID
+from raftpay.ledger.flags import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, SUCCESSOR, TARGETED, VOID
 from raftpay.ledger.sealed_history import BalanceColumns
-from raftpay.ledger.system_rows import SUCCESSOR
 from raftpay.storage.atomic_files import read_parts, read_whole
 from raftpay.storage.background import STEP_BYTES, Steps
 from raftpay.storage.disk import Disk

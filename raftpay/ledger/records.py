@@ -10,8 +10,9 @@ from typing import Final, Generic, Literal, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from raftpay.ledger.flags import LIMITS_CREDITS, LIMITS_DEBITS, PENDING, POST, VOID
 from raftpay.ledger.internal_accounts import are_internal
-from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition, Id, QueryTime, TransferFlag
+from raftpay.ledger.types import TIME_MAX, Condition, Id, QueryTime
 
 QUERY_LIMIT_MAX: Final = 8190
 
@@ -20,11 +21,6 @@ AccountStatus = Literal["open", "frozen", "closed"]
 PendingStatus = Literal["", "pending", "posted", "voided", "expired"]
 
 Item = TypeVar("Item")
-
-_DEBITS_LIMITED: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
-_CREDITS_LIMITED: Final = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
-_PENDING: Final = int(TransferFlag.PENDING)
-_ENDING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 
 
 class Results(Struct, frozen=True, array_like=True):
@@ -92,9 +88,9 @@ class AccountRecord(Struct, frozen=True):
         """
         if self.status != "open":
             return 0
-        if self.flags & _DEBITS_LIMITED:
+        if self.flags & LIMITS_DEBITS:
             return max(0, spendable(self.balance, self.debits_pending, self.overdraft_limit))
-        if self.flags & _CREDITS_LIMITED:
+        if self.flags & LIMITS_CREDITS:
             return max(0, -self.balance - self.credits_pending)
         return None
 
@@ -155,12 +151,16 @@ class TransferRecord(Struct, frozen=True, gc=False):
     @property
     def hold_id(self) -> str:
         """Return the id of the hold that this transfer places, continues, posts, adjusts or voids, or else ""."""
-        return (self.id if self.flags & _PENDING else self.target_id if self.flags & _ENDING else "").partition(" ")[0]
+        if self.flags & PENDING:
+            return self.id.partition(" ")[0]
+        if self.flags & (POST | VOID):
+            return self.target_id.partition(" ")[0]
+        return ""
 
     @property
     def is_successor(self) -> bool:
         """Return whether the ledger made this transfer to reserve the rest of a hold after ADJUST or KEEP_REST."""
-        return bool(self.flags & _PENDING) and " " in self.id
+        return bool(self.flags & PENDING) and " " in self.id
 
 
 _COMPARED: Final = TransferRecord.__struct_fields__.index("captured")

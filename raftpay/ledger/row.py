@@ -22,8 +22,8 @@ from typing import Annotated, Any, ClassVar, Final, TypeVar, get_args
 from msgspec import Struct, structs
 
 from raftpay import native
+from raftpay.ledger.flags import ENDING, EXPIRY, MOVES_NOTHING, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.results import Refusal
-from raftpay.ledger.types import TransferFlag
 
 # The column types. The numeric ones are typecodes of the `array` module.
 TEXT: Final = ""
@@ -244,28 +244,6 @@ def has_values(cells: "array[int] | list[str]") -> bool:
     return any(cells)
 
 
-PENDING: Final = int(TransferFlag.PENDING)
-POST: Final = int(TransferFlag.POST_PENDING)
-VOID: Final = int(TransferFlag.VOID_PENDING)
-REVERSAL: Final = int(TransferFlag.REVERSAL)
-FORCED: Final = int(TransferFlag.FORCED)
-KEEP_REST: Final = int(TransferFlag.KEEP_REST)
-# An ADJUST voids the hold's current row and adds a new one, so it is stored with the VOID flag too.
-ADJUST: Final = int(TransferFlag.ADJUST)
-# A transfer with one of these flags may add a second row, which reserves the rest of its hold.
-CONTINUING: Final = ADJUST | KEEP_REST
-# Rows never store TAKE_REST. They store the amount that the ledger computed for it.
-TAKE_REST: Final = int(TransferFlag.TAKE_REST)
-# These flags for card payments exist since CARDS_VERSION.
-CARD_FLAGS: Final = FORCED | KEEP_REST | ADJUST | TAKE_REST
-# EXPIRY marks a row as the expiry of a hold. Clients may not send this flag.
-EXPIRY: Final = 1 << 15
-# NOTE marks a row that moves no money (system_rows.py). Clients may not send this flag.
-NOTE: Final = 1 << 14
-KINDS: Final = PENDING | POST | VOID | REVERSAL | EXPIRY
-TARGETED: Final = POST | VOID | REVERSAL | EXPIRY
-MOVES_NOTHING: Final = PENDING | VOID | EXPIRY | NOTE
-
 NO_LINK: Final = -1
 
 
@@ -359,7 +337,7 @@ class RowBlock(RowColumns):
         first = self.endings_known
         self.endings_known = len(self.flags)
         if first < self.endings_known and not self.is_plain:
-            offsets = compress(count(first), map((POST | VOID | EXPIRY).__and__, self.flags[first:]))
+            offsets = compress(count(first), map(ENDING.__and__, self.flags[first:]))
             self._endings.update((self.links[offset], offset) for offset in offsets)
         return self._endings
 

@@ -21,9 +21,10 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 from msgspec import Struct
 
 from raftpay.ledger.fields import decode_metadata, encode_metadata
+from raftpay.ledger.flags import EXPIRY, MOVES_NOTHING, NOTE, TARGETED
 from raftpay.ledger.records import Direction
 from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import EXPIRY, MOVES_NOTHING, NOTE, TARGETED, LedgerRow, RowColumns
+from raftpay.ledger.row import LedgerRow, RowColumns
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import TIME_MAX
 

@@ -6,8 +6,8 @@ attempt. Advising a new id is safe only then: in any other case it could pay twi
 
 from typing import Final, Literal
 
+from raftpay.ledger.flags import KEEP_REST
 from raftpay.ledger.results import DEFINITE, STATE, CreateTransferResult, Result
-from raftpay.ledger.types import TransferFlag
 
 RetryAdvice = Literal["same_id", "new_id", "look_first", "never"]
 
@@ -32,7 +32,7 @@ def spends_id(result: Result, *, flags: int = 0, is_transaction: bool = False) -
         return result is _R.LEG_ID_TAKEN or not (result is _R.ID_INVALID or _is_taken(result))
     if result is _R.EXCEEDS_PENDING_TRANSFER_AMOUNT:
         # A delayed copy of a partial capture could succeed once the hold is raised, on top of the one sent instead.
-        return bool(flags & TransferFlag.KEEP_REST)
+        return bool(flags & KEEP_REST)
     return result.result_class is STATE
 
 

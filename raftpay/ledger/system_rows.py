@@ -26,7 +26,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from raftpay.ledger.row import ADJUST, CONTINUING, KEEP_REST, PENDING, POST, LedgerRow
+from raftpay.ledger.flags import ADJUST, CONTINUING, KEEP_REST, POST, SUCCESSOR
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.types import Condition, Transfer
 
 
@@ -66,9 +67,6 @@ def note_details(note: LedgerRow) -> NoteDetails:
 def encode_note_details(found: NoteDetails) -> str:
     """Encode a note's details for the row's reference. Digests depend on this encoding, so it must never change."""
     return "" if found == _NO_DETAILS else msgspec.json.encode(found).decode()
-
-
-SUCCESSOR: Final = PENDING | KEEP_REST
 
 
 def is_successor(flags: int) -> bool:

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypedDic
 
 from msgspec import Meta, Struct, StructMeta
 
+from raftpay.ledger import flags as bits
+
 # This release can write commands of any version in this range. It uses an older one while some node needs it. The
 # behaviour of a version never changes, so changing a rule takes a new version (see rules/transfers.py).
 COMMAND_VERSION: Final = 6
@@ -86,54 +88,53 @@ ExtraRight = Literal["force", "relay"]
 class AccountFlag(IntFlag):
     """Flags that set the rules for an account. Combine them with `|`."""
 
-    LINKED = 1
+    LINKED = bits.LINKED
     """Opened together with the next account of the batch, or not at all."""
-    DEBITS_MUST_NOT_EXCEED_CREDITS = 2
+    DEBITS_MUST_NOT_EXCEED_CREDITS = bits.LIMITS_DEBITS
     """Cannot be overdrawn by more than its overdraft_limit: a customer's account."""
-    CREDITS_MUST_NOT_EXCEED_DEBITS = 4
+    CREDITS_MUST_NOT_EXCEED_DEBITS = bits.LIMITS_CREDITS
     """The mirror image, for an account that holds what others owe."""
-    IMPORTED = 8
+    IMPORTED = bits.OPENED_IMPORTED
     """Imported from another ledger, with its own timestamp."""
-    CLOSED = 16
+    CLOSED = bits.OPENED_CLOSED
     """Takes no transfers."""
 
 
 class TransferFlag(IntFlag):
     """Flags that set the kind of a transfer. Combine them with `|`. The guides have an example of each."""
 
-    LINKED = 1
+    LINKED = bits.LINKED
     """Takes effect together with the next transfer of the batch, or not at all."""
-    PENDING = 2
+    PENDING = bits.PENDING
     """Only reserves the amount, until it is posted, voided or expires."""
-    POST_PENDING = 4
+    POST_PENDING = bits.POST
     """Posts what target_id reserved: all of it, or the given amount, releasing the rest."""
-    VOID_PENDING = 8
+    VOID_PENDING = bits.VOID
     """Releases what target_id reserved."""
-    BALANCING_DEBIT = 16
+    BALANCING_DEBIT = bits.BALANCING_DEBIT
     """The amount is a maximum: as much as the debited account can give."""
-    BALANCING_CREDIT = 32
+    BALANCING_CREDIT = bits.BALANCING_CREDIT
     """The amount is a maximum: as much as the credited account can take."""
-    CLOSING_DEBIT = 64
+    CLOSING_DEBIT = bits.CLOSING_DEBIT
     """With PENDING: closes the debited account. Voiding reopens it."""
-    CLOSING_CREDIT = 128
+    CLOSING_CREDIT = bits.CLOSING_CREDIT
     """With PENDING: closes the credited account. Voiding reopens it."""
-    IMPORTED = 256
+    IMPORTED = bits.IMPORTED
     """Imported from another ledger, with its own timestamp."""
-    REVERSAL = 512
+    REVERSAL = bits.REVERSAL
     """Sends back target_id, a posted transfer: all of it, or the given amount."""
-    MAKER_ONLY = 1024
+    MAKER_ONLY = bits.MAKER_ONLY
     """With PENDING: only the token or certificate that made it may post or void it."""
-    FORCED = 2048
+    FORCED = bits.FORCED
     """A transfer, post or reversal that no limit or freeze declines. A post may exceed its hold. Needs a right."""
-    KEEP_REST = 4096
+    KEEP_REST = bits.KEEP_REST
     """With POST_PENDING: the rest stays reserved, under the same id and deadline."""
-    ADJUST = 8192
+    ADJUST = bits.ADJUST
     """Gives the hold target_id a new total (amount, with captures), a new deadline (timeout_s from now), or both."""
-    TAKE_REST = 65536
+    TAKE_REST = bits.TAKE_REST
     """Without an amount: empties the debit account, overdraft aside. With REVERSAL: sends back what is left."""
 
 
-_LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _LIMIT_POSITION: Final = 5
 
 
@@ -151,7 +152,7 @@ class _AccountMeta(StructMeta):
             is_given
             and account.overdraft_limit == 0
             and isinstance(account.flags, int)
-            and not account.flags & _LIMIT_FLAGS
+            and not account.flags & bits.LIMITS
         ):
             warnings.warn(
                 "overdraft_limit=0 has no effect without a flag, so this account can be overdrawn without limit. Add "
@@ -237,8 +238,7 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
         **details: Unpack[TransferDetails],
     ) -> Self:
         """Return a request to reserve an amount. The hold expires after `timeout_s` seconds, or never if that is 0."""
-        flags = TransferFlag.PENDING.value
-        return cls(id, debit_account, credit_account, amount, flags=flags, timeout_s=timeout_s, **details)
+        return cls(id, debit_account, credit_account, amount, flags=bits.PENDING, timeout_s=timeout_s, **details)
 
     @classmethod
     def capture(
@@ -251,18 +251,18 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
         **details: Unpack[TransferDetails],
     ) -> Self:
         """Return a request to pay all of a hold, or `amount` of it. The rest is released, unless `keep_rest` is set."""
-        flags = TransferFlag.POST_PENDING.value | (TransferFlag.KEEP_REST.value if keep_rest else 0)
+        flags = bits.POST | (bits.KEEP_REST if keep_rest else 0)
         return cls(id, "", "", amount, flags=flags, target_id=hold_id, **details)
 
     @classmethod
     def void(cls, id: Id, hold_id: Id, **details: Unpack[TransferDetails]) -> Self:
         """Return a request to release what a hold still reserves."""
-        return cls(id, "", "", None, flags=TransferFlag.VOID_PENDING.value, target_id=hold_id, **details)
+        return cls(id, "", "", None, flags=bits.VOID, target_id=hold_id, **details)
 
     @classmethod
     def refund(cls, id: Id, transfer_id: Id, amount: int | None = None, **details: Unpack[TransferDetails]) -> Self:
         """Return a request to send back all of a transfer or capture, or `amount` of it."""
-        return cls(id, "", "", amount, flags=TransferFlag.REVERSAL.value, target_id=transfer_id, **details)
+        return cls(id, "", "", amount, flags=bits.REVERSAL, target_id=transfer_id, **details)
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):

@@ -91,8 +91,7 @@ cdef enum:
     # These stand in for an account number when the account does not exist, or when its id is empty.
     UNKNOWN = -1
     UNNAMED = -2
-    # These are sets of a row's flags.
-    ENDING = POST | VOID | EXPIRY
+    # A transfer with one of these flags closes the credited account or depends on its balance.
     USES_CREDIT = CLOSING_CREDIT | BALANCING_CREDIT
 
 cdef int64 PAYLOAD_BYTES_MAX = 0xFFFFFFFF

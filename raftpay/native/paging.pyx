@@ -39,7 +39,6 @@ include "generated/paging.pxi"
 cdef enum:
     # This module does not know the columns from this index on.
     LATER = EXPIRES_AT + 1
-    ENDING = POST | VOID | EXPIRY
 
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE

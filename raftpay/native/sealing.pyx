@@ -82,8 +82,9 @@ cdef uint8_t *_put_block(uint8_t *to, const int64 *deltas, Py_ssize_t count) noe
     cdef uint8_t *width
     # All deltas are equal in most columns of ordinary transfers, so that case has a fast path.
     cdef bint are_equal = not memcmp(deltas, deltas + 1, 8 * (count - 1))
-    for place in range(0 if are_equal else count):
-        least = min(least, deltas[place])
+    if not are_equal:
+        for place in range(count):
+            least = min(least, deltas[place])
     # Zigzag encoding keeps small numbers of either sign short.
     width = _put_varint(to, <uint64>least << 1 ^ <uint64>(least >> 63))
     to = width + MINIBLOCKS

@@ -13,13 +13,13 @@ import msgspec
 from raftpay import money
 from raftpay.app.periods import Period
 from raftpay.app.statement import StatementLine
-from raftpay.ledger import AccountRecord, GroupTotals, Transfer, TransferFlag
+from raftpay.ledger import AccountRecord, GroupTotals, Transfer
+from raftpay.ledger.flags import PENDING
 from raftpay.money.units import NO_UNITS, Units
 from raftpay.payments.csv_writer import CsvWriter
 from raftpay.payments.forms import ACCOUNT_FLAGS, TIMEOUT_S_MAX
 from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
 
-_PENDING: Final = int(TransferFlag.PENDING)
 PAYMENT_COLUMNS: Final = (
     "debit_account",
     "credit_account",
@@ -36,7 +36,7 @@ ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overd
 
 def fits_in_line(payment: Transfer) -> bool:
     """Return whether a line of a payments file can express this transfer's flags and timeout exactly."""
-    return payment.flags in (0, _PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
+    return payment.flags in (0, PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
 
 
 def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:

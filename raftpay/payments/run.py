@@ -18,7 +18,7 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.futures import cancel_and_wait
-from raftpay.ledger import TransferFlag
+from raftpay.ledger.flags import PENDING
 from raftpay.money.units import FIXED, Units
 from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import LineSource
@@ -37,7 +37,6 @@ from raftpay.payments.worker_pool import NOTICE_INTERVAL_S, PoolEnding, WorkerPo
 from raftpay.protocol import LedgerClock
 
 _UNITS_S_MAX: Final = 3.0
-_PENDING: Final = int(TransferFlag.PENDING)
 _flags_of: Final = attrgetter("flags")
 
 
@@ -403,7 +402,7 @@ class PayRun:
         summary.count_totals(form, paid)
         summary.count_rejections(rejections)
         summary.has_pending |= isinstance(form, PaymentForm) and any(
-            flags & _PENDING for flags in {*map(_flags_of, paid)}
+            flags & PENDING for flags in {*map(_flags_of, paid)}
         )
         if self._message is not None:
             self._message.note(batch.lines, results)

@@ -19,7 +19,6 @@ from raftpay.ledger import (
     AUDIT_ACCOUNT,
     QUERY_LIMIT_MAX,
     TIME_MAX,
-    AccountFlag,
     AccountRecord,
     AccountsQuery,
     Ledger,
@@ -27,12 +26,23 @@ from raftpay.ledger import (
     Transaction,
     TransactionRecord,
     Transfer,
-    TransferFlag,
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.flags import (
+    ADJUST,
+    CLOSING,
+    IMPORTED,
+    KEEP_REST,
+    LINKED,
+    MAKER_ONLY,
+    OPENED_IMPORTED,
+    PENDING,
+    POST,
+    REVERSAL,
+    VOID,
+)
 from raftpay.ledger.query.pagination import pages
-from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.system_rows import hold_id
@@ -65,10 +75,7 @@ _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
 # The search for where the two ledgers diverge reads this many transfers at a time, and more if none is comparable.
 _PROBED: Final = 16
-_CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
-_LINKED: Final = int(TransferFlag.LINKED)
-_IMPORTED: Final = int(TransferFlag.IMPORTED)
-_HOW_OPENED: Final = int(AccountFlag.LINKED | AccountFlag.IMPORTED)
+_HOW_OPENED: Final = LINKED | OPENED_IMPORTED
 
 
 class LedgerReader(Protocol):
@@ -179,7 +186,7 @@ def shared_until(old: Ledger, new: LedgerReader) -> int:
         middle = (low + high) // 2
         asked = (TransferQuery(time_from=middle, time_to=high - 1, limit=limit) for limit in (_PROBED, QUERY_LIMIT_MAX))
         records = (one for query in asked for one in old.query_transfers(query).items)
-        known = next((one for one in records if not one.flags & _IMPORTED and _is_sent(one)), None)
+        known = next((one for one in records if not one.flags & IMPORTED and _is_sent(one)), None)
         found = None if known is None else new.lookup_transfers([known.id])[0]
         if known is not None and found is not None and found.timestamp == known.timestamp:
             low = known.timestamp + 1
@@ -314,7 +321,7 @@ class LedgerComparison:
         self._replaced |= self._replaced_runs(records)
         for then in records:
             follows_link = self._is_linked
-            self._is_linked = bool(then.flags & _LINKED) and then.debit_account != FILES
+            self._is_linked = bool(then.flags & LINKED) and then.debit_account != FILES
             now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
             if now is not None and _is_shared(then, now):
                 continue
@@ -368,7 +375,7 @@ class LedgerComparison:
             did = "adjusted" if then.flags & ADJUST else "voided"
             why = f"It {did} the hold {hold.id}, which was captured in the new ledger: refund what was not owed"
             return TransferFinding(TransferFate.OTHERWISE, then, why=why)
-        if then.flags & POST and hold.flags & _CLOSING and status != "posted":
+        if then.flags & POST and hold.flags & CLOSING and status != "posted":
             return TransferFinding(
                 TransferFate.OTHERWISE, then, why="It closed an account permanently, which is open now: close it again"
             )
@@ -449,13 +456,13 @@ class LedgerComparison:
             return _objection_to_leg(then, target_is_there=target_is_there)
         if then.target_id or then.pending_status == "posted" or then.captured:
             return "It belongs to another transfer, which a file of payments cannot express"
-        if then.flags & TransferFlag.MAKER_ONLY:
+        if then.flags & MAKER_ONLY:
             return _MAKER_ONLY
         return "" if fits_in_line(as_sent(then)) else "No file of payments can express it"
 
 
 def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
-    if leg.flags & TransferFlag.MAKER_ONLY:
+    if leg.flags & MAKER_ONLY:
         return _MAKER_ONLY
     return "It depends on a transfer that is missing too" if leg.target_id and not target_is_there else ""
 
@@ -512,7 +519,7 @@ def _is_shared(then: TransferRecord, now: TransferRecord) -> bool:
 
     Equal timestamps prove that, except for an imported transfer, whose sender chooses the timestamp.
     """
-    return now.timestamp == then.timestamp and (not then.flags & _IMPORTED or _is_same(then, now))
+    return now.timestamp == then.timestamp and (not then.flags & IMPORTED or _is_same(then, now))
 
 
 def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
@@ -565,7 +572,7 @@ def as_sent(record: TransferRecord) -> Transfer:
 
 def transaction_as_sent(record: TransactionRecord) -> Transaction:
     """Return the request that would create this transaction record."""
-    legs = [replace(leg, flags=leg.flags & ~_LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
+    legs = [replace(leg, flags=leg.flags & ~LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
     legs = [replace(leg, debit_account="", credit_account="") if leg.flags & REVERSAL else leg for leg in legs]
     # Send no metadata if a reversal's legs inherited theirs from the reversed transfers, or it would be overwritten.
     is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)

@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import Final
 
 from raftpay.errors import ConfigError
-from raftpay.ledger import TransferFlag, TransferRecord
+from raftpay.ledger import TransferRecord
+from raftpay.ledger.flags import BALANCING, LINKED, VOID
 from raftpay.reconcile.comparison import REPEATED_TOO_LATE, TransferFate, TransferFinding
 
-_BALANCING: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT)
 _UNNAMED: Final = "It may be what the restore was meant to undo: see --mistake and --no-mistake"
 _REPEATED: Final = "This mistake was sent again after the restore: reverse it, and stop its sender"
 
@@ -84,7 +84,7 @@ class MistakeFilter:
             return _withhold(found, _UNNAMED)
         named = self._is_named(then)
         cause = then.id if named else self._cause(then)
-        self._chain = cause if then.flags & TransferFlag.LINKED else ""
+        self._chain = cause if then.flags & LINKED else ""
         if not cause:
             return found
         self._withheld[then.id] = cause
@@ -108,14 +108,14 @@ class MistakeFilter:
             self._funded.get(then.debit_account),
             self._drained.get(then.credit_account),
         ]
-        if then.flags & _BALANCING:
+        if then.flags & BALANCING:
             causes += [self._drained.get(then.debit_account), self._funded.get(then.credit_account)]
         return next(filter(None, causes), "")
 
     def _follow(self, then: TransferRecord, cause: str) -> None:
         funded = then.credit_account
         drained = then.debit_account
-        if then.flags & TransferFlag.VOID_PENDING:
+        if then.flags & VOID:
             funded, drained = drained, funded
         # Withholding a refund of a mistake leaves the account no poorer, so its later payments need not be withheld.
         is_refund = cause != then.id and funded in self._drained

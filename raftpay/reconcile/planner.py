@@ -46,13 +46,11 @@ from raftpay.ledger import (
 from raftpay.ledger.audit import AuditSubject, SubjectKind, audit_id
 from raftpay.ledger.change_feed import Lineages, try_position
 from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, day_number
+from raftpay.ledger.flags import ADJUST, FORCED, IMPORTED, KEEP_REST, LINKED, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.results import Refusal
-from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.system_rows import next_successor_id
-from raftpay.ledger.tables.ledger_tables import IMPORTED
 from raftpay.ledger.types import SpendId, Step
 from raftpay.payments.register import FILES
 from raftpay.reconcile.admin_changes import (

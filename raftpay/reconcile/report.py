@@ -30,6 +30,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.flags import BALANCING, CLOSING, LINKED, OPENED_IMPORTED
 from raftpay.ledger.records import spendable
 from raftpay.money.units import NO_UNITS, Units, units_in
 from raftpay.payments import csv_writer, moment
@@ -58,12 +59,7 @@ _TARGETED: Final = {
     TransferFlag.VOID_PENDING: "--void",
     TransferFlag.REVERSAL: "--reverse",
 }
-_EXACT: Final = int(
-    TransferFlag.BALANCING_DEBIT
-    | TransferFlag.BALANCING_CREDIT
-    | TransferFlag.CLOSING_DEBIT
-    | TransferFlag.CLOSING_CREDIT
-)
+_EXACT: Final = BALANCING | CLOSING
 _OPTIONS: Final = (TransferFlag.PENDING, *TransferFlag(_EXACT), TransferFlag.FORCED, TransferFlag.KEEP_REST)
 _LIMITS: Final = {
     "debit": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
@@ -296,7 +292,7 @@ class ReportFiles:
         if not account.metadata:
             self.accounts.add(account_line(account, self.units), account.currency)
             return
-        flags = account.flags & ~int(AccountFlag.LINKED | AccountFlag.IMPORTED)
+        flags = account.flags & ~(LINKED | OPENED_IMPORTED)
         fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
         self._add_to_rest(Account(*fields, 0, account.metadata), [account.id])
 

@@ -11,7 +11,7 @@ from raftpay.history.index.lookup_records import BLOCK_BYTES, salts_of, with_che
 from raftpay.history.index.pages import PAGE_BYTES, PagedContent, PagedFile
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger import Transfer
-from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.flags import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.overlay import file_in_memory
 from tests.history.histories import CODES, PAIRS, REFERENCES

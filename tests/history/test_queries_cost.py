@@ -21,8 +21,8 @@ from raftpay.ledger import (
     TransferQuery,
     ValueQuery,
 )
+from raftpay.ledger.flags import PENDING, POST
 from raftpay.ledger.reports import PART_WORK_MAX
-from raftpay.ledger.row import PENDING, POST
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay_lab.sim.world.disk import SimDisk

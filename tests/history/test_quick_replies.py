@@ -32,8 +32,8 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.flags import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
-from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.slices import PageWait, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import AUDIT_ACCOUNT, COMMAND_VERSION, AuditEvent, Operate, OperatorAction, UpdateAccount

@@ -28,7 +28,7 @@ from raftpay.ledger import (
     Transaction,
     Transfer,
 )
-from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST
+from raftpay.ledger.flags import ADJUST, KEEP_REST, PENDING, POST
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.directory import DataDirectory

@@ -19,7 +19,7 @@ from raftpay.ledger import (
     Transfer,
     days,
 )
-from raftpay.ledger.row import REVERSAL, VOID
+from raftpay.ledger.flags import REVERSAL, VOID
 from tests.ledger.model_cards import ADJUST, FORCED, KEEP_REST, TAKE_REST, F
 from tests.ledger.random_commands import CLOSING, PENDING, POST, SECOND, SMALL, CommandMaker, is_lucky
 

@@ -9,7 +9,8 @@ from typing import TypeVar
 
 from msgspec.structs import astuple
 
-from raftpay.ledger.row import EXPIRY, NOTE, POST, TARGETED, VOID, LedgerRow, balance_change
+from raftpay.ledger.flags import EXPIRY, NOTE, POST, TARGETED, VOID
+from raftpay.ledger.row import LedgerRow, balance_change
 from raftpay.ledger.sealed_history import (
     MOVES,
     AccountRow,

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
-from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.flags import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 
 A, B, DEBITS_LIMITED, CREDITS_LIMITED = range(4)
 

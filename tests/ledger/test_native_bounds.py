@@ -15,7 +15,8 @@ from raftpay.history.index import keys
 from raftpay.history.index.pages import CONTENT_BYTES, PageDamagedError, PagedContent, PagedFile
 from raftpay.ledger import Account, Command, Condition, CreateAccounts, CreateTransfers, Ledger, Transaction, Transfer
 from raftpay.ledger.command_codec import decode_command, read_command
-from raftpay.ledger.row import NO_LINK, PENDING, POST, REVERSAL, LedgerRow
+from raftpay.ledger.flags import PENDING, POST, REVERSAL
+from raftpay.ledger.row import NO_LINK, LedgerRow
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.types import COMMAND_VERSION, CreateTransactions
 from raftpay.storage.disk import RealDisk

@@ -9,7 +9,8 @@ import pytest
 from msgspec import Struct, msgpack, structs
 
 from raftpay.ledger import Ledger, Transfer
-from raftpay.ledger.row import COLUMNS, PENDING
+from raftpay.ledger.flags import PENDING
+from raftpay.ledger.row import COLUMNS
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.account_files import _Values
 from raftpay.ledger.snapshot.messages import (

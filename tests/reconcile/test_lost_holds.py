@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import TIME_MAX, Account, CreateAccounts, CreateTransactions, Transaction, Transfer, TransferFlag
-from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.flags import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.reconcile.replay import dropped_since, summarize_plan
 from raftpay.reconcile.report import reconcile
 from tests.ledger.random_commands import SECOND

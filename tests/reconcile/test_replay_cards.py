@@ -24,8 +24,7 @@ from raftpay.ledger import (
     Transfer,
     days,
 )
-from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, POST, REVERSAL, TAKE_REST, VOID
-from raftpay.ledger.tables.ledger_tables import CLOSING, CLOSING_DEBIT
+from raftpay.ledger.flags import ADJUST, CLOSING, CLOSING_DEBIT, FORCED, KEEP_REST, POST, REVERSAL, TAKE_REST, VOID
 from raftpay.ledger.types import ReplaySteps
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.planner import events_since

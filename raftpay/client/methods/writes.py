@@ -25,8 +25,8 @@ from raftpay.ledger import (
     Transaction,
     Transfer,
 )
+from raftpay.ledger.flags import FORCED, POST, VOID
 from raftpay.ledger.results import SettingResult
-from raftpay.ledger.row import FORCED, POST, VOID
 from raftpay.ledger.types import Id, TransferDetails
 from raftpay.protocol import Operations
 

@@ -32,7 +32,8 @@ from numpy.typing import NDArray
 
 from raftpay import native
 from raftpay.history.columns import Ints, SegmentColumns
-from raftpay.ledger.row import MOVES_NOTHING, NOTE, TARGETED, joined_texts
+from raftpay.ledger.flags import MOVES_NOTHING, NOTE, TARGETED
+from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, RowQuery
 
 MASK: Final = 2**64 - 1

@@ -39,7 +39,8 @@ from raftpay.history.columns import (
 from raftpay.history.index import lookup_records
 from raftpay.history.index.pages import PagedContent, PagedFile, page_multiple
 from raftpay.history.memory import make_room_for
-from raftpay.ledger.row import EXPIRY, FIRST_VERSION, NO_LINK, NOTE, TEXT, VERSIONS
+from raftpay.ledger.flags import EXPIRY, NOTE
+from raftpay.ledger.row import FIRST_VERSION, NO_LINK, TEXT, VERSIONS
 from raftpay.storage.disk import DiskFile
 from raftpay.storage.snapshots import StateFile
 

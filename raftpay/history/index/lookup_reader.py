@@ -22,8 +22,9 @@ from raftpay.history.index.lookup_format import HEAD_STRIDE, UUID_BYTES, LookupF
 from raftpay.history.index.lookup_records import BLOCK_BYTES, LONG_TEXTS, block_entries, salts_of
 from raftpay.history.index.pages import PagedFile
 from raftpay.history.index.read_cache import ReadCache
+from raftpay.ledger.flags import EXPIRY, NOTE
 from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import COLUMNS, EXPIRY, NO_LINK, NOTE, TEXT
+from raftpay.ledger.row import COLUMNS, NO_LINK, TEXT
 from raftpay.storage.disk import DiskFile
 
 # Rows that are at most this many rows apart are fetched with one read, together with the rows between them.

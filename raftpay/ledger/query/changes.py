@@ -20,18 +20,30 @@ from msgspec.structs import replace
 from raftpay.ledger.audit import AuditRecord, try_stored_subject
 from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, TransferColumns
 from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.flags import (
+    EXPIRY,
+    KINDS,
+    LINKED,
+    NOTE,
+    OPENED_CLOSED,
+    OPENED_IMPORTED,
+    PENDING,
+    POST,
+    REVERSAL,
+    VOID,
+)
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.legacy_audit_text import try_account_action
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
 from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
-from raftpay.ledger.row import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID, LedgerRow
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.system_rows import NoteKind, has_successor, note_details
 from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.ledger_tables import LedgerTables
-from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX, AccountFlag, TransferFlag
+from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX
 
 # These limits bound the events read between two yields, the events read for one page, and the events that a page
 # returns. The first two also count events that are hidden from the reader.
@@ -47,8 +59,6 @@ _OPTIONAL: Final = ("value_date", "hold_total")
 # can have eight times as much metadata as a request, because posts and reversals inherit their targets' metadata.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
-_LINKED: Final = int(TransferFlag.LINKED)
-_IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
 _KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
     0: ("transfer.made", ""),
     REVERSAL: ("transfer.reversed", ""),
@@ -260,11 +270,9 @@ class ChangeFeed:
             return accounts.first_rows[account] <= at.row
         if self._v4_start is not None and account >= self._v4_start.account:
             return False
-        if account and accounts.flags[account - 1] & _LINKED:
+        if account and accounts.flags[account - 1] & LINKED:
             return True
-        is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(
-            SYSTEM_PREFIX
-        )
+        is_dated = not accounts.flags[account] & OPENED_IMPORTED and not accounts.ids[account].startswith(SYSTEM_PREFIX)
         for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
             named = max(row.ledger_row.debit, row.ledger_row.credit)
             time = row.ledger_row.timestamp
@@ -286,7 +294,7 @@ def _links(rows: BalancedColumns) -> list[bool]:
         return [False] * len(rows)
     cells = zip(flags, transactions, rows["amount"], rows["target_amount"], strict=True)
     return [
-        bool(bits & _LINKED or (id_ and bits != NOTE) or (bits and has_successor(bits, amount, reserved)))
+        bool(bits & LINKED or (id_ and bits != NOTE) or (bits and has_successor(bits, amount, reserved)))
         for bits, id_, amount, reserved in cells
     ]
 
@@ -326,7 +334,7 @@ class _Page:
         is_linked = True
         while is_linked:
             account = self.at.account
-            self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
+            self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & LINKED)
             if is_shown(accounts.ids[account], self._prefix):
                 (details,) = yield from accounts.details.read([account])
                 self.items.append(self._opening(account, details, first_action_time, is_linked=is_linked))
@@ -437,7 +445,7 @@ class _Page:
         record: AccountRecord = replace(
             now,
             overdraft_limit=self._accounts.first_limit(account),
-            status="closed" if now.flags & AccountFlag.CLOSED else "open",
+            status="closed" if now.flags & OPENED_CLOSED else "open",
             debits_pending=0,
             debits_posted=0,
             credits_pending=0,

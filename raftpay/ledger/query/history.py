@@ -16,10 +16,11 @@ from msgspec import structs
 
 from raftpay.errors import StorageError
 from raftpay.ledger.audit import audit_id
+from raftpay.ledger.flags import NOTE, PENDING, REVERSAL, VOID
 from raftpay.ledger.query.recent_history import RecentHistory, search
 from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.results import Refusal
-from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.transactions import ids_named_by as ids_named_by_transaction
 from raftpay.ledger.sealed_history import (
     AccountRow,

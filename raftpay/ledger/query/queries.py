@@ -15,6 +15,7 @@ from raftpay.ledger.audit import AuditSubject, try_stored_subject
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.flags import NOTE, PENDING, VOID
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
@@ -41,7 +42,7 @@ from raftpay.ledger.records import (
 )
 from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, ValueQuery
 from raftpay.ledger.results import Receipt, Refusal
-from raftpay.ledger.row import NOTE, PENDING, VOID, LedgerRow
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed_history import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Answer, LongWork, Slices

@@ -5,9 +5,10 @@ It builds no TransferRecord, because decoding the metadata and finding the statu
 
 from collections.abc import Sequence
 
+from raftpay.ledger.flags import NOTE
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.results import AccountBalances, MovedLeg, Receipt
-from raftpay.ledger.row import NOTE, LedgerRow
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.sealed_history import BalancedRow
 from raftpay.ledger.slices import Slices

@@ -12,7 +12,8 @@ from itertools import chain
 from typing import Final
 
 from raftpay import native
-from raftpay.ledger.row import EXPIRY, NOTE, LedgerRow, RowBlock, balance_change
+from raftpay.ledger.flags import EXPIRY, NOTE
+from raftpay.ledger.row import LedgerRow, RowBlock, balance_change
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 

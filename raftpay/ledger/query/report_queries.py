@@ -23,16 +23,17 @@ from msgspec.structs import replace
 
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import DAY_MAX, Calendar, day_number
+from raftpay.ledger.flags import IMPORTED, LINKED, MOVES_NOTHING
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
 from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.reports import BalancesQuery, SumProgress, ValueQuery
-from raftpay.ledger.row import MOVES_NOTHING, LedgerRow
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, Balances, Moves, RowQuery, ValueKey
 from raftpay.ledger.slices import Slices, side_by_side
-from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import AccountGroups, moves_in_memory, new_sums
-from raftpay.ledger.types import TIME_MAX, TransferFlag
+from raftpay.ledger.types import TIME_MAX
 
 Place = tuple[int, int]
 
@@ -153,7 +154,6 @@ _GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
 _LINES_MAX: Final = 2048
 # Skipping this many accounts that lack the prefix costs as much as adding one.
 _SKIPPED_PER_WORK: Final = 8
-_LINKED: Final = int(TransferFlag.LINKED)
 
 
 def _sample_of(accounts: range) -> Sequence[int]:
@@ -244,7 +244,7 @@ class PartialSum:
         """
         while (first := max(self._tables.transfers.first_number, row - ROWS_PER_SLICE)) < row:
             for bits in reversed([bits for moves in (yield from self._moves(first, row)) for bits in moves[2]]):
-                if bits & (_LINKED | IMPORTED) != _LINKED:
+                if bits & (LINKED | IMPORTED) != LINKED:
                     return row
                 row -= 1
         return row

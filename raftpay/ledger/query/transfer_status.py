@@ -14,11 +14,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from raftpay.ledger.flags import PENDING, VOID
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.records import PendingStatus, TransferRecord
 from raftpay.ledger.reports import RELATED_MAX
-from raftpay.ledger.row import PENDING, VOID, LedgerRow, RowColumns
+from raftpay.ledger.row import LedgerRow, RowColumns
 from raftpay.ledger.sealed_history import RowQuery
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.system_rows import captured_before

@@ -20,20 +20,20 @@ from raftpay.ledger.fields import (
     is_reference,
     is_valid_metadata,
 )
+from raftpay.ledger.flags import LIMITS, LIMITS_DEBITS, LINKED, OPENED_IMPORTED
 from raftpay.ledger.results import CreateAccountResult, Result
-from raftpay.ledger.rules.batches import LINKED, chain_end, create_batch, create_events
+from raftpay.ledger.rules.batches import chain_end, create_batch, create_events
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import Account, AccountFlag, Command, CreateAccounts, ReplaySteps, UpdateAccount
 
 _KNOWN_FLAGS: Final = sum(AccountFlag)
-_LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 
 
 class AccountOpener:
     """Validates and opens accounts. It implements the EventCreator protocol of batches.py."""
 
-    imported_flag: Final = int(AccountFlag.IMPORTED)
+    imported_flag: Final = OPENED_IMPORTED
 
     def __init__(self, tables: LedgerTables) -> None:
         self._tables = tables
@@ -114,7 +114,7 @@ class AccountOpener:
         existing = self.find_existing(event)
         if existing is not None:
             return existing
-        if flags & _LIMIT_FLAGS == _LIMIT_FLAGS:
+        if flags & LIMITS == LIMITS:
             return CreateAccountResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
         if not is_currency(event.currency):
             return CreateAccountResult.CURRENCY_INVALID
@@ -124,7 +124,7 @@ class AccountOpener:
             return CreateAccountResult.REFERENCE_INVALID
         if not is_amount(event.overdraft_limit):
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
-        if event.overdraft_limit and not flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
+        if event.overdraft_limit and not flags & LIMITS_DEBITS:
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
         if not is_valid_metadata(event.metadata):
             return CreateAccountResult.METADATA_INVALID

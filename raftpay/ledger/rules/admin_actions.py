@@ -16,11 +16,12 @@ from msgspec.structs import replace
 from raftpay.ledger.audit import audit_id, subject_metadata, subject_of
 from raftpay.ledger.days import PERIOD_SETTINGS
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_amount, is_valid_metadata
+from raftpay.ledger.flags import FROZEN, LIMITS_DEBITS, OPENED_CLOSED
 from raftpay.ledger.internal_accounts import NO_CURRENCY
 from raftpay.ledger.records import spendable
 from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
 from raftpay.ledger.system_rows import NoteDetails, NoteKind
-from raftpay.ledger.tables.accounts import FROZEN, LIMITS_DEBITS, Accounts
+from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import (
     AUDIT_ACCOUNT,
@@ -29,7 +30,6 @@ from raftpay.ledger.types import (
     TOKEN_EXPIRY_VERSION,
     Access,
     Account,
-    AccountFlag,
     AuditEvent,
     Operate,
     OperatorAction,
@@ -183,7 +183,7 @@ def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, ver
     opened_at = accounts.created_at[-1] if accounts else 0
     for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
         if account_id not in accounts.rows:
-            tables.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
+            tables.open_account(Account(account_id, NO_CURRENCY, flags=OPENED_CLOSED), opened_at)
     line = f"{request.by} {request.what}"
     subject = subject_metadata(subject_of(request)) if version >= AUDIT_SUBJECTS_VERSION else None
     entry = Transfer(audit_id(time), AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=line, metadata=subject)

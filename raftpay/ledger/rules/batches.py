@@ -9,15 +9,14 @@ the members that it uses have the same numbers in CreateAccountResult.
 from collections.abc import Sequence
 from typing import Protocol, TypeVar
 
+from raftpay.ledger.flags import LINKED
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult, Result
-from raftpay.ledger.types import TIME_MAX, AccountFlag, TransferFlag
+from raftpay.ledger.types import TIME_MAX
 
 CREATED = CreateTransferResult.CREATED
 LINKED_EVENT_FAILED = CreateTransferResult.LINKED_EVENT_FAILED
 LINKED_EVENT_CHAIN_OPEN = CreateTransferResult.LINKED_EVENT_CHAIN_OPEN
 
-LINKED = int(TransferFlag.LINKED)
-assert LINKED == AccountFlag.LINKED
 for _number in range(CreateTransferResult.RESERVED_FLAG):
     assert CreateAccountResult(_number).name == CreateTransferResult(_number).name
 

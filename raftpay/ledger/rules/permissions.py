@@ -19,14 +19,13 @@ request (server/writes/account_scope.py).
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from raftpay.ledger.flags import CLOSING, MAKER_ONLY, REVERSAL, VOID
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import REVERSAL, VOID, LedgerRow
-from raftpay.ledger.tables.ledger_tables import CLOSING, LedgerTables
-from raftpay.ledger.types import Access, TransferFlag
-
-MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)
+from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.types import Access
 
 _R: Final = CreateTransferResult
 # A caller that is limited to an account prefix must not learn the state of other people's accounts. When it pays such

@@ -27,17 +27,28 @@ from msgspec.structs import replace
 from raftpay.ledger.audit import audit_id
 from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of, day_number
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id
+from raftpay.ledger.flags import (
+    ADJUST,
+    BALANCING,
+    BALANCING_DEBIT,
+    IMPORTED,
+    KEEP_REST,
+    LINKED,
+    PENDING,
+    POST,
+    REVERSAL,
+    VOID,
+)
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
-from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID, LedgerRow
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.accounts import AccountOpener
 from raftpay.ledger.rules.admin_actions import apply_audit_event, operate, record_audit_event, update_account
-from raftpay.ledger.rules.batches import LINKED, EventCreator, EventT
+from raftpay.ledger.rules.batches import EventCreator, EventT
 from raftpay.ledger.rules.transactions import TransactionCreator
-from raftpay.ledger.rules.transfer_validation import BALANCING
 from raftpay.ledger.rules.transfers import CREATED, TransferCreator
 from raftpay.ledger.system_rows import NoteDetails, NoteKind
 from raftpay.ledger.tables.holds import expiry_of
-from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.settings import note_redated
 from raftpay.ledger.types import (
     AUDIT_SUBJECTS_VERSION,
@@ -57,7 +68,6 @@ from raftpay.ledger.types import (
     Step,
     Transaction,
     Transfer,
-    TransferFlag,
     UpdateAccount,
 )
 
@@ -251,7 +261,7 @@ class _Transfers(TransferCreator):
         if result is _R.PENDING_TRANSFER_EXPIRED:
             return self._without_hold(event, time)
         if not result and event.flags & BALANCING and self._transfers.open.amounts[-1] != event.amount:
-            return _R.EXCEEDS_CREDITS if event.flags & TransferFlag.BALANCING_DEBIT else _R.EXCEEDS_DEBITS
+            return _R.EXCEEDS_CREDITS if event.flags & BALANCING_DEBIT else _R.EXCEEDS_DEBITS
         return result
 
     def is_reversal_moved(self, event: Transfer, time: int) -> bool:

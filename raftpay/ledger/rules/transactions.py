@@ -19,9 +19,9 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id, is_valid_metadata
+from raftpay.ledger.flags import IMPORTED, LINKED, NOTE, PENDING, REVERSAL, VOID
 from raftpay.ledger.results import AccountBalances, CreateTransferResult, MovedLeg, Receipt, Refusal
-from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
-from raftpay.ledger.rules.batches import LINKED
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.permissions import is_visible
 from raftpay.ledger.rules.transfers import CREATED, TransferCreator
 from raftpay.ledger.system_rows import (
@@ -34,7 +34,7 @@ from raftpay.ledger.system_rows import (
     note_details,
 )
 from raftpay.ledger.tables.holds import EXPIRED, VOIDED
-from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
 
 _R: Final = CreateTransferResult

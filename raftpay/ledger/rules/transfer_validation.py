@@ -4,17 +4,25 @@ from collections.abc import Container
 from typing import Final
 
 from raftpay.ledger.fields import is_amount, is_code, is_id, is_reference, is_valid_metadata
+from raftpay.ledger.flags import (
+    ADJUST,
+    BALANCING,
+    CARD_FLAGS,
+    CLOSING,
+    FORCED,
+    HAS_TARGET,
+    IMPORTED,
+    KEEP_REST,
+    MAKER_ONLY,
+    PENDING,
+    POST,
+    REVERSAL,
+    TAKE_REST,
+)
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import ADJUST, CARD_FLAGS, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
-from raftpay.ledger.rules.permissions import MAKER_ONLY
-from raftpay.ledger.tables.ledger_tables import CLOSING, IMPORTED
-from raftpay.ledger.types import Transfer, TransferFlag
+from raftpay.ledger.types import Transfer
 
-BALANCING_DEBIT: Final = int(TransferFlag.BALANCING_DEBIT)
-BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
-BALANCING: Final = BALANCING_DEBIT | BALANCING_CREDIT
-HAS_TARGET: Final = POST | VOID | ADJUST | REVERSAL
-_KINDS: Final = PENDING | HAS_TARGET
+_KIND_FLAGS: Final = PENDING | HAS_TARGET
 # Maps each kind of transfer (0 is an ordinary one) to those flags among CARD_FLAGS that it may have.
 _ALLOWED: Final = {0: FORCED | TAKE_REST, REVERSAL: FORCED | TAKE_REST, POST: FORCED | KEEP_REST, ADJUST: ADJUST}
 
@@ -25,7 +33,7 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
     `known` contains the ids of existing accounts. They need no validation, and a lookup is three times as fast.
     """
     flags = event.flags
-    kind = flags & _KINDS
+    kind = flags & _KIND_FLAGS
     if flags and _are_exclusive(flags, kind):
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
     debit_account = event.debit_account

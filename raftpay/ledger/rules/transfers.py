@@ -28,42 +28,40 @@ from msgspec import structs
 
 from raftpay.ledger.days import DAY_MAX, day_number
 from raftpay.ledger.fields import encode_metadata, is_id
-from raftpay.ledger.records import spendable
-from raftpay.ledger.results import CreateTransferResult, Result
-from raftpay.ledger.row import (
+from raftpay.ledger.flags import (
     ADJUST,
+    BALANCING,
+    BALANCING_CREDIT,
+    BALANCING_DEBIT,
     CARD_FLAGS,
+    CLOSED,
+    CLOSING,
+    CLOSING_CREDIT,
+    CLOSING_DEBIT,
     FORCED,
+    FROZEN,
+    HAS_TARGET,
+    IMPORTED,
     KEEP_REST,
+    LIMITS_CREDITS,
+    LIMITS_DEBITS,
+    MAKER_ONLY,
     NOTE,
-    PARTIAL_REFUND_MARK,
     PENDING,
     POST,
     REVERSAL,
     TAKE_REST,
     VOID,
-    LedgerRow,
 )
-from raftpay.ledger.rules.permissions import (
-    MAKER_ONLY,
-    MASKED_RESULTS,
-    TargetTransfer,
-    is_in_prefix,
-    is_visible,
-    may_target,
-)
-from raftpay.ledger.rules.transfer_validation import (
-    BALANCING,
-    BALANCING_CREDIT,
-    BALANCING_DEBIT,
-    HAS_TARGET,
-    check_form,
-)
+from raftpay.ledger.records import spendable
+from raftpay.ledger.results import CreateTransferResult, Result
+from raftpay.ledger.row import PARTIAL_REFUND_MARK, LedgerRow
+from raftpay.ledger.rules.permissions import MASKED_RESULTS, TargetTransfer, is_in_prefix, is_visible, may_target
+from raftpay.ledger.rules.transfer_validation import check_form
 from raftpay.ledger.spent_ids import spends_id
 from raftpay.ledger.system_rows import captured_before, has_successor, hold_id
-from raftpay.ledger.tables.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, POSTED, VOIDED, deadline, expiry_of
-from raftpay.ledger.tables.ledger_tables import CLOSING, CLOSING_CREDIT, CLOSING_DEBIT, IMPORTED, LedgerTables
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.settings import was_redated
 from raftpay.ledger.types import (
     AMOUNT_MAX,

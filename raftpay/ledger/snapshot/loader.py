@@ -14,8 +14,9 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from raftpay import native
+from raftpay.ledger.flags import PENDING, REVERSAL
 from raftpay.ledger.results import NO_REFUSAL
-from raftpay.ledger.row import FIRST_VERSION, PENDING, REVERSAL, LedgerRow, RowBlock, RowColumns, joined_texts
+from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, RowColumns, joined_texts
 from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.account_files import AccountLayout, Moment, follows_from_rows, load_group

@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftpay import native
-from raftpay.ledger.row import EXPIRY, KINDS, NOTE, RowBlock, balance_change
+from raftpay.ledger.flags import EXPIRY, KINDS, NOTE
+from raftpay.ledger.row import RowBlock, balance_change
 from raftpay.ledger.sealed_history import BalanceColumns, Balances
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.row_store import RowStore

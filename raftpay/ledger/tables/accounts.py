@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.ledger.fields import decode_metadata, encode_metadata
+from raftpay.ledger.flags import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS, OPENED_CLOSED
 from raftpay.ledger.records import AccountRecord, AccountStatus
 from raftpay.ledger.row import new_texts
 from raftpay.ledger.sealed_history import BalanceColumns
@@ -36,14 +37,8 @@ from raftpay.ledger.tables.account_columns import (
 )
 from raftpay.ledger.tables.account_details import AccountDetails, Details
 from raftpay.ledger.tables.account_views import AccountsView, SavedValues
-from raftpay.ledger.types import Account, AccountFlag
+from raftpay.ledger.types import Account
 
-# These are the bits of Accounts.guards. The two limit bits have the same values as in AccountFlag.
-LIMITS_DEBITS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
-LIMITS_CREDITS: Final = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
-FROZEN: Final = 32
-CLOSED: Final = 64
-_OPENED_CLOSED: Final = int(AccountFlag.CLOSED)
 # A view begins a new SavedValues only if the current one has this many entries, so that a reader has few to visit.
 _SAVED_MIN: Final = 4096
 
@@ -141,7 +136,7 @@ class Accounts:
         self.details.append(event.reference, encode_metadata(event.metadata))
         self.codes.append(event.code)
         self.flags.append(event.flags)
-        closed = CLOSED if event.flags & _OPENED_CLOSED else 0
+        closed = CLOSED if event.flags & OPENED_CLOSED else 0
         self.guards.append(event.flags & (LIMITS_DEBITS | LIMITS_CREDITS) | closed)
         self.limits.append(event.overdraft_limit)
         self.created_at.append(created_at)

@@ -15,8 +15,9 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from raftpay import native
+from raftpay.ledger.flags import PENDING, POST, VOID
 from raftpay.ledger.records import PendingStatus
-from raftpay.ledger.row import PENDING, POST, VOID, LedgerRow, RowColumns, join_columns, selected
+from raftpay.ledger.row import LedgerRow, RowColumns, join_columns, selected
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
 NANOSECONDS: Final = 10**9
@@ -48,7 +49,9 @@ def deadline(time: int, timeout_s: int) -> int:
 
 def status_after(flags: int) -> int:
     """Return the status that a hold has after a post, void or expiry with these flags."""
-    return POSTED if flags & POST else VOIDED if flags & VOID else EXPIRED
+    if flags & POST:
+        return POSTED
+    return VOIDED if flags & VOID else EXPIRED
 
 
 def place_of(slots: "array[int]", slot: int) -> int:

@@ -12,24 +12,32 @@ from msgspec.structs import replace
 
 from raftpay.ledger.days import Calendar, day_number
 from raftpay.ledger.fields import encode_metadata
-from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import (
+from raftpay.ledger.flags import (
+    CLOSED,
+    CLOSING,
+    CLOSING_CREDIT,
+    CLOSING_DEBIT,
+    ENDING,
     EXPIRY,
     FORCED,
-    KEEP_REST,
+    IMPORTED,
     KINDS,
-    NO_LINK,
+    LIMITS_CREDITS,
+    LIMITS_DEBITS,
+    LINKED,
+    MAKER_ONLY,
     NOTE,
     PENDING,
     POST,
     REVERSAL,
-    TAKE_REST,
-    VOID,
-    LedgerRow,
-    balance_change,
-)
-from raftpay.ledger.system_rows import (
     SUCCESSOR,
+    TAKE_REST,
+    UNLIMITED,
+    VOID,
+)
+from raftpay.ledger.results import NO_REFUSAL, Refusal
+from raftpay.ledger.row import NO_LINK, LedgerRow, balance_change
+from raftpay.ledger.system_rows import (
     NoteDetails,
     NoteKind,
     encode_note_details,
@@ -38,18 +46,12 @@ from raftpay.ledger.system_rows import (
     next_successor_id,
 )
 from raftpay.ledger.tables.account_histories import AccountHistories
-from raftpay.ledger.tables.accounts import CLOSED, LIMITS_CREDITS, LIMITS_DEBITS, Accounts
+from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.holds import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable, deadline, status_after
 from raftpay.ledger.tables.row_store import RowStore
 from raftpay.ledger.tables.settings import SettingsTable
-from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
+from raftpay.ledger.types import Access, Account, Transfer
 
-CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
-CLOSING_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT)
-IMPORTED: Final = int(TransferFlag.IMPORTED)
-CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
-# A row with one of these flags may leave an account beyond its limit: it is forced, or ends or continues a hold.
-UNLIMITED: Final = FORCED | POST | VOID | EXPIRY | KEEP_REST
 _USES_CARDS: Final = "ledger/cards"
 _VERSION_MIN: Final = "ledger/version_min"
 
@@ -254,7 +256,7 @@ class LedgerTables:
         """Add a row that reserves the rest of a hold. Call it right after adding the adjustment or partial capture."""
         block = self.transfers.open
         time = self.transfers.last_timestamp
-        flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
+        flags = SUCCESSOR | (hold.flags & MAKER_ONLY) | (block.flags[-1] & LINKED)
         timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
         event = Transfer(
             next_successor_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s
@@ -435,4 +437,4 @@ def _change_in_empty_holds(flags: int, amount: int, reserved: int) -> int:
     """Return 1 if the row opens a hold of amount 0, -1 if it ends one, and otherwise 0."""
     if flags & PENDING:
         return 0 if amount else 1
-    return -1 if flags & (POST | VOID | EXPIRY) and not reserved else 0
+    return -1 if flags & ENDING and not reserved else 0

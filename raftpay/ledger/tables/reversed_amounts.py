@@ -13,7 +13,8 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from raftpay.ledger.row import REVERSAL, RowBlock
+from raftpay.ledger.flags import REVERSAL
+from raftpay.ledger.row import RowBlock
 
 # The refunded amounts are kept in copy-on-write parts of this many rows. Copying one takes under a millisecond.
 _PART_ROWS: Final = 1 << 14

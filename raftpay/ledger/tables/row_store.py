@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
 
 from raftpay import native
-from raftpay.ledger.row import PENDING, REVERSAL, LedgerRow, RowBlock
+from raftpay.ledger.flags import PENDING, REVERSAL
+from raftpay.ledger.row import LedgerRow, RowBlock
 from raftpay.ledger.system_rows import hold_id
 from raftpay.ledger.tables.holds import RetainedHolds
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX, ReversedAmounts

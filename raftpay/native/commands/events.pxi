@@ -213,7 +213,11 @@ cdef int _read_date(Parser *parser) noexcept:
 
 cdef inline int _days_before(int year, int month) noexcept:
     """Return the number of days in the year before `month`, which is from 1 to 13."""
-    return (367 * month - 362) // 12 - (0 if month < 3 else 2 if year % 4 else 1)
+    cdef int days = (367 * month - 362) // 12
+    if month < 3:
+        return days
+    # The formula gives February 30 days.
+    return days - (2 if year % 4 else 1)
 
 
 cdef inline bint _skip_none(Parser *parser) noexcept:
@@ -324,7 +328,9 @@ cdef inline uint32_t _pack_event(Parser *parser, Event *event, char *to) except?
     if parser.is_unsupported:
         return 0
     # An empty field is None or {}, and each takes one byte in msgpack.
-    cdef uint32_t empty = 0 if event.value_date else 1 if event.metadata.size else 2
+    cdef uint32_t empty = 0
+    if not event.value_date:
+        empty = 1 if event.metadata.size else 2
     memcpy(to, parser.payload + event.encoded.start, event.encoded.size - empty)
     to[0] = <char>(0x9D - empty)
     return event.encoded.size - empty

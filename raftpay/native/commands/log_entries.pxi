@@ -132,10 +132,11 @@ cdef tuple _count_legs(Parser parser):
     cdef int flags = 0
     for _ in range(_read_array(&parser)):
         _read_leg_head(&parser, &fields, &legs)
-        for _ in range(0 if parser.is_unsupported else legs):
-            _read_event(&parser, &event)
-            _expect(&parser, event.is_clean)
-            flags |= _scanned_flags(&event)
+        if not parser.is_unsupported:
+            for _ in range(legs):
+                _read_event(&parser, &event)
+                _expect(&parser, event.is_clean)
+                flags |= _scanned_flags(&event)
         if fields > 2:
             _read_conditions(&parser, &are_valid)
         metadata = _read_metadata(&parser) if fields > 3 else Extent(0, 0)
@@ -159,8 +160,9 @@ def pack_transactions(bytes transactions not None):
         _read_leg_head(&parser, &fields, &legs)
         memcpy(to + size, parser.payload + done, parser.at - done)
         size += parser.at - done
-        for _ in range(0 if parser.is_unsupported else legs):
-            size += _pack_event(&parser, &event, to + size)
+        if not parser.is_unsupported:
+            for _ in range(legs):
+                size += _pack_event(&parser, &event, to + size)
         done = parser.at
         _read_conditions(&parser, &are_valid)
         _read_metadata(&parser)

@@ -16,7 +16,9 @@ cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Extent metad
     cdef Parser parser = Parser(payload, metadata.start, metadata.start + metadata.size, False)
     cdef Pair pair
     cdef int place
-    for _ in range(_read_map(&parser) if metadata.size else 0):
+    if not metadata.size:
+        return count
+    for _ in range(_read_map(&parser)):
         pair.key = _slice(payload, _read_text(&parser))
         pair.value = _slice(payload, _read_text(&parser))
         place = count

@@ -17,11 +17,6 @@ cdef enum: CARDS_VERSION = 5
 cdef enum: SETTINGS_VERSION = 5
 cdef enum: CREATE_TRANSFERS = 2
 cdef enum: CREATE_TRANSACTIONS = 6
-cdef enum: LINKED = 1
-cdef enum: MAKER_ONLY = 1024
-cdef enum: OPENED_LINKED = 1
-cdef enum: OPENED_IMPORTED = 8
-cdef enum: OPENED_CLOSED = 16
 
 # ledger/results.py
 cdef enum: CREATED = 0
@@ -112,22 +107,43 @@ cdef enum: PERIOD_CLOSED = 84
 cdef enum: TOTAL_BELOW_CAPTURED = 85
 cdef enum: ACCOUNT_NOT_EMPTY = 86
 
-# ledger/row.py
-cdef enum: FIRST_VERSION = 1
+# ledger/flags.py
+cdef enum: LINKED = 1
 cdef enum: PENDING = 2
 cdef enum: POST = 4
 cdef enum: VOID = 8
+cdef enum: BALANCING_DEBIT = 16
+cdef enum: BALANCING_CREDIT = 32
+cdef enum: CLOSING_DEBIT = 64
+cdef enum: CLOSING_CREDIT = 128
+cdef enum: IMPORTED = 256
 cdef enum: REVERSAL = 512
+cdef enum: MAKER_ONLY = 1024
 cdef enum: FORCED = 2048
 cdef enum: KEEP_REST = 4096
 cdef enum: ADJUST = 8192
 cdef enum: NOTE = 16384
 cdef enum: EXPIRY = 32768
-cdef enum: NO_LINK = -1
+cdef enum: BALANCING = 48
+cdef enum: CLOSING = 192
+cdef enum: HAS_TARGET = 8716
 cdef enum: CARD_FLAGS = 79872
+cdef enum: ENDING = 32780
+cdef enum: UNLIMITED = 38924
+cdef enum: SUCCESSOR = 4098
+cdef enum: LIMITS_DEBITS = 2
+cdef enum: LIMITS_CREDITS = 4
+cdef enum: OPENED_IMPORTED = 8
+cdef enum: OPENED_CLOSED = 16
+cdef enum: LIMITS = 6
+cdef enum: FROZEN = 32
+cdef enum: CLOSED = 64
+
+# ledger/row.py
+cdef enum: FIRST_VERSION = 1
+cdef enum: NO_LINK = -1
 
 # ledger/system_rows.py
-cdef enum: SUCCESSOR = 4098
 cdef enum: TRANSACTION = 5
 
 # ledger/command_codec.py
@@ -138,18 +154,6 @@ cdef enum: HAS_VALUE_DATE = 33554432
 cdef enum: FILE_HASH_LENGTH = 32
 cdef const char *SYSTEM_PREFIX = b'raftpay '
 
-# ledger/rules/transfer_validation.py
-cdef enum: BALANCING_DEBIT = 16
-cdef enum: BALANCING_CREDIT = 32
-cdef enum: BALANCING = 48
-cdef enum: HAS_TARGET = 8716
-
-# ledger/tables/accounts.py
-cdef enum: LIMITS_DEBITS = 2
-cdef enum: LIMITS_CREDITS = 4
-cdef enum: FROZEN = 32
-cdef enum: CLOSED = 64
-
 # ledger/tables/account_histories.py
 cdef enum: CHECKPOINT_ROWS = 32
 
@@ -159,10 +163,3 @@ cdef enum: PENDING_OPEN = 0
 cdef enum: POSTED = 1
 cdef enum: VOIDED = 2
 cdef enum: EXPIRED = 3
-
-# ledger/tables/ledger_tables.py
-cdef enum: CLOSING_DEBIT = 64
-cdef enum: CLOSING_CREDIT = 128
-cdef enum: CLOSING = 192
-cdef enum: IMPORTED = 256
-cdef enum: UNLIMITED = 38924

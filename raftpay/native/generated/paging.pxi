@@ -6,7 +6,7 @@ cdef enum: CODE_MAX = 65535
 # ledger/days.py
 cdef enum: DAY_MAX = 65535
 
-# ledger/row.py
+# ledger/flags.py
 cdef enum: PENDING = 2
 cdef enum: POST = 4
 cdef enum: VOID = 8
@@ -14,7 +14,12 @@ cdef enum: KEEP_REST = 4096
 cdef enum: ADJUST = 8192
 cdef enum: NOTE = 16384
 cdef enum: EXPIRY = 32768
+cdef enum: ENDING = 32780
 cdef enum: TARGETED = 33292
+cdef enum: FROZEN = 32
+cdef enum: CLOSED = 64
+
+# ledger/row.py
 cdef enum: ID = 0
 cdef enum: DEBIT = 1
 cdef enum: CREDIT = 2
@@ -31,10 +36,6 @@ cdef enum: METADATA = 13
 cdef enum: VALUE_DATE = 15
 cdef enum: HOLD_TOTAL = 16
 cdef enum: EXPIRES_AT = 17
-
-# ledger/tables/accounts.py
-cdef enum: FROZEN = 32
-cdef enum: CLOSED = 64
 
 # ledger/tables/account_histories.py
 cdef enum: CHECKPOINT_ROWS = 32

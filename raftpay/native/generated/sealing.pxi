@@ -3,7 +3,7 @@
 # ledger/types.py
 cdef enum: ID_LENGTH_MAX = 64
 
-# ledger/row.py
+# ledger/flags.py
 cdef enum: PENDING = 2
 cdef enum: POST = 4
 cdef enum: VOID = 8

@@ -44,7 +44,10 @@ def fingerprints(bytes data not None, array starts, array ends not None, tuple k
     cdef array found = clone(_PRINTS, len(ends), zero=False)
     cdef Py_ssize_t place, at, size
     for place in range(len(ends)):
-        at = start[place] if start != NULL else end[place - 1] if place else 0
+        if start != NULL:
+            at = start[place]
+        else:
+            at = end[place - 1] if place else 0
         if not 0 <= at <= end[place]:
             raise ValueError("a text starts outside of the data")
         state, size = seed, end[place] - at
@@ -266,8 +269,9 @@ cdef bint _gather_cached(
         else:
             span_bytes = offset[end - 1] + size - offset[first]
             is_cached = read_cached(descriptor, span, span_bytes, offset[first]) == span_bytes
-            for place in range(first, end if is_cached else first):
-                memcpy(to + place * size, span + (offset[place] - offset[first]), size)
+            if is_cached:
+                for place in range(first, end):
+                    memcpy(to + place * size, span + (offset[place] - offset[first]), size)
         memset(is_read + first, is_cached, end - first)
         is_whole, first = is_whole and is_cached, end
     return is_whole

@@ -76,7 +76,9 @@ def pieces(int descriptor, uint32_t first_crc, list spans not None, bint may_wai
         if not (0 <= wanted_size <= PIECE_BYTES_MAX and 0 <= wanted_offset <= FILE_BYTES_MAX):
             return None
         size, offset = wanted_size, wanted_offset
-        for number in range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1 if size else 0):
+        if not size:
+            continue
+        for number in range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1):
             numbers.append(number * PAGE_BYTES)
     cdef bytes piece, data = gather(descriptor, array("q", numbers), PAGE_BYTES, may_wait)
     if data is None:

@@ -155,7 +155,12 @@ cdef class Replier(RowReader):
         cdef const char *data
         cdef int at, next_text = 0
         (reference, metadata), changed = details, accounts.changed_metadata.get(row)
-        status = "closed" if guards & CLOSED else "frozen" if guards & FROZEN else "open"
+        if guards & CLOSED:
+            status = "closed"
+        elif guards & FROZEN:
+            status = "frozen"
+        else:
+            status = "open"
         # These are the fields that are not numbers. None stands for the metadata.
         cdef tuple texts = (account_id, self._currencies[row], reference, status, None, accounts.callers[row])
         assert len(columns) == form.count

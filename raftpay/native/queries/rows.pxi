@@ -13,7 +13,7 @@ cdef enum:
     LISTED, PAID, HELD
 
 cdef struct Filter:
-    # `code` is -1 for any, and `side` is DEBIT, CREDIT, or 0 for both.
+    # `code` is -1 if any row matches, and -2 if none does. `side` is DEBIT, CREDIT, or 0 for both.
     int64 code, time_from, time_to
     int side
 
@@ -24,8 +24,12 @@ cdef Filter _filter_of(query) except *:
     """Return the filters of a RowQuery or an AccountQuery. A client may send any integers as times and code."""
     cdef Filter found
     code, time_from, time_to, direction = query.code, query.time_from, query.time_to, query.direction
-    found.code = -1 if code is None else code if 0 <= code <= CODE_MAX else -2
-    found.side = 0 if not direction else DEBIT if direction == "debit" else CREDIT
+    found.code = -1
+    if code is not None:
+        found.code = code if 0 <= code <= CODE_MAX else -2
+    found.side = 0
+    if direction:
+        found.side = DEBIT if direction == "debit" else CREDIT
     try:
         found.time_from, found.time_to = time_from, time_to
     except OverflowError:
@@ -37,7 +41,9 @@ cdef Filter _filter_of(query) except *:
 
 
 cdef inline int _status_after(int64 flags) noexcept:
-    return POSTED if flags & POST else VOIDED if flags & VOID else EXPIRED
+    if flags & POST:
+        return POSTED
+    return VOIDED if flags & VOID else EXPIRED
 
 
 cdef inline int64 _cell(column, int64 place) except? -1:

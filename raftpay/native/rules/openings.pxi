@@ -1,9 +1,8 @@
 # Opens accounts by the rules of ledger/rules/accounts.py. Every refusal is left to Python. Part of applying.pyx.
 
-# These are sets of an account's flags.
+# An account with any other flag is left to Python.
 cdef enum:
-    LIMITS = LIMITS_DEBITS | LIMITS_CREDITS
-    ACCOUNT_FLAGS = OPENED_LINKED | LIMITS | OPENED_IMPORTED | OPENED_CLOSED
+    ACCOUNT_FLAGS = LINKED | LIMITS | OPENED_IMPORTED | OPENED_CLOSED
 
 
 cdef struct Opening:

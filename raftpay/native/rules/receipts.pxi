@@ -7,10 +7,19 @@ cdef enum:
 
 
 cdef inline char *_put_number(char *to, uint64 number) noexcept:
-    cdef int power = 0 if number >> 8 == 0 else 1 if number >> 16 == 0 else 2 if number >> 32 == 0 else 3, place
+    cdef int power, place
     if number < 0x80:
         to[0] = <char>number
         return to + 1
+    # The number takes 2 ** power bytes.
+    if number >> 8 == 0:
+        power = 0
+    elif number >> 16 == 0:
+        power = 1
+    elif number >> 32 == 0:
+        power = 2
+    else:
+        power = 3
     to[0] = <char>(0xCC + power)
     for place in range(1 << power, 0, -1):
         to[place] = <char>number

@@ -456,12 +456,19 @@ cdef class TextColumn:
         cdef Py_ssize_t place, size
         for place in range(first, last):
             size = self.end(place) - self.start(place)
-            to = _put_head(to, size, 0xA0 if size < 32 else 0xD9 if size < 256 else 0xDA)
+            to = _put_head(to, size, _text_kind(size))
             if size:
                 memcpy(to, self.at(place), size)
                 to += size
         PyByteArray_Resize(made, to - PyByteArray_AS_STRING(made))
         return made
+
+
+cdef inline uint8_t _text_kind(Py_ssize_t size) noexcept:
+    """Return the shortest msgpack type for a text of this size: fixstr, str 8 or str 16."""
+    if size < 32:
+        return 0xA0
+    return 0xD9 if size < 256 else 0xDA
 
 
 cdef inline char *_put_head(char *to, Py_ssize_t size, uint8_t kind) except NULL:

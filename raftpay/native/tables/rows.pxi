@@ -16,6 +16,12 @@ cdef inline int64 _expiry_of(Row *hold) noexcept:
     return hold.expires_at or (hold.timestamp + hold.timeout_s * NANOSECONDS if hold.timeout_s else 0)
 
 
+cdef inline int _status_after(int flags) noexcept:
+    if flags & POST:
+        return POSTED
+    return VOIDED if flags & VOID else EXPIRED
+
+
 cdef inline int64 _captured_before(Row *hold) noexcept:
     return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0
 
@@ -39,7 +45,9 @@ cdef Slice _next_id(char *to, Slice row_id) noexcept:
 
 cdef inline int64 _pending_change(int flags, int64 amount, int64 reserved) noexcept:
     """Return what a row adds to the pending balances, like `balance_change` in ledger/row.py."""
-    return amount if flags & PENDING else -reserved if flags & ENDING else 0
+    if flags & PENDING:
+        return amount
+    return -reserved if flags & ENDING else 0
 
 
 cdef inline int64 _posted_change(int flags, int64 amount) noexcept:
@@ -438,7 +446,7 @@ cdef class Tables:
             if row.flags & REVERSAL:
                 self._reversed.add(target.row, row.amount)
             else:
-                self._set_status(target, POSTED if row.flags & POST else VOIDED if row.flags & VOID else EXPIRED)
+                self._set_status(target, _status_after(row.flags))
                 if not row.flags & POST:
                     self._set_closed(target, False)
         if row.flags != EXPIRY:

@@ -18,7 +18,6 @@ from raftpay.ledger import (
     ID_LENGTH_MAX,
     LEGS_MAX,
     Account,
-    AccountFlag,
     AccountRecord,
     Condition,
     CreateAccounts,
@@ -26,8 +25,18 @@ from raftpay.ledger import (
     CreateTransfers,
     Page,
     Transfer,
-    TransferFlag,
     TransferRecord,
+)
+from raftpay.ledger.flags import (
+    BALANCING_CREDIT,
+    CLOSING_CREDIT,
+    HAS_TARGET,
+    IMPORTED,
+    LIMITS_CREDITS,
+    LIMITS_DEBITS,
+    LINKED,
+    PENDING,
+    TARGETS_HOLD,
 )
 from raftpay.ledger.internal_accounts import FILE_HASH_LENGTH, FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
 from raftpay.ledger.rules.permissions import is_in_prefix
@@ -85,13 +94,10 @@ _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 # leaves all such ids to this module.
 RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
 _REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
-_SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
-_TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
-_LINKED: Final = int(TransferFlag.LINKED)
-_USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
-_IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
+_USES_CREDIT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
+_IMPORTED_HOLD: Final = IMPORTED | PENDING
 # A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
-_TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
+_TRIAL: Final = LINKED | PENDING
 
 
 def scope_refusal(name: str, prefix: str, complaint: str) -> str:
@@ -106,7 +112,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
         return batch.events
     # Mark every leg of a conditional transaction as LINKED, because a failed condition undoes even the last leg.
     return [
-        replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
+        replace(leg, flags=leg.flags | LINKED) if event.has_conditions else leg
         for event in batch.events
         for leg in complete_legs(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
     ]
@@ -129,14 +135,14 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
     for event in events:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]
-            is_plain = event.flags in (0, TransferFlag.LINKED)
+            is_plain = event.flags in (0, LINKED)
             if is_plain and (event.debit_account, event.credit_account, event.amount) == (
                 FILES_ACCOUNT,
                 RUNS_ACCOUNT,
                 0,
             ):
                 continue
-        if not event.flags & _TARGETED:
+        if not event.flags & HAS_TARGET:
             yield event.debit_account
         # With these flags the caller must also own the credit account. Otherwise it could close another's account, or
         # learn its balance (from a balancing transfer) or its opening time (from an import).
@@ -224,7 +230,7 @@ def _transfer_violation(event: Transfer) -> str:
 
 def _overdraft_violation(accounts: Iterable[Account]) -> str:
     for account in accounts:
-        if not account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS or account.overdraft_limit:
+        if not account.flags & LIMITS_DEBITS or account.overdraft_limit:
             return (
                 f"{account.id!r} could be overdrawn. Open it with the flag DEBITS_MUST_NOT_EXCEED_CREDITS "
                 "(--no-overdraft) and no overdraft limit; a controller can set one"
@@ -254,16 +260,16 @@ class TransferVisibility:
         return [
             (event, target)
             for event, target in named
-            if (target.pending_status == "pending" if event.flags & _SETTLING else not target.pending_status)
+            if (target.pending_status == "pending" if event.flags & TARGETS_HOLD else not target.pending_status)
         ]
 
     def credited_in_trial(self) -> list[str]:
         """Return the other callers' accounts that this request credits reversibly, by a hold or a linked transfer."""
-        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
+        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & HAS_TARGET)
         credited = [event.credit_account for event in trials]
         # Add the accounts that linked reversals would credit: those that the original transfers debited.
         credited += [
-            target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
+            target.debit_account for event, target in self.targets() if event.flags & (LINKED | TARGETS_HOLD) == LINKED
         ]
         return [name for name in credited if not is_in_prefix(name, self._prefix)]
 
@@ -277,7 +283,7 @@ class TransferVisibility:
         free, by trying credits and undoing them.
         """
         for account_id, flags in accounts:
-            if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+            if flags & LIMITS_CREDITS:
                 return f"pay {account_id!r} without PENDING, and not in a chain or as the last transfer of one"
         return ""
 

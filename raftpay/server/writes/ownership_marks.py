@@ -16,13 +16,13 @@ from typing import Final
 
 import msgspec
 
-from raftpay.ledger import Ledger, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger import Ledger, Transfer, TransferRecord
 from raftpay.ledger.command_codec import encode_events
+from raftpay.ledger.flags import CLOSING, IMPORTED, VOID
 from raftpay.ledger.internal_accounts import MARK_PREFIX
 from raftpay.ledger.slices import Slices
 from raftpay.server.writes.requests import CheckedRequest
 
-_CLOSING: Final = TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -33,7 +33,7 @@ def _mark_id(*about: str | int | bytes) -> str:
 
 def _mark(mark_id: str) -> Transfer:
     """Return a transfer that always fails, so that the ledger stores `mark_id` among its failed ids."""
-    return Transfer(mark_id, "", "", None, flags=int(TransferFlag.VOID_PENDING), target_id=mark_id[:-1])
+    return Transfer(mark_id, "", "", None, flags=VOID, target_id=mark_id[:-1])
 
 
 def token_mark(token_hash: bytes) -> CheckedRequest:
@@ -48,7 +48,7 @@ def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, t
     token = _mark_id(token_hash)
     found = yield from ledger.queries.failed_among([token, *own])
     for hold in (hold for mark, hold in own.items() if mark not in found):
-        if token in found or hold.flags & (_CLOSING | TransferFlag.IMPORTED):
+        if token in found or hold.flags & (CLOSING | IMPORTED):
             return hold.id
         account = hold.debit_account
         of_others = [_mark_id(account[:length], hold.id, hold.timestamp) for length in range(len(account) + 1)]

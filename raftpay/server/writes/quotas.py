@@ -16,7 +16,8 @@ from typing import Final
 import msgspec
 
 from raftpay.config import LimitsConfig
-from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Ledger, Transfer, TransferFlag
+from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Ledger, Transfer
+from raftpay.ledger.flags import CLOSING, PENDING
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.query.history import ROWS_PER_SLICE
 from raftpay.ledger.slices import Slices
@@ -24,8 +25,6 @@ from raftpay.server.load.write_queue import QueuedWrite
 from raftpay.server.rpc.calls import OVERLOADED, QUOTA, ReleasingCall
 from raftpay.server.writes.requests import CheckedRequest
 
-_PENDING: Final = int(TransferFlag.PENDING)
-_CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
 
 
@@ -107,7 +106,7 @@ class Quotas:
         holds: dict[str, int] = {}
         for event in batch.events:
             legs = [event] if isinstance(event, Transfer) else event.legs
-            if count := sum(leg.flags & (_PENDING | _CLOSING) == _PENDING for leg in legs):
+            if count := sum(leg.flags & (PENDING | CLOSING) == PENDING for leg in legs):
                 holds[event.id] = max(count, holds.get(event.id, 0))
         names = list(holds)
         for first in range(0, len(names), ROWS_PER_SLICE):

@@ -28,8 +28,17 @@ from raftpay.ledger.command_codec import (
     scan_transfers,
 )
 from raftpay.ledger.fields import is_valid_metadata
+from raftpay.ledger.flags import (
+    CARD_FLAGS,
+    CONTINUING,
+    FORCED,
+    IMPORTED,
+    MAKER_ONLY,
+    OPENED_IMPORTED,
+    PENDING,
+    TARGETED,
+)
 from raftpay.ledger.ledger import version_of, version_of_batch
-from raftpay.ledger.row import CARD_FLAGS, CONTINUING, FORCED, PENDING, TARGETED
 from raftpay.ledger.system_rows import successors_max
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
@@ -44,7 +53,6 @@ from raftpay.ledger.types import (
     METADATA_PAIRS_MAX,
     REFERENCE_LENGTH_MAX,
     Account,
-    AccountFlag,
     Condition,
     CreateAccounts,
     CreateTransactions,
@@ -53,7 +61,6 @@ from raftpay.ledger.types import (
     Request,
     Transaction,
     Transfer,
-    TransferFlag,
 )
 from raftpay.protocol import Operations
 
@@ -152,10 +159,8 @@ _TEXT_LENGTHS: Final = {
     "reference": REFERENCE_LENGTH_MAX,
 }
 
-_IMPORTED: Final = int(TransferFlag.IMPORTED)
-_IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
 # Transfers are scanned for these flags, because each needs a newer command version or a special right.
-_CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
+_CHECKED_FLAGS: Final = MAKER_ONLY | CARD_FLAGS | IMPORTED
 
 # The first byte of an encoded batch: the msgpack header of the array [tag, events]. Other requests have more items.
 _BATCH_HEAD: Final = 0x92
@@ -256,7 +261,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     """Decode and validate a msgpack array of accounts. Raises ProtocolError naming the event and the field."""
     count, flags = scan_accounts(events)
     if count:
-        flags = flags & HAS_METADATA | _IMPORTED * bool(flags & _IMPORTED_ACCOUNT)
+        flags = flags & HAS_METADATA | IMPORTED * bool(flags & OPENED_IMPORTED)
         return _checked(CreateAccounts, b"\x92\x01" + events, count, flags=flags)
     try:
         check_pairs(events, Account)
@@ -264,7 +269,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Account)) from error
     flags = HAS_METADATA * any(event.metadata for event in accounts)
-    flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
+    flags |= IMPORTED * any(event.flags & OPENED_IMPORTED for event in accounts)
     return _checked(CreateAccounts, b"\x92\x01" + _truncate_texts(events, accounts), len(accounts), flags=flags)
 
 
@@ -423,7 +428,7 @@ def _checked(kind: type, encoded: bytes, event_count: int, copied: int = 0, *, f
         successors=min(event_count, BATCH_EVENTS_MAX - event_count) if flags & CONTINUING else 0,
         is_forced=bool(flags & FORCED),
         has_holds=bool(flags & PENDING),
-        is_dated=bool(flags & (HAS_VALUE_DATE | _IMPORTED)),
+        is_dated=bool(flags & (HAS_VALUE_DATE | IMPORTED)),
     )
 
 

@@ -8,12 +8,12 @@ Compiled code screens a request first (`screened`), and these checks run only on
 """
 
 from collections.abc import Sequence
-from typing import Final
 
 from msgspec.structs import replace
 
 from raftpay.config import KIB
-from raftpay.ledger import Ledger, TransactionRecord, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger import Ledger, TransactionRecord, Transfer, TransferRecord
+from raftpay.ledger.flags import MAKER_ONLY, PENDING, VOID
 from raftpay.ledger.rules.permissions import is_in_prefix, may_target
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
@@ -28,9 +28,6 @@ from raftpay.server.writes.account_scope import (
 )
 from raftpay.server.writes.ownership_marks import foreign_hold
 from raftpay.server.writes.requests import CheckedRequest
-
-_PENDING: Final = int(TransferFlag.PENDING)
-_VOID: Final = int(TransferFlag.VOID_PENDING)
 
 
 def screened(ledger: Ledger, request: CheckedRequest, name: str) -> CheckedRequest:
@@ -68,7 +65,7 @@ def _refunded_in_trial(ledger: Ledger, request: CheckedRequest, prefix: str) -> 
     """Return other callers' accounts that the request's conditional reversals would credit."""
 
     def payers(record: TransactionRecord) -> list[str]:
-        return [leg.debit_account for leg in record.legs if not leg.flags & (_PENDING | _VOID)]
+        return [leg.debit_account for leg in record.legs if not leg.flags & (PENDING | VOID)]
 
     credited: list[str] = []
     for ids in reversed_on_conditions(request):
@@ -82,14 +79,14 @@ def _target_violation(
 ) -> Slices[str]:
     access = ledger.access
     foreign = next((target for event, target in targets if not may_target(access, name, event.flags, target)), None)
-    if foreign is not None and not foreign.flags & _PENDING:
+    if foreign is not None and not foreign.flags & PENDING:
         return f"{foreign.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
-    if foreign is not None and foreign.flags & TransferFlag.MAKER_ONLY:
+    if foreign is not None and foreign.flags & MAKER_ONLY:
         return f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
     if foreign is not None and "capture" in access[name].withheld and not is_in_prefix(foreign.debit_account, prefix):
         return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
     hold_id = "" if foreign is None else foreign.id
-    if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
+    if not hold_id and (old := [target for _, target in targets if target.flags & PENDING and not target.by]):
         hold_id = yield from foreign_hold(ledger, old, prefix, access[name].token)
     return hold_id and f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftpay.client import ClientError, NotCommitted, Outcomes, Rejected, TransactionOutcome
 from raftpay.ledger import CreateTransferResult, Ledger, ResultClass, TransferRecord
-from raftpay.ledger.row import ADJUST, TAKE_REST, VOID
+from raftpay.ledger.flags import ADJUST, TAKE_REST, VOID
 from raftpay.ledger.system_rows import hold_id
 from raftpay.ledger.types import Transaction, Transfer, TransferFlag
 from raftpay_lab.sim.trace import SimTrace

@@ -35,8 +35,8 @@ from raftpay.ledger import (
     ValueQuery,
 )
 from raftpay.ledger.days import Calendar, date_of
+from raftpay.ledger.flags import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
 from raftpay.ledger.records import AccountQuery
-from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
 from raftpay.protocol import ExpiringAccess, Operations, Role
 from raftpay.server.queries.query_replies import RESTART_ADVICE
 from raftpay_lab.sim.checks.client_history import ClientHistory, legs_of
