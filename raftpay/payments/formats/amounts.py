@@ -22,11 +22,14 @@ from raftpay.payments.options import PayOptions
 # At most this many totals rows and comment rows are skipped. Any further ones are reported as malformed lines.
 _SKIPPED_ROWS_MAX: Final = 10_000
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9]{1,2}").fullmatch
-_TOTAL: Final = re.compile(
-    r"(?:(?:grand |sub-?)?totals?|totale|totaal|sum|suma|somme|(?:gesamt|zwischen|end)?summe|gesamt(?:betrag)?"
-    r"|insgesamt|итого)(?:[ :(].*)?|[合总小共] *计.*|[合總]計.*",
-    re.IGNORECASE,
-).fullmatch
+_TOTAL_WORDS: Final = (
+    r"(?:grand |sub-?)?totals?|totale|totaal|sum|suma|somme|(?:gesamt|zwischen|end)?summe|gesamt(?:betrag)?"
+    r"|insgesamt|итого"
+)
+_CHINESE_TOTAL_WORDS: Final = r"[合总小共] *计|[合總]計"
+_TOTAL: Final = re.compile(rf"(?:{_TOTAL_WORDS})(?:[ :(].*)?|(?:{_CHINESE_TOTAL_WORDS}).*", re.IGNORECASE).fullmatch
+# The word with nothing after it, because "sum:1" can be an id.
+_TOTAL_ALONE: Final = re.compile(rf"(?:{_TOTAL_WORDS}|{_CHINESE_TOTAL_WORDS}) *:?", re.IGNORECASE).fullmatch
 # Finds words like "total" anywhere in a row, as in the label "Ann Total" that a spreadsheet gives a subtotal.
 _SUBTOTAL: Final = re.compile(
     r"\b(?:(?:sub|grand )?totals?|totale|totaal|sum|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|итого?)\b"
@@ -143,7 +146,8 @@ class TableSurvey:
             self.skipped_rows[record.line] = None
             return True
         is_nameless = not columns.places.keys() & {"id", "debit_account", "credit_account"}
-        if is_nameless and self._try_skip_labelled_total(record, labels=cells):
+        may_be_total = is_nameless or (columns.has_fixed_accounts and self._is_named_total(cells))
+        if may_be_total and self._try_skip_labelled_total(record, labels=cells):
             return True
         # An account may be named "total". In a file of accounts, a row with a currency is never a totals row.
         place = columns.places.get("currency")
@@ -163,6 +167,14 @@ class TableSurvey:
             return True
         # Where no column names a line, a bare amount is a payment.
         return not is_nameless and columns.amount in columns.places and self._try_skip_total(record, cells)
+
+    def _is_named_total(self, cells: list[str]) -> bool:
+        """Return whether a row says "Total" in place of its id and payer, or says so elsewhere and has neither."""
+        of_names = self._columns.places.get("id"), self._columns.places.get("debit_account")
+        names = [cell for place, cell in enumerate(cells) if cell and place in of_names]
+        if self._columns.values["debit_account"] in names:
+            return False
+        return all(map(_TOTAL_ALONE, names)) if names else any(map(_TOTAL_ALONE, cells))
 
     def _try_skip_labelled_total(self, record: TableRow, labels: list[str]) -> bool:
         if not any(map(_TOTAL, labels)):

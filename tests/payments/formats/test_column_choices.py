@@ -63,6 +63,8 @@ def test_a_field_means_the_same_from_a_column_and_from_set(noun, fields):
         ("reference,amount\nMay,10.00\nJune,20.00\nTotal,30.00\n", [1000, 2000]),
         ("amount,reference\n10.00,May\n20.00,June\n30.00,Total\n", [1000, 2000]),
         ("reference,amount\nMay,10.00\n,20.00\n", [1000, 2000]),
+        ("id,amount\np1,10.00\np2,20.00\nTotal,30.00\n", [1000, 2000]),
+        ("id,reference,amount\np1,May,10.00\np2,Total,5.00\n", [1000, 500]),
         ("id,amount,reference\nsum:1,10.00,May\nsum:2,10.00,\np3,5.00,Total due\n", [1000, 1000, 500]),
     ],
 )
@@ -76,7 +78,10 @@ def test_between_two_fixed_accounts_every_line_but_a_total_is_paid(text, amounts
         ("reference,amount\nMay,10.00\nJune,20.00\nTotal,31.00\n", "add up to 30.00"),
         ("reference,amount\nMay,10.00\nJune,20.00\nRent total,30.00\n", "If it is a total, remove it"),
         ("reference,amount\nMay,10.00\nJune,20.00\n,30.00\n", "If it is a total, remove it"),
-        ("id,amount\np1,10.00\np2,20.00\nTotal,30.00\n", "If it is a total, remove it"),
+        ("id,amount\np1,10.00\np2,20.00\nTotal,31.00\n", "add up to 30.00"),
+        ("id,amount,currency\np1,10.00,EUR\np2,20.00,EUR\nSumme:,31.00,EUR\n", "add up to 30.00"),
+        ("debit_account,amount\nfirm,10.00\nfirm,20.00\nTOTAL,31.00\n", "add up to 30.00"),
+        ("debit_account,reference,amount\nfirm,May,10.00\n,June,20.00\n,Grand total,31.00\n", "add up to 30.00"),
         ("debit_account,amount\nfirm,10.00\nfirm,20.00\n,30.00\n", "If it is a total, remove it"),
         ("p1,10.00\nid,amount\np2,20.00\n", "line 1 is above the header"),
     ],
@@ -84,3 +89,9 @@ def test_between_two_fixed_accounts_every_line_but_a_total_is_paid(text, amounts
 def test_between_two_fixed_accounts_a_doubtful_line_is_refused(text, reason):
     with pytest.raises(ConfigError, match=reason):
         payments(text, set=FIXED)
+
+
+def test_a_fixed_payer_may_be_called_total():
+    text = "debit_account,amount\ntotal,10.00\ntotal,10.00\n"
+
+    assert len(payments(text, set=FIXED | {"debit_account": "total"})) == 2
