@@ -178,7 +178,7 @@ class ScriptedRaft:
     def keep_alive(self):
         """No peer waits for a heartbeat."""
 
-    def cannot_serve(self, _reason):
+    def request_handover(self, _reason):
         """No peer could take over."""
 
 

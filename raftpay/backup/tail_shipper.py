@@ -30,6 +30,7 @@ from raftpay.backup.worker import StoreWorker
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.futures import cancel_and_wait
 from raftpay.log import log_line
+from raftpay.raft.role import LEADER
 from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
@@ -114,7 +115,7 @@ class TailShipper:
         """Start a task that uploads the committed entries. The Raft engine calls this method, so it must not block."""
         raft = self._raft
         session = self._session
-        if not self._idle or raft.role != "leader":
+        if not self._idle or raft.role != LEADER:
             return
         if session is not None and self._is_current(session):
             if 0 < session.next <= raft.commit_index:
@@ -127,7 +128,7 @@ class TailShipper:
 
     def _is_current(self, session: _Session) -> bool:
         terms = self._raft.term, self._replica.machine.synchronous_term
-        return session is self._session and terms == (session.term, session.mode_term) and self._raft.role == "leader"
+        return session is self._session and terms == (session.term, session.mode_term) and self._raft.role == LEADER
 
     def _begin(self, work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]], session: _Session) -> None:
         task = asyncio.create_task(self._run(work, self._idle.pop(), session))
@@ -269,7 +270,7 @@ class TailShipper:
     def _release(self, session: _Session) -> None:
         while session.safe_index + 1 in session.early:
             session.safe_index = session.early.pop(session.safe_index + 1)
-        assert self._raft.role == "leader"
+        assert self._raft.role == LEADER
         assert self._raft.term == session.term, "a release ends with its term"
         assert session.safe_index < session.next, f"entry {session.safe_index} is released, but was not shipped"
         # Clear the error only when more entries can be applied. A listing proves nothing, as it works on a full target.

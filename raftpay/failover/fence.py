@@ -27,6 +27,7 @@ from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.protocol.relays import ClusterLease
+from raftpay.raft.role import LEADER
 
 logger = logging.getLogger("raftpay.node")
 
@@ -217,7 +218,7 @@ class Fence(ABC):
         polls while an entry waits for the synchronous backup: after a takeover, the closing entry waits forever.
         """
         is_unsure = self._succession in (Succession.UNKNOWN, Succession.UNREADABLE)
-        is_due = self._raft.role == "leader" or is_unsure or self._raft.gate.is_holding or self._prepares_to_lead()
+        is_due = self._raft.role == LEADER or is_unsure or self._raft.gate.is_holding or self._prepares_to_lead()
         return self._target.is_used and self._machine.epoch.is_open and is_due
 
     def _is_awaited(self) -> bool:

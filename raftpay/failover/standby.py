@@ -35,6 +35,7 @@ from raftpay.failover.takeover import longest_lease_s, replaced_message
 from raftpay.log import log_line
 from raftpay.protocol import FollowingInfo
 from raftpay.raft.log import REGULAR
+from raftpay.raft.role import LEADER
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
 from raftpay.storage.background import pause
@@ -333,10 +334,10 @@ class StandbyFollower:
     async def _try_catch_up(self) -> None:
         self._round_s = started_s = self._now_s()
         try:
-            if self._replica.raft.role == "leader":
+            if self._replica.raft.role == LEADER:
                 await self._catch_up()
             self._problem = ""
-            self._complete_s = started_s if self._replica.raft.role == "leader" else 0.0
+            self._complete_s = started_s if self._replica.raft.role == LEADER else 0.0
         except DivergedLedgerError:
             raise
         except (NotLeaderError, LeadershipLostError):

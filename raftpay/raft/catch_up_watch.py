@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from raftpay.indicators import CatchUpInfo
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.io.snapshots import Snapshotter
-from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.role import LEADER
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.raft.rules.release_gate import ReleaseGate
 
 # A follower counts as catching up if an entry is still unapplied this long after the follower learned of its commit.
@@ -32,7 +33,7 @@ class CatchUpWatch:
         self._gate = gate
         self._fetcher = None if snapshots is None else snapshots.fetcher
         # To measure lag, note the leader's commit index and the time. Both are renewed once that index is applied here.
-        self._goal = 0
+        self._goal_index = 0
         self._goal_s = 0.0
         # The latest reports on the current catch-up, oldest first. There are none if this node is not catching up.
         self._reports: deque[CatchUpInfo] = deque(maxlen=_REPORTS_MAX)
@@ -45,9 +46,9 @@ class CatchUpWatch:
         """Return the progress, or None if this node is current, or has no leader to compare itself with."""
         return self._reports[-1] if self._reports and self._state.leader is not None else None
 
-    def leader_found(self, commit_index: int, last_index: int) -> None:
+    def on_new_leader(self, commit_index: int, last_index: int) -> None:
         """Begin a catch-up at a leader's first heartbeat, because `tick` would miss a short one."""
-        self._goal = commit_index
+        self._goal_index = commit_index
         self._goal_s = self._state.now()
         if commit_index > last_index and not self._reports:
             self._add_report(commit_index, self._goal_s)
@@ -55,7 +56,7 @@ class CatchUpWatch:
     def tick(self, commit_index: int | None) -> None:
         """Compare this node with the commit index in its leader's latest heartbeat."""
         state = self._state
-        if state.role == LEADER:
+        if state.role is LEADER:
             self._reports.clear()
             return
         if state.leader is None or commit_index is None:
@@ -63,12 +64,15 @@ class CatchUpWatch:
         now_s = state.now()
         is_late = now_s - self._goal_s > _BEHIND_S
         # Entries that only wait for the synchronous backup are not applied on any other node either.
-        has_all = state.applied_index >= commit_index or (state.commit_index >= commit_index and self._gate.is_holding)
-        if has_all or state.applied_index >= self._goal:
-            if self._reports and (has_all or not is_late):
+        waits_only_for_backup = state.commit_index >= commit_index and self._gate.is_holding
+        has_all = state.applied_index >= commit_index or waits_only_for_backup
+        if has_all or state.applied_index >= self._goal_index:
+            # Under load a follower never has all entries. It is then enough that it has reached its goal in time.
+            has_caught_up = has_all or not is_late
+            if self._reports and has_caught_up:
                 self._events.note("caught_up", f"has caught up after {now_s - self._began_s:.2f} s")
                 self._reports.clear()
-            self._goal = commit_index
+            self._goal_index = commit_index
             self._goal_s = now_s
         elif is_late and not self._reports:
             self._add_report(commit_index, now_s)
@@ -105,22 +109,25 @@ def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpI
     """Add whether the node gains on its leader, and how long its current step will take at the recent speed."""
     if not earlier:
         return report
+    # Loading a snapshot shows no progress, so it counts as gaining by itself. But it must span two reports, because
+    # each retry of a failed fetch begins with a brief load.
+    is_still_loading = report.step == "load" and earlier[-1].step == "load"
+    oldest = earlier[0]
     is_gaining = (
-        report.left_entries < earlier[0].left_entries
-        or report.fetched_bytes > earlier[0].fetched_bytes
-        # Loading has no measure. A brief one does not count, because each retry of a failed fetch begins with it.
-        or report.step == earlier[-1].step == "load"
+        report.left_entries < oldest.left_entries or report.fetched_bytes > oldest.fetched_bytes or is_still_loading
     )
-    first = report
-    for one in reversed(earlier):
-        if one.step != report.step:
+    step_start = report
+    for earlier_report in reversed(earlier):
+        if earlier_report.step != report.step:
             break
-        first = one
+        step_start = earlier_report
     if report.step == "log":
-        done = first.left_entries - report.left_entries
+        done = step_start.left_entries - report.left_entries
         left = report.left_entries
     else:
-        done = report.fetched_bytes - first.fetched_bytes
+        done = report.fetched_bytes - step_start.fetched_bytes
         left = report.left_bytes
-    left_s = left * (report.elapsed_s - first.elapsed_s) / done if done > 0 and left > 0 else None
+    left_s = None
+    if done > 0 and left > 0:
+        left_s = left * (report.elapsed_s - step_start.elapsed_s) / done
     return replace(report, is_gaining=is_gaining, left_s=left_s)

@@ -79,6 +79,8 @@ class Member(Struct, frozen=True, array_like=True):
 Members = Mapping[str, Member]
 
 _decoder = msgspec.msgpack.Decoder(dict[str, Member])
+# Every release knows this many fields of a `Member`. Those from `is_spare` on came later.
+_ORIGINAL_FIELD_COUNT: Final = 5
 
 
 def encode_members(members: Members) -> bytes:
@@ -86,8 +88,12 @@ def encode_members(members: Members) -> bytes:
 
     The bootstrap id is a hash of these bytes, so old and new releases must produce the same bytes.
     """
-    rows = {name: msgspec.structs.astuple(member) for name, member in sorted(members.items())}
-    return msgspec.msgpack.encode({name: row if any(row[5:]) else row[:5] for name, row in rows.items()})
+    rows = {}
+    for name, member in sorted(members.items()):
+        fields = msgspec.structs.astuple(member)
+        uses_newer_fields = any(fields[_ORIGINAL_FIELD_COUNT:])
+        rows[name] = fields if uses_newer_fields else fields[:_ORIGINAL_FIELD_COUNT]
+    return msgspec.msgpack.encode(rows)
 
 
 def bootstrap_id(bootstrap_config: bytes) -> int:
@@ -95,7 +101,8 @@ def bootstrap_id(bootstrap_config: bytes) -> int:
 
     Two bootstraps get different ids, because the configuration contains the random ids of the data directories.
     """
-    return int.from_bytes(hashlib.sha256(bootstrap_config).digest()[:6], "big") + 1
+    digest = hashlib.sha256(bootstrap_config).digest()
+    return int.from_bytes(digest[:6], "big") + 1  # An id of 0 means "unknown".
 
 
 def decode_members(data: bytes) -> Members:
@@ -110,7 +117,8 @@ class Configurations:
     """Tracks the configurations in one node's log, from the oldest that still matters to the one in force."""
 
     def __init__(self) -> None:
-        self._found: list[tuple[int, Members]] = []
+        # Each configuration with its log index, oldest first.
+        self._entries: list[tuple[int, Members]] = []
         # The configuration in force. It is empty while this node knows of none.
         self.members: Members = {}
         # The log index of the configuration in force, or 0 if there is none.
@@ -118,32 +126,39 @@ class Configurations:
         # This counter grows whenever `members` is replaced, so that callers can detect a change cheaply.
         self.generation = 0
 
-    def _become(self, found: list[tuple[int, Members]]) -> None:
-        self._found = found
-        self.index, self.members = found[-1] if found else (0, {})
+    def _replace_entries(self, entries: list[tuple[int, Members]]) -> None:
+        self._entries = entries
+        self.index, self.members = entries[-1] if entries else (0, {})
         self.generation += 1
 
     def at(self, index: int) -> Members | None:
         """Return the configuration in force at a log index, or None if this node does not know it."""
-        return next((members for at, members in reversed(self._found) if at <= index), None)
+        for entry_index, members in reversed(self._entries):
+            if entry_index <= index:
+                return members
+        return None
 
     def since(self, index: int) -> list[Members]:
         """Return the configuration in force at a log index, followed by all later configurations."""
-        before = self.at(index)
-        return ([] if before is None else [before]) + [members for at, members in self._found if at > index]
+        in_force = self.at(index)
+        later = [members for entry_index, members in self._entries if entry_index > index]
+        return later if in_force is None else [in_force, *later]
 
     def append(self, index: int, members: Members) -> None:
-        self._become([*self._found, (index, members)])
+        self._replace_entries([*self._entries, (index, members)])
 
     def truncate_from(self, index: int) -> None:
         """Forget the configurations from `index` on, because the log was truncated there."""
         if self.index >= index:
-            self._become([found for found in self._found if found[0] < index])
+            kept = [(entry_index, members) for entry_index, members in self._entries if entry_index < index]
+            self._replace_entries(kept)
 
     def install(self, index: int, members: Members, *, keeps_log: bool) -> None:
         """Adopt the configuration of a snapshot taken at `index`. Keep later configurations only if `keeps_log`."""
-        later = [found for found in self._found if found[0] > index] if keeps_log else []
-        self._become([(index, members), *later])
+        entries = [(index, members)]
+        if keeps_log:
+            entries += [(entry_index, later) for entry_index, later in self._entries if entry_index > index]
+        self._replace_entries(entries)
 
 
 def voters(members: Members) -> list[str]:
@@ -170,7 +185,16 @@ def regular_members(members: Members) -> list[str]:
 
 def new_member(peer: str, client: str, *, is_spare: bool = False, zone: str = "", replaces: str = "") -> Member:
     """Describe a node that has not connected yet. A node that replaces another is a spare until it has caught up."""
-    return Member(peer, client, False, 0, 0, is_spare or bool(replaces), zone, replaces)
+    return Member(
+        peer=peer,
+        client=client,
+        is_voter=False,
+        incarnation=0,
+        command_version=0,
+        is_spare=is_spare or bool(replaces),
+        zone=zone,
+        replaces=replaces,
+    )
 
 
 def with_member(members: Members, name: str, new: Member) -> Members:
@@ -180,10 +204,10 @@ def with_member(members: Members, name: str, new: Member) -> Members:
             f"{name} is already a member, at {members[name].peer}. To move it to another address, change the cluster "
             "files; to give it an empty disk, run `raftpay node rebuild` on it"
         )
-    taken = {address: other for other, member in members.items() for address in (member.peer, member.client)}
+    owners = {address: other for other, member in members.items() for address in (member.peer, member.client)}
     for address in (new.peer, new.client):
-        if address in taken:
-            raise MembershipError(f"{address} belongs to {taken[address]}; {name} needs addresses of its own")
+        if address in owners:
+            raise MembershipError(f"{address} belongs to {owners[address]}; {name} needs addresses of its own")
     if new.replaces:
         _check_replaceable(members, new.replaces)
     elif len(members) >= VOTERS_MAX:
@@ -205,16 +229,18 @@ def without_member(members: Members, name: str) -> Members:
     """Return the configuration without the named member. Raises MembershipError if it cannot be removed."""
     if name not in members:
         raise MembershipError(f"{name} is not a member; the members are {', '.join(members)}")
-    left = {other: member for other, member in members.items() if other != name}
-    for other, member in left.items():
+    remaining = {other: member for other, member in members.items() if other != name}
+    for other, member in remaining.items():
         if member.replaces == name:
-            left[other] = replace(member, replaces="", is_spare=member.is_spare and members[name].is_spare)
-    if (count := len({*voters(left)} & {*intended_voters(left)})) < VOTERS_MIN:
+            # The replacement ends here. The new member stays a spare only if the removed one was a spare too.
+            remaining[other] = replace(member, replaces="", is_spare=member.is_spare and members[name].is_spare)
+    count = sum(remaining[other].is_voter for other in intended_voters(remaining))
+    if count < VOTERS_MIN:
         raise MembershipError(
             f"without {name} there would be {count} voter, expected at least {VOTERS_MIN}: "
             "add another node first (`raftpay member add`)"
         )
-    return left
+    return remaining
 
 
 def check_no_idle_spare(members: Members, name: str) -> None:
@@ -222,26 +248,29 @@ def check_no_idle_spare(members: Members, name: str) -> None:
 
     A spare replaces only a failed voter, never a removed one. So the cluster would stay at two voters.
     """
-    left = without_member(members, name)
-    spares = [other for other, member in left.items() if member.is_spare]
-    if spares and not members[name].is_spare and len(left) - len(spares) <= VOTERS_MIN:
+    remaining = without_member(members, name)
+    spares = [other for other, member in remaining.items() if member.is_spare]
+    if spares and not members[name].is_spare and len(remaining) - len(spares) <= VOTERS_MIN:
         raise MembershipError(
             f"without {name} the next failure would stop payments, and the spare {spares[0]} would not get its vote. "
             f"Leave {name} stopped until the spare has replaced it, or run `raftpay member replace {name}`"
         )
 
 
-def updated_from_hellos(members: Members, met: Mapping[str, Hello]) -> Members | None:
+def updated_from_hellos(members: Members, hellos: Mapping[str, Hello]) -> Members | None:
     """Return the configuration with one member's data directory id and command version updated from its hello.
 
     Return None if no member needs an update. A member with a new data directory has forgotten its votes and
     acknowledgements, so it becomes a learner.
     """
-    for name, hello in met.items():
+    for name, hello in hellos.items():
         member = members.get(name)
-        if member is None or (member.incarnation, member.command_version) == (hello.incarnation, hello.command_version):
+        if member is None:
             continue
-        is_voter = member.is_voter and member.incarnation == hello.incarnation
+        has_same_directory = member.incarnation == hello.incarnation
+        if has_same_directory and member.command_version == hello.command_version:
+            continue
+        is_voter = member.is_voter and has_same_directory
         changed = replace(
             member, is_voter=is_voter, incarnation=hello.incarnation, command_version=hello.command_version
         )
@@ -272,8 +301,8 @@ def initial_members(
     """Build the cluster's first configuration from the hellos of its initial members."""
     return {
         name: Member(
-            hellos[name].address,
-            clients.get(name, ""),
+            peer=hellos[name].address,
+            client=clients.get(name, ""),
             is_voter=name not in spares,
             is_spare=name in spares,
             incarnation=hellos[name].incarnation,
@@ -288,32 +317,34 @@ def version_of(members: Members) -> int:
     return min((member.command_version for member in members.values() if member.incarnation), default=0)
 
 
-def with_effective_version(hello: Hello, reached: int) -> Hello:
-    """Return the hello with its command version raised to `reached`, the highest that the cluster has ever used.
+def with_effective_version(hello: Hello, highest_version: int) -> Hello:
+    """Return the hello with its command version raised to the highest that the cluster has ever used.
 
     A node that holds back an upgrade announces an old version, which must not lower the cluster's. The result never
     exceeds the newest version that the sender's release supports.
     """
-    version = min(reached, hello.known_version)
+    version = min(highest_version, hello.known_version)
     return replace(hello, command_version=version) if version > hello.command_version else hello
 
 
-def upgrade_holders(hellos: Iterable[Hello], reached: int) -> list[str]:
-    return sorted(hello.sender for hello in hellos if hello.known_version > max(reached, hello.command_version))
+def upgrade_holders(hellos: Iterable[Hello], highest_version: int) -> list[str]:
+    """Return the nodes that support a newer command version than they announce, and than the cluster has ever used."""
+    return sorted(hello.sender for hello in hellos if hello.known_version > max(highest_version, hello.command_version))
 
 
-def with_upgrade_finished(members: Members, met: Mapping[str, Hello], version: int) -> Members:
+def with_upgrade_finished(members: Members, hellos: Mapping[str, Hello], version: int) -> Members:
     """Return the configuration in which all members have the new command version.
 
     Raises MembershipError unless every member is connected and knows that version.
     """
-    listed = [name for name, member in members.items() if member.incarnation]
-    for name in listed:
-        if name not in met:
+    joined = [name for name, member in members.items() if member.incarnation]
+    for name in joined:
+        if name not in hellos:
             raise MembershipError(
                 f"{name} is not connected to the leader, and may have an older release: start it, or remove it from "
                 "the members. Nothing was changed"
             )
-        if met[name].known_version < version:
+        if hellos[name].known_version < version:
             raise MembershipError(f"{name} runs an older release: upgrade it first. Nothing was changed")
-    return {**members, **{name: replace(members[name], command_version=version) for name in listed}}
+    upgraded = {name: replace(members[name], command_version=version) for name in joined}
+    return {**members, **upgraded}

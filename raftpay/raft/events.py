@@ -47,9 +47,9 @@ class RaftEventLog:
         self._journal = journal
         self._now = state.now
         # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_counted_s`.
-        self._allowance = 0.0
-        self._counted_s = float("-inf")
-        self._left_out = 0
+        self._allowance = float(BURST_LINES)
+        self._counted_s: float | None = None
+        self._skipped_count = 0
         # The lines that `note_once` has logged since this node last got a leader.
         self._noted: set[str] = set()
 
@@ -64,15 +64,16 @@ class RaftEventLog:
         if kind in ("follows", "elected"):
             self._noted.clear()
         now_s = self._now()
-        self._allowance = min(BURST_LINES, self._allowance + (now_s - self._counted_s) * LINES_PER_S)
+        if self._counted_s is not None:
+            self._allowance = min(BURST_LINES, self._allowance + (now_s - self._counted_s) * LINES_PER_S)
         self._counted_s = now_s
         if self._allowance < 1:
-            self._left_out += 1
+            self._skipped_count += 1
             return
         self._allowance -= 1
-        if self._left_out:
-            text = f"{text} ({self._left_out:,} earlier events were not logged)"
-            self._left_out = 0
+        if self._skipped_count:
+            text = f"{text} ({self._skipped_count:,} earlier events were not logged)"
+            self._skipped_count = 0
         log_line(
             logger,
             logging.INFO,

@@ -22,7 +22,7 @@ class BackupHost(Protocol):
         """
 
     def target_access(self) -> TargetAccess:
-        """Return whether this leader's payments wait for the backup target, and how this node's probes of it fare."""
+        """Return whether this leader's payments wait for the backup target, and the results of this node's probes."""
 
     def has_peer_seen_target(self, peer: str) -> bool:
         """Return whether the peer has checked the backup target for a takeover. True if the cluster has no backup."""

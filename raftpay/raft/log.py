@@ -60,32 +60,34 @@ class RaftLog:
             self.configurations.append(BOOTSTRAP_INDEX, decode_members(hard_state.bootstrap_config))
         for index in journal.indexes_starting_with(MEMBERS[0]):
             if index > self.configurations.index:
-                self.configurations.append(index, decode_members(journal.entry(index).payload[1:]))
+                encoded_members = journal.entry(index).payload.removeprefix(MEMBERS)
+                self.configurations.append(index, decode_members(encoded_members))
         self.term_starts = TermStarts(snapshot)
         if not has_gaps:
             self.term_starts.read(journal)
-        # A directory from an earlier release stores no bootstrap id, so derive it from the first configuration.
-        self._bootstrap_id = hard_state.bootstrap_id or (
-            bootstrap_id(hard_state.bootstrap_config) if hard_state.bootstrap_config else 0
-        )
+        self._bootstrap_id = hard_state.bootstrap_id
+        if not self._bootstrap_id and hard_state.bootstrap_config:
+            # A directory from an earlier release stores no bootstrap id, so derive it from the first configuration.
+            self._bootstrap_id = bootstrap_id(hard_state.bootstrap_config)
 
-    def add(self, command: bytes, idx: int, term: int) -> None:
+    def add(self, payload: bytes, index: int, term: int) -> None:
         """Append an entry without fsyncing it. Raises DiskFullError with the log unchanged."""
-        members = decode_members(command[1:]) if command[:1] == MEMBERS else None
-        self.journal.append(idx, term, command)
-        self.term_starts.append(idx, term, command)
+        entry_type = payload[:1]
+        members = decode_members(payload[1:]) if entry_type == MEMBERS else None
+        self.journal.append(index, term, payload)
+        self.term_starts.append(index, term, payload)
         if members is not None:
-            self.configurations.append(idx, members)
+            self.configurations.append(index, members)
 
     def __len__(self) -> int:
         return self.journal.last_index
 
-    def __getitem__(self, place: int) -> tuple[bytes, int, int]:
+    def __getitem__(self, position: int) -> tuple[bytes, int, int]:
         """Return the last entry without its payload. PySyncObj reads only that entry's index and term."""
-        assert place == -1, f"the engine reads the entry at place {place} of its log"
+        assert position == -1, f"the engine reads the entry at place {position} of its log"
         return b"", self.journal.last_index, self.journal.last_term
 
-    def committed(self, first: int, last: int) -> list[Entry]:
+    def read_slice(self, first: int, last: int) -> list[Entry]:
         """Return the entries from `first` to `last`, but stop early at about SLICE_BYTES_MAX bytes."""
         return self.journal.entries(first, last, bytes_max=SLICE_BYTES_MAX) if first <= last else []
 
@@ -111,8 +113,13 @@ class RaftLog:
         self.term_starts.truncate_from(index)
 
     def outline(self) -> LogOutline:
-        journal = self.journal
-        return LogOutline(self.hard_state.term, journal.committed_index, journal.last_index, self.term_starts.latest())
+        """Return a short description of the log, from which a peer can tell whether its own has forked."""
+        return LogOutline(
+            term=self.hard_state.term,
+            committed_index=self.journal.committed_index,
+            last_index=self.journal.last_index,
+            starts=self.term_starts.latest(),
+        )
 
     def timed_outline(self) -> LogOutline:
         """Return the outline with the time of the last committed command, for which it may read the disk."""
@@ -126,7 +133,8 @@ class RaftLog:
     @property
     def is_fresh(self) -> bool:
         """Return whether the log has no configuration and only entry 1, which every log starts with."""
-        return (self.journal.first_index, self.journal.last_index, self.configurations.index) == (1, 1, 0)
+        has_only_first_entry = self.journal.first_index == 1 and self.journal.last_index == 1
+        return has_only_first_entry and self.configurations.index == 0
 
     @property
     def bootstrap_id(self) -> int:
@@ -140,10 +148,10 @@ class RaftLog:
         self._bootstrap_id = self.hard_state.bootstrap_id
         self.configurations.append(BOOTSTRAP_INDEX, members)
 
-    def join(self, bootstrap_config: int) -> None:
+    def join(self, cluster_bootstrap_id: int) -> None:
         """Durably record the bootstrap id of the existing cluster that this node joins."""
-        self.hard_state.join(bootstrap_config)
-        self._bootstrap_id = bootstrap_config
+        self.hard_state.join(cluster_bootstrap_id)
+        self._bootstrap_id = cluster_bootstrap_id
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Durably save the term and vote, before any message that depends on them is sent (Raft paper 5.2)."""
@@ -170,7 +178,9 @@ class RaftLog:
 
 
 def saved_watermarks(hard_state: HardStateFile) -> dict[str, Watermark]:
-    return msgspec.msgpack.decode(hard_state.watermarks, type=dict[str, Watermark]) if hard_state.watermarks else {}
+    if not hard_state.watermarks:
+        return {}
+    return msgspec.msgpack.decode(hard_state.watermarks, type=dict[str, Watermark])
 
 
 class Restorable(Protocol):
@@ -190,20 +200,19 @@ def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | 
     Raises CorruptionError if snapshot and journal leave a gap, because the state would be incomplete.
     """
     newest = snapshots.newest
-    reached = 0 if newest is None else newest.index
-    if journal.first_index - 1 > reached:
-        found = (
-            "there is no intact snapshot"
-            if newest is None
-            else f"the newest intact snapshot {newest.name} reaches only to {reached}"
-        )
+    snapshot_index = 0 if newest is None else newest.index
+    if journal.first_index > snapshot_index + 1:
+        if newest is None:
+            problem = "there is no intact snapshot"
+        else:
+            problem = f"the newest intact snapshot {newest.name} reaches only to {snapshot_index}"
         damaged = "".join(f"; {reason}" for _, reason in snapshots.damaged)
         raise CorruptionError(
-            f"the journal begins with entry {journal.first_index}, and {found}{damaged}", advice=REBUILD_ADVICE
+            f"the journal begins with entry {journal.first_index}, and {problem}{damaged}", advice=REBUILD_ADVICE
         )
     if newest is not None and not holds_entry(journal, newest.index, newest.term):
         journal.reset(newest.index, newest.term)
-    journal.committed_index = max(journal.committed_index, reached)
+    journal.committed_index = max(journal.committed_index, snapshot_index)
     return newest
 
 
@@ -213,9 +222,9 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
     if info is None:
         return
     try:
-        become = machine.load(snapshots.chunks(info))
+        swap_state = machine.load(snapshots.chunks(info))
     except DamagedFileError as error:
-        # A damaged table file spoils the snapshot as its own damage would. The previous one may not need that file.
+        # This snapshot needs a damaged table file. Try the previous snapshot, which may not need that file.
         snapshots.tables.damaged.add(error.name)
         snapshots.lose(info, error.found)
         restore_state_machine(journal, snapshots, machine)
@@ -223,11 +232,11 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
     except CorruptionError as error:
         # Name the missing history files in the error. Checking them earlier is wrong, as loading may not need them all.
         files = expand_file_lists(snapshots.disk, info.header.files)
-        lacking = [file.name for file, is_here in files if not is_here]
-        if not lacking:
+        missing = [file.name for file, is_here in files if not is_here]
+        if not missing:
             raise
-        more = f" (and {len(lacking) - 1} more)" if len(lacking) > 1 else ""
+        more = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
         raise CorruptionError(
-            f"{lacking[0]}{more} is missing, and {info.name} cannot be used without it", advice=REBUILD_ADVICE
+            f"{missing[0]}{more} is missing, and {info.name} cannot be used without it", advice=REBUILD_ADVICE
         ) from error
-    become()
+    swap_state()

@@ -13,7 +13,7 @@ from raftpay.wire.frames import FramePriority
 
 # Increment this when a message changes its meaning: peers with another version are refused at the hello. Adding a field
 # with a default at the end needs no new version, because older releases skip it. Never remove a field, even the last:
-# the next new one would take its place.
+# fields are sent by position, so older releases would mistake the next new field for it.
 PROTOCOL_VERSION: Final = 4
 
 
@@ -29,8 +29,12 @@ class Watermark(Struct, frozen=True, array_like=True):
     incarnation: Count
     term: Count
     index: Count
-    # An index from which the log on that disk has forked from the observer's (forks.py), or 0.
+    # An index from which the log on that disk differs from that of the node which saw it (forks.py), or 0.
     fork_index: Count = 0
+
+
+# The watermark of a peer that has never connected.
+NO_WATERMARK: Final = Watermark(incarnation=0, term=0, index=0)
 
 
 class TermStart(Struct, frozen=True, array_like=True):
@@ -38,7 +42,8 @@ class TermStart(Struct, frozen=True, array_like=True):
 
     term: Count
     first_index: Index
-    # The term's first command, or 0 while it has none. The crc is 0 too if the beginning of the term is unknown.
+    # The index and crc of the term's first command. Both are 0 while the term has no command. If the log does not reach
+    # back to the beginning of the term, the crc is 0 and both indexes are that of the first known entry.
     command_index: Count = 0
     command_crc: Count = 0
 
@@ -78,7 +83,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     last_index: Count
     # The highest term and index that the sender has seen on the receiver's disk. If that disk now holds less, it was
     # restored from an old copy.
-    known: Watermark = Watermark(0, 0, 0)
+    watermark: Watermark = NO_WATERMARK
     # False in the releases before 0.3.0, which are refused.
     knows_pings: bool = False
     # The newest command version that the sender's release supports, or 0 if the release is too old to send this. It is
@@ -146,8 +151,8 @@ class AppendReply(Struct, frozen=True, array_like=True, tag=8):
     """Answers `AppendEntries`. It carries the follower's term, so that a late reply cannot count in another term."""
 
     term: Count
-    # If true, the follower's log matches the leader's and is fsynced up to `match_index`. If false, the logs differ at
-    # `prev_index`, and the leader should retry from `match_index + 1`.
+    # If true, the follower's log matches the leader's and is fsynced up to `match_index`, and `prev_index` is unused.
+    # If false, the logs differ at `prev_index`, and the leader should retry from `match_index + 1`.
     matched: bool
     match_index: Count
     prev_index: Index
@@ -182,24 +187,27 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     round: Count
     # When the leader sent this, by its monotonic clock. The follower echoes it, which gives the round trip.
     sent_us: Count
-    note: LeaderCrossCheck = LeaderCrossCheck()
+    cross_check: LeaderCrossCheck = LeaderCrossCheck()
     # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py).
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
     # Unused. Releases 0.4.0 and 0.5.0 have this field, so no other can take its place.
     is_busy: bool = False
-    # The leader's log, until the follower's is known to match it.
+    # The outline of the leader's log. It is sent only until the follower's log is known to match.
     outline: LogOutline | None = None
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
-    """Answers a `Heartbeat` with the follower's term. `is_full` reports that the follower's disk is full."""
+    """Answers a `Heartbeat` with the follower's term. `is_full` reports that the follower's disk is full.
+
+    A follower may also send one unasked, as a keep-alive. `round` and `sent_us` are 0 then.
+    """
 
     term: Count
     round: Count
     sent_us: Count
-    note: FollowerCrossCheck = FollowerCrossCheck()
+    cross_check: FollowerCrossCheck = FollowerCrossCheck()
     is_full: bool = False
 
 
@@ -229,7 +237,7 @@ class LinkStats(Struct, frozen=True, array_like=True, gc=False):
 
 
 class TargetAccess(Struct, frozen=True, array_like=True):
-    """Reports how a node's probes of the backup target fare (failover/target_probe.py)."""
+    """Reports the results of a node's probes of the backup target (failover/target_probe.py)."""
 
     # True if the node leads, and its payments wait for the target. All nodes probe the target then.
     is_awaited: bool = False
@@ -265,7 +273,7 @@ class HealthStats(Struct, frozen=True, array_like=True):
     target: TargetAccess | None = None
     # True if files that the node needs for a start were deleted, and it has not been able to replace them.
     has_lost_files: bool = False
-    # The last entry that the node has applied. It is 0 from 0.5.0, which tells that only if it has all history.
+    # The last entry that the node has applied. Release 0.5.0 leaves it at 0, and sends only `Ping.history_index`.
     applied_index: Count = 0
     # How many requests the node has redirected to a leader since its start (client_traffic.py).
     redirect_count: Count = 0

@@ -19,7 +19,6 @@ from raftpay.errors import (
     NotLeaderError,
 )
 from raftpay.indicators import CatchUpInfo
-from raftpay.raft import engine as raft_engine
 from raftpay.raft.configurations import Member, Members
 from raftpay.raft.engine import Engine
 from raftpay.raft.host import BackupGate, RaftHost
@@ -33,6 +32,7 @@ from raftpay.raft.leadership.node_health import HealthMonitor, StepAsidePolicy
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Hello, LeadReply, LeadRequest, Message, Ping, Pong
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.role import LEADER, RaftRole
 from raftpay.raft.rules.applier import ProposalDone
 from raftpay.raft.rules.full_disks import describe_full_disks
 from raftpay.raft.rules.timing import Clock
@@ -46,8 +46,6 @@ logger = logging.getLogger("raftpay.raft")
 # A node without a configuration logs what it is waiting for after HINT_FIRST_S, and then every HINT_EVERY_S.
 HINT_FIRST_S = 3.0
 HINT_EVERY_S = 30.0
-
-ROLE_NAMES = {raft_engine.FOLLOWER: "follower", raft_engine.CANDIDATE: "candidate", raft_engine.LEADER: "leader"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +92,8 @@ class RaftNode:
         self._journal = journal
         self._parts = parts or RaftParts()
         self._now = self._parts.now
-        # Each of these is called on the event loop with the new role: "leader", "follower" or "candidate".
-        self.on_role_change: list[Callable[[str], None]] = []
+        # Each of these is called on the event loop with the new role.
+        self.on_role_change: list[Callable[[RaftRole], None]] = []
         self._loop = asyncio.get_running_loop()
         self._engine: Engine
         self._driver: Driver
@@ -109,8 +107,8 @@ class RaftNode:
             apply=machine.apply,
             prepare=machine.prepare,
             send=self._transport.send,
-            on_role=self._role_changed,
-            on_members=self._members_changed,
+            on_role=self._on_role_changed,
+            on_members=self._on_members_changed,
             on_hello_changed=self._reconnect_all,
             rng=self._parts.rng,
             snapshots=self.snapshots,
@@ -125,16 +123,16 @@ class RaftNode:
             now=self._now,
             cpu_s=self._parts.cpu_s,
             sent_bytes=lambda: self._transport.sent_bytes,
-            pinged=self._pinged,
+            connected_peers=self._incoming_members,
             send=self._transport.send,
             step_aside=StepAsidePolicy(options.name, options.step_aside_s),
             history=self._engine.membership.history,
         )
-        self._driver = Driver(self._engine, journal, self._ticked, self.health.fsyncs.add)
+        self._driver = Driver(self._engine, journal, self._on_tick, self.health.fsyncs.add)
         # This future completes with the error when the engine has stopped itself.
         self.failure = self._driver.failure
-        self._hint: asyncio.TimerHandle | None = None
-        self._greeting: asyncio.Handle | None = None
+        self._hint_timer: asyncio.TimerHandle | None = None
+        self._redial_handle: asyncio.Handle | None = None
         self._incarnation = hard_state.incarnation
         self._handover = Handover(self._engine, self._driver.until, self.health)
         self.health.on_second.append(self._handover.view.end_second)
@@ -142,16 +140,18 @@ class RaftNode:
 
     def _make_transfers(self, snapshots: SnapshotParts | None) -> FileTransfers:
         return FileTransfers(
-            self._journal,
-            None if snapshots is None else snapshots.store.disk,
-            SnapshotOptions() if snapshots is None else snapshots.options,
-            self._now,
-            self._transport.send,
-            lambda: [
-                peer.name for peer in self.peers() if peer.is_connected and peer.name not in self._engine.forks.peers
-            ],
-            lambda peer: peer in self._engine.state.reached,
+            journal=self._journal,
+            disk=None if snapshots is None else snapshots.store.disk,
+            options=SnapshotOptions() if snapshots is None else snapshots.options,
+            now=self._now,
+            send=self._transport.send,
+            connected=self._file_sources,
+            is_reached=lambda peer: peer in self._engine.state.connected_peers,
         )
+
+    def _file_sources(self) -> list[str]:
+        """Return the members that can be asked for a file. The files of a forked peer belong to another log."""
+        return [peer.name for peer in self.peers() if peer.is_connected and peer.name not in self._engine.forks.peers]
 
     def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:
         return Snapshotter(
@@ -159,7 +159,7 @@ class RaftNode:
             self.files,
             members=lambda index: self._engine.log.members_at(index),
             term_starts=lambda index: self._engine.log.term_starts.encode_up_to(index),
-            install=lambda info, become: self._engine.install(info, become),
+            install=lambda info, swap_state: self._engine.install(info, swap_state),
             is_voter=lambda: self.is_voter,
             cluster_id=self.options.cluster_id,
         )
@@ -167,12 +167,12 @@ class RaftNode:
     def _peer_events(self) -> PeerEvents:
         return PeerEvents(
             hello=lambda peer: self._engine.hello(peer),
-            hello_received=self._hello_received,
-            received=self._received,
-            receiving=lambda peer: self._driver.call(self._engine.receiving, peer),
-            connected=self._connected,
-            disconnected=lambda peer: self._driver.call(self._engine.disconnected, peer),
-            hung_up=lambda peer: self._driver.call(self._engine.peer_hung_up, peer),
+            hello_received=self._on_hello,
+            received=self._on_message,
+            receiving=lambda peer: self._driver.call(self._engine.on_partial_message, peer),
+            connected=self._on_connected,
+            disconnected=lambda peer: self._driver.call(self._engine.on_disconnected, peer),
+            hung_up=lambda peer: self._driver.call(self._engine.on_hang_up, peer),
         )
 
     # ---- start and stop ---------------------------------------------------------------------------------------------
@@ -184,14 +184,14 @@ class RaftNode:
         await self._transport.start()
         self.health.start(host)
         self._driver.start(self._parts.syncs)
-        self._hint = self._loop.call_later(HINT_FIRST_S, self._log_waiting)
+        self._hint_timer = self._loop.call_later(HINT_FIRST_S, self._log_waiting)
 
     async def stop(self) -> None:
         """Close all connections and finish the running fsync. The caller still has to close the journal."""
         self._driver.stop_timer()
         self._handover.stop()
         self.lead_requests.stop()
-        for timer in (self._hint, self._greeting):
+        for timer in (self._hint_timer, self._redial_handle):
             if timer is not None:
                 timer.cancel()
         await self._transport.stop()
@@ -200,11 +200,11 @@ class RaftNode:
     # ---- state ------------------------------------------------------------------------------------------------------
 
     @property
-    def role(self) -> str:
-        return ROLE_NAMES[self._engine.state.role]
+    def role(self) -> RaftRole:
+        return self._engine.state.role
 
     @property
-    def standing(self) -> tuple[int, int, int, int]:
+    def standing(self) -> tuple[RaftRole, int, int, int]:
         """Return the role, term, commit index and configuration index, for callers that poll for changes."""
         state = self._engine.state
         return state.role, state.term, state.commit_index, self._engine.log.configurations.index
@@ -312,7 +312,7 @@ class RaftNode:
 
     @property
     def upgrade_holders(self) -> list[str]:
-        return self._engine.membership.holders
+        return self._engine.membership.upgrade_holders
 
     def addresses(self) -> dict[str, str]:
         return self._engine.membership.addresses(self._engine.commit_index)
@@ -321,7 +321,12 @@ class RaftNode:
         engine = self._engine
         membership = self._engine.membership
         return [
-            PeerStatus(name, name in membership.other_voters, name in engine.state.reached, engine.match_index(name))
+            PeerStatus(
+                name=name,
+                is_voter=name in membership.other_voters,
+                is_connected=name in engine.state.connected_peers,
+                match_index=engine.match_index(name),
+            )
             for name in membership.others
         ]
 
@@ -378,9 +383,9 @@ class RaftNode:
         """Return from which members this node's committed log differs, or "" if from none (rules/forks.py)."""
         return self._engine.forks.evidence
 
-    def record_digest(self, index: int, digest: int, turns: int) -> None:
+    def record_digest(self, index: int, digest: int, digests_per_cycle: int) -> None:
         """Take the digest of this node's ledger after an entry, to compare it with those of the other members."""
-        self._engine.cross_checks.divergence.record_sample(index, digest, turns)
+        self._engine.cross_checks.divergence.record_sample(index, digest, digests_per_cycle)
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
@@ -405,10 +410,12 @@ class RaftNode:
         LeadershipLostError from the future means that the outcome is unknown. NotLeaderError and DiskFullError are
         raised at once, with nothing written.
         """
-        if lack := self.full_disk_reason:
-            self.cannot_serve(lack)
-            raise DiskFullError(lack)
-        return self._settled(partial(self.propose_then, payload))
+        if reason := self.full_disk_reason:
+            self.request_handover(reason)
+            raise DiskFullError(reason)
+        future: asyncio.Future[object] = self._loop.create_future()
+        self.propose_then(payload, _completing(future))
+        return future
 
     def propose_then(self, payload: bytes, done: ProposalDone) -> None:
         """Append an entry, and pass its outcome to `done`. This is faster than `propose`, but skips the disk check.
@@ -421,22 +428,20 @@ class RaftNode:
             raise NotLeaderError(None)
         self._append(partial(self._engine.propose, payload), done)
 
-    def _settled(self, begin: Callable[[ProposalDone], object]) -> asyncio.Future[object]:
+    async def _change_members(self, propose: Callable[[ProposalDone], object]) -> None:
         future: asyncio.Future[object] = self._loop.create_future()
-        begin(_settling(future))
-        return future
-
-    def _proposed(self, propose: Callable[[ProposalDone], object]) -> asyncio.Future[object]:
-        return self._settled(partial(self._append, propose))
+        self._append(propose, _completing(future))
+        await future
 
     def _append(self, propose: Callable[[ProposalDone], object], done: ProposalDone) -> None:
+        """Call `propose`, which appends an entry to the log, and start the fsync of that entry."""
         try:
             propose(done)
             self._driver.sync()
         except (NotLeaderError, MembershipError):
             raise
         except DiskFullError:
-            self.cannot_serve("the disk is full")
+            self.request_handover("the disk is full")
             raise
         except Exception as error:  # noqa: BLE001  Stop the node. The entry may have been sent already.
             self._driver.fail(error)
@@ -451,10 +456,12 @@ class RaftNode:
     @property
     def waits_for(self) -> str:
         """Return a message for the operator on why this node cannot take part in the cluster, or "" if it can."""
-        why = self._engine.bootstrapper.waits_for
+        why_empty = self._engine.bootstrapper.waits_for
         refusal = self._transport.refusal()
         mismatch = version_problem(refusal)
-        return (mismatch or refusal or why) if why else (self.dispute or mismatch or self._engine.elections.obstacle)
+        if why_empty:
+            return mismatch or refusal or why_empty
+        return self.dispute or mismatch or self._engine.elections.obstacle
 
     @property
     def bootstrap_id(self) -> int:
@@ -467,18 +474,18 @@ class RaftNode:
         Raises NotLeaderError, MembershipError or DiskFullError with nothing written, or LeadershipLostError if the
         outcome is unknown.
         """
-        await self._proposed(lambda done: self._engine.changes.add(name, new, done))
+        await self._change_members(lambda done: self._engine.changes.add(name, new, done))
 
     async def remove_member(self, name: str) -> None:
         """Remove a node, and wait for the commit. Raises like `add_member`. A leader to be removed hands over first."""
         if name == self.options.name and self._engine.is_ready:
             await self.transfer_leadership(self.options.election_timeout_max_s * 4)
             raise NotLeaderError(self.leader)
-        await self._proposed(lambda done: self._engine.changes.remove(name, done))
+        await self._change_members(lambda done: self._engine.changes.remove(name, done))
 
     async def finish_upgrade(self) -> None:
         """Switch the cluster to this release's command version, and wait for the commit. Raises like `add_member`."""
-        await self._proposed(partial(self._engine.changes.finish_upgrade, self.options.command_version))
+        await self._change_members(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
     def read_barrier(self) -> asyncio.Future[object]:
         """Return a future that is done once this node has everything that any node had reported before this call.
@@ -487,14 +494,15 @@ class RaftNode:
         applies up to it (Raft thesis 6.4). No clock is trusted. It gets NotLeaderError if no leader could be asked.
         """
         future: asyncio.Future[object] = self._loop.create_future()
-        done = _settling(future)
+        done = _completing(future)
+        if self.failure.done():
+            done(None, NotLeaderError(None))
+            return future
         try:
-            if not self.failure.done():
-                self._engine.request_read(lambda error: done(None, error))
-                return future
+            self._engine.request_read(lambda error: done(None, error))
         except Exception as error:  # noqa: BLE001  the node stops with this error
             self._driver.fail(error)
-        done(None, NotLeaderError(None))
+            done(None, NotLeaderError(None))
         return future
 
     async def transfer_leadership(self, timeout_s: float) -> bool:
@@ -535,7 +543,7 @@ class RaftNode:
         if not self.failure.done():
             self._engine.keep_alive()
 
-    def cannot_serve(self, why: str) -> None:
+    def request_handover(self, why: str) -> None:
         """Ask another node to take over as leader, unless one was asked a moment ago."""
         self._handover.view.complaint = why
 
@@ -557,34 +565,34 @@ class RaftNode:
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
-    def _hello_received(self, hello: Hello) -> None:
-        self.files.reconnected(hello.sender)
-        self._driver.call(self._engine.hello_received, hello)
+    def _on_hello(self, hello: Hello) -> None:
+        self.files.on_reconnected(hello.sender)
+        self._driver.call(self._engine.on_hello, hello)
 
-    def _connected(self, peer: str) -> None:
-        self._driver.call(self._engine.connected, peer)
-        self._driver.call(self.files.reconnected, peer)
+    def _on_connected(self, peer: str) -> None:
+        self._driver.call(self._engine.on_connected, peer)
+        self._driver.call(self.files.on_reconnected, peer)
 
-    def _received(self, peer: str, message: Message) -> None:
+    def _on_message(self, peer: str, message: Message) -> None:
         if isinstance(message, FILE_MESSAGES):
-            self._driver.call(self.files.received, peer, message)
+            self._driver.call(self.files.receive, peer, message)
         elif isinstance(message, (Ping, Pong)):
-            self._driver.call(self.health.received, peer, message)
+            self._driver.call(self.health.receive, peer, message)
         elif isinstance(message, (LeadRequest, LeadReply)):
-            self.lead_requests.received(peer, message)
+            self.lead_requests.receive(peer, message)
         else:
             if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
                 self.health.round_trips[peer].add(self._now() - message.sent_us / 1e6)
             self._driver.call(self._engine.receive, peer, message)
 
     def _leads_in(self, term: int) -> bool:
-        return self._engine.role == raft_engine.LEADER and self._engine.term == term
+        return self._engine.role is LEADER and self._engine.term == term
 
-    def _pinged(self) -> list[str]:
+    def _incoming_members(self) -> list[str]:
         membership = self._engine.membership
-        return [name for name in membership.others if name in membership.heard]
+        return [name for name in membership.others if name in membership.incoming_peers]
 
-    def _ticked(self) -> None:
+    def _on_tick(self) -> None:
         self._handover.tick()
         self.health.tick()
         self.files.tick()
@@ -602,12 +610,12 @@ class RaftNode:
         if self.members or self.failure.done():
             return
         logger.warning("this node waits: %s", self.waits_for)
-        self._hint = self._loop.call_later(HINT_EVERY_S, self._log_waiting)
+        self._hint_timer = self._loop.call_later(HINT_EVERY_S, self._log_waiting)
 
     def _reconnect_all(self) -> None:
         """Reconnect to all peers, because this node's hello has changed since the connections were opened."""
 
-        def greet() -> None:
+        def redial() -> None:
             if self._incarnation != self._engine.log.hard_state.incarnation:
                 self._incarnation = self._engine.log.hard_state.incarnation
                 logger.warning(
@@ -618,9 +626,9 @@ class RaftNode:
 
         # Disconnect at once, so that nothing more is sent on connections opened with the old hello.
         self._transport.set_peers({})
-        self._greeting = self._loop.call_soon(greet)
+        self._redial_handle = self._loop.call_soon(redial)
 
-    def _members_changed(self) -> None:
+    def _on_members_changed(self) -> None:
         members = self.members
         learning = [name for name, member in members.items() if not member.is_voter and not member.is_spare]
         logger.info(
@@ -632,17 +640,21 @@ class RaftNode:
         )
         self._transport.set_peers(self.addresses())
 
-    def _role_changed(self, role: int) -> None:
-        logger.info("role=%s term=%d last_index=%d", ROLE_NAMES[role], self._engine.term, self._journal.last_index)
+    def _on_role_changed(self, role: RaftRole) -> None:
+        logger.info("role=%s term=%d last_index=%d", role.value, self._engine.term, self._journal.last_index)
         for callback in self.on_role_change:
-            self._loop.call_soon(callback, ROLE_NAMES[role])
+            self._loop.call_soon(callback, role)
 
 
-def _settling(future: asyncio.Future[object]) -> ProposalDone:
+def _completing(future: asyncio.Future[object]) -> ProposalDone:
     """Return a callback that completes the future, unless the future was already cancelled."""
 
     def done(result: object, error: Exception | None) -> None:
-        if not future.done():
-            future.set_result(result) if error is None else future.set_exception(error)
+        if future.done():
+            return
+        if error is None:
+            future.set_result(result)
+        else:
+            future.set_exception(error)
 
     return done

@@ -61,7 +61,7 @@ class RaftOptions:
         if self.name not in self.peers:
             raise ConfigError(f"node {self.name} is not one of the cluster's nodes: {', '.join(sorted(self.peers))}")
         if not self.founders:
-            object.__setattr__(self, "founders", tuple(sorted(self.peers)))
+            object.__setattr__(self, "founders", tuple(sorted(self.peers)))  # The dataclass is frozen.
         if not 0 < self.heartbeat_s * 3 < self.election_timeout_min_s < self.election_timeout_max_s:
             raise ConfigError(
                 f"heartbeat_s = {self.heartbeat_s}, election_timeout_min_s = {self.election_timeout_min_s}, "

@@ -5,7 +5,8 @@ Raft compares logs by the index and term of one entry. That fails after a whole 
 - A term that was forgotten may get a second leader. So the outline has the crc of each term's first command, which
   contains its time.
 
-If one log ends before the other's outline begins, they are compared by terms and times, which never fall within a log.
+If one log ends before the other's outline begins, the two are compared by their terms and times. Within one log,
+neither of these ever decreases.
 """
 
 import re
@@ -27,7 +28,8 @@ from raftpay.storage.snapshots import SnapshotInfo
 
 # An outline has at most this many terms, so that it fits into a hello.
 TERMS_MAX: Final = 100
-# After its version, a command is a msgpack array that begins with its time, in 64 bits.
+# This captures a command's time. After the entry's type come the command version (one byte), the msgpack header of an
+# array of two (0x92), and the time as a 64-bit integer (0xcf).
 _COMMAND_TIME: Final = re.compile(REGULAR + rb".\x92\xcf(.{8})", re.DOTALL)
 _decoder: Final = msgspec.msgpack.Decoder(list[TermStart])
 
@@ -44,8 +46,8 @@ class TermStarts:
             self.begin_at(self._snapshot_index, 0 if snapshot is None else snapshot.term)
 
     def begin_at(self, index: int, term: int) -> None:
-        """Know only the term of this entry, and nothing of those before."""
-        self._starts = [TermStart(term, index, command_index=index)]
+        """Start afresh with this entry, as if nothing were known of the entries before it."""
+        self._starts = [TermStart(term=term, first_index=index, command_index=index)]
 
     def read(self, journal: Journal) -> None:
         """Add the journal's entries after the snapshot. Only the first few of each term are read."""
@@ -55,12 +57,13 @@ class TermStarts:
             self.append(index, entry.term, entry.payload)
             index += 1
             if self._starts[-1].command_index:
+                # The term's first command is known, so skip to the first entry of the next term.
                 index = bisect_right(range(journal.last_index + 1), entry.term, lo=index, key=journal.term_at)
 
     def append(self, index: int, term: int, payload: bytes) -> None:
         last = self._starts[-1]
         if term != last.term and index > last.first_index:
-            last = TermStart(term, index)
+            last = TermStart(term=term, first_index=index)
             self._starts.append(last)
         if not last.command_index and payload[:1] == REGULAR:
             self._starts[-1] = replace(last, command_index=index, command_crc=crc32(payload))
@@ -76,84 +79,113 @@ class TermStarts:
         return tuple(self._starts[-TERMS_MAX:])
 
     def _up_to(self, index: int) -> list[TermStart]:
+        """Return the starts as they were when the log ended with entry `index`."""
         starts = [start for start in self._starts if start.first_index <= index]
-        if starts[-1].command_index > index:
-            starts[-1] = TermStart(starts[-1].term, starts[-1].first_index)
+        last = starts[-1]
+        if last.command_index > index:
+            starts[-1] = TermStart(term=last.term, first_index=last.first_index)
         return starts
 
 
 def read_committed_ns(journal: Journal) -> int:
     """Return the time of the last committed command, or 0 if the journal does not show it."""
-    latest = range(journal.first_index, min(journal.committed_index, journal.last_index) + 1)[-TERMS_MAX:]
+    last_index = min(journal.committed_index, journal.last_index)
+    # Each term begins with a no-op, so the last command may be several entries back.
+    first_index = max(journal.first_index, last_index - TERMS_MAX + 1)
     with suppress(DamagedFileError):
-        for index in reversed(latest):
+        for index in reversed(range(first_index, last_index + 1)):
             payload = journal.entry(index).payload
             if payload[:1] == REGULAR:
-                found = _COMMAND_TIME.match(payload)
-                return 0 if found is None else int.from_bytes(found[1])
+                match = _COMMAND_TIME.match(payload)
+                return 0 if match is None else int.from_bytes(match[1])
     return 0
 
 
 def intact_outlines(journal: SalvagedJournal, snapshot: SnapshotInfo | None, current_term: int) -> list[LogOutline]:
     """Return an outline for each unbroken run of entries in a damaged log. The first run continues the snapshot."""
-    base = EntryId(1, 0) if snapshot is None else EntryId(snapshot.index, snapshot.term)
+    base = EntryId(log_index=1, term=0)
+    if snapshot is not None:
+        base = EntryId(log_index=snapshot.index, term=snapshot.term)
     committed_index = max(journal.committed_index, base.log_index)
     starts = TermStarts(snapshot)
-    runs = []
-    last = base.log_index
+
+    def outline_up_to(index: int) -> LogOutline:
+        return LogOutline(
+            term=current_term, committed_index=min(committed_index, index), last_index=index, starts=starts.latest()
+        )
+
+    outlines = []
+    last_index = base.log_index
     for entry in journal.intact_entries_after(base):
-        if entry.index != last + 1:
-            runs.append((last, starts.latest()))
+        if entry.index != last_index + 1:
+            outlines.append(outline_up_to(last_index))
             starts.begin_at(entry.index, entry.term)
         starts.append(entry.index, entry.term, entry.payload)
-        last = entry.index
-    runs.append((last, starts.latest()))
-    return [LogOutline(current_term, min(committed_index, end), end, terms) for end, terms in runs]
+        last_index = entry.index
+    outlines.append(outline_up_to(last_index))
+    return outlines
 
 
 def term_in(outline: LogOutline, index: int) -> int:
     """Return the term of an entry up to the outline's last, or 0 if the outline does not reach back to it."""
-    place = bisect_right(outline.starts, index, key=attrgetter("first_index"))
-    return outline.starts[place - 1].term if place else 0
+    begun_count = bisect_right(outline.starts, index, key=attrgetter("first_index"))
+    return outline.starts[begun_count - 1].term if begun_count else 0
 
 
-def shared_indexes(one: LogOutline, other: LogOutline) -> range:
+def shared_indexes(ours: LogOutline, theirs: LogOutline) -> range:
     """Return the indexes of which both outlines know the term."""
-    first = max(one.starts[0].first_index, other.starts[0].first_index)
-    return range(first, min(one.last_index, other.last_index) + 1)
+    first = max(ours.starts[0].first_index, theirs.starts[0].first_index)
+    return range(first, min(ours.last_index, theirs.last_index) + 1)
 
 
-def try_find_fork(one: LogOutline, other: LogOutline) -> int | None:
+def try_find_fork(ours: LogOutline, theirs: LogOutline) -> int | None:
     """Return an index from which two logs differ in a way that Raft rules out, or None if they show none."""
-    shared = shared_indexes(one, other)
-    changes = sorted(start.first_index for start in (*one.starts, *other.starts) if start.first_index in shared)
-    conflict = next((index for index in changes if term_in(one, index) != term_in(other, index)), None)
-    if not shared:
-        short, long = sorted((one, other), key=attrgetter("committed_index"))
-        if short.committed_ns > long.committed_ns > 0:
-            return short.committed_index
-        conflict = _try_conflict_before(one, other) or _try_conflict_before(other, one)
-    if conflict is not None and (_contradicts(one, other, conflict) or _contradicts(other, one, conflict)):
+    if shared_indexes(ours, theirs):
+        conflict = _try_find_shared_conflict(ours, theirs)
+    else:
+        shorter, longer = sorted((ours, theirs), key=attrgetter("committed_index"))
+        is_time_known = longer.committed_ns > 0
+        if is_time_known and shorter.committed_ns > longer.committed_ns:
+            return shorter.committed_index  # In one log, an earlier entry cannot have a later time.
+        conflict = _try_conflict_before(ours, theirs) or _try_conflict_before(theirs, ours)
+    if conflict is not None and (_contradicts(ours, theirs, conflict) or _contradicts(theirs, ours, conflict)):
         return conflict
-    own = {start.term: start for start in one.starts if start.command_crc}
-    for start in other.starts:
-        if start.command_crc and own.get(start.term, start) != start:
-            return min(start.command_index, own[start.term].command_index)  # This term has had two leaders.
+    return _try_find_second_leader(ours, theirs)
+
+
+def _try_find_shared_conflict(ours: LogOutline, theirs: LogOutline) -> int | None:
+    """Return the first index at which the outlines have different terms. A term begins there in one of them."""
+    shared = shared_indexes(ours, theirs)
+    for index in sorted(start.first_index for start in (*ours.starts, *theirs.starts)):
+        if index in shared and term_in(ours, index) != term_in(theirs, index):
+            return index
+    return None
+
+
+def _try_find_second_leader(ours: LogOutline, theirs: LogOutline) -> int | None:
+    """Return the index of a term's first command if the logs begin that term differently. It had two leaders then."""
+    our_starts = {start.term: start for start in ours.starts if start.command_crc}
+    for their_start in theirs.starts:
+        our_start = our_starts.get(their_start.term)
+        if our_start is not None and their_start.command_crc and our_start != their_start:
+            return min(our_start.command_index, their_start.command_index)
     return None
 
 
 def _try_conflict_before(log: LogOutline, later: LogOutline) -> int | None:
-    """Return an index before the beginning of `later` at which `log` has a higher term. Terms never fall in a log."""
-    first = later.starts[0]
-    higher = (start.first_index for start in log.starts if start.term > first.term)
-    return next((index for index in higher if index < first.first_index), None)
+    """Return an index before the beginning of `later` at which `log` has a higher term than `later` begins with."""
+    beginning = later.starts[0]
+    for start in log.starts:
+        if start.first_index < beginning.first_index and start.term > beginning.term:
+            return start.first_index
+    return None
 
 
 def _contradicts(log: LogOutline, witness: LogOutline, conflict: int) -> bool:
-    """Return whether `log` cannot have another entry than `witness` at the index `conflict`.
+    """Return whether `witness` has committed the entry at `conflict`, and Raft cannot explain that `log` has another.
 
-    An ordinary conflict is the uncommitted end of a deposed leader's log. That leader's term is then older than the
-    term in which the witness committed its own entry (Raft paper 5.4).
+    Raft explains only the uncommitted end of a deposed leader's log. That leader's term is then older than the term in
+    which the witness committed its own entry (Raft paper 5.4).
     """
-    is_deposed_leaders = conflict > log.committed_index and log.starts[-1].term < witness.term
-    return conflict <= witness.committed_index and not is_deposed_leaders
+    is_left_by_deposed_leader = conflict > log.committed_index and log.starts[-1].term < witness.term
+    return conflict <= witness.committed_index and not is_left_by_deposed_leader

@@ -215,7 +215,7 @@ class Replica:
     def _index_damaged(self, segments: int) -> None:
         self.sealer.maintain_indexes()
         if segments > _SCANNED_SEGMENTS_MAX and self.raft.is_ready:
-            self.raft.cannot_serve("this node's index is corrupt, and is being rebuilt")
+            self.raft.request_handover("this node's index is corrupt, and is being rebuilt")
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():

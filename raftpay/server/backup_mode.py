@@ -3,6 +3,7 @@
 from typing import Final
 
 from raftpay.config import BackupConfig
+from raftpay.raft.role import LEADER
 from raftpay.replica.backup_mode import MODE_KEY, SYNCHRONOUS_VERSION
 from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.protection import Protection
@@ -57,7 +58,7 @@ class BackupMode:
 
     def _is_stalled(self) -> bool:
         held_s = self._raft.gate.held_s
-        if held_s <= _HELD_S_MAX or self._raft.role != "leader":
+        if held_s <= _HELD_S_MAX or self._raft.role != LEADER:
             return False
         # A leader that is not ready takes no writes anyway, so it says at once what it waits for.
         return self._tail is None or not self._raft.is_ready or held_s > _HELD_S_MAX + self._tail.usual_wait_s

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from raftpay.errors import LedgerClosedError, NotLeaderError
 from raftpay.protocol.ledger_state import LedgerState
+from raftpay.raft.role import LEADER
 from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.backup_mode import BackupMode
 from raftpay.server.protection import HostPort, Protection
@@ -184,7 +185,7 @@ class Lifecycle:
 
     def waits_for_target(self) -> bool:
         """Return whether this node leads an open ledger, and refuses writes until it reaches the backup target."""
-        if self._raft.role != "leader" or not self._machine.epoch.is_open:
+        if self._raft.role != LEADER or not self._machine.epoch.is_open:
             return False
         return self.mode.waits_for_target or (self._fence is not None and self._fence.waits_for_target)
 
@@ -215,7 +216,7 @@ class Lifecycle:
         if not has_passed_barrier:
             return None
         # A leader knows whether it has its lease. A follower learned that when the leader confirmed the read.
-        is_fenced = self.is_fenced if self._raft.role == "leader" else self._raft.was_leader_fenced
+        is_fenced = self.is_fenced if self._raft.role == LEADER else self._raft.was_leader_fenced
         return RULES[LedgerState.FENCED].read_refusal if is_fenced else None
 
     def _has_successor(self) -> bool:
@@ -230,7 +231,7 @@ class Lifecycle:
         raft = self._raft
         fence = self._fence
         epoch = self._machine.epoch
-        is_leader = raft.role == "leader"
+        is_leader = raft.role == LEADER
         if raft.fork:
             is_confirmed = False
         elif fence is None or epoch.is_copy:

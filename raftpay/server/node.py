@@ -23,6 +23,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
+from raftpay.raft.role import LEADER
 from raftpay.replica.replica import Replica, RunningParts
 from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.state_machine import COMMAND_VERSION
@@ -299,7 +300,7 @@ class Node:
         self.service.group_commit.close()
         if not await self.service.group_commit.drain(limits.stop_timeout_s):
             log_line(logger, logging.WARNING, "writes unfinished at the stop", stop_timeout_s=limits.stop_timeout_s)
-        if self.raft.role == "leader" and len(self.raft.members) > 1:
+        if self.raft.role == LEADER and len(self.raft.members) > 1:
             handed_over = await self.raft.transfer_leadership(self.config.raft.transfer_timeout_s)
             log_line(logger, logging.INFO, "leadership handed over" if handed_over else "nobody took the leadership")
         await self.raft.take_snapshot(limits.stop_timeout_s)

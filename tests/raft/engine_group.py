@@ -17,12 +17,13 @@ import msgspec
 from raftpay.errors import StorageError
 from raftpay.raft.configurations import Member as RaftMember
 from raftpay.raft.configurations import bootstrap_id, encode_members
-from raftpay.raft.engine import LEADER, Engine
+from raftpay.raft.engine import Engine
 from raftpay.raft.io.file_transfer import FILE_MESSAGES, FileTransfers
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.log import RaftLog, restore_state_machine
 from raftpay.raft.messages import Message, TargetAccess
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.role import LEADER
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.hard_state import HardStateFile
@@ -345,18 +346,18 @@ class Lab:
         if sender == receiver or (sender, receiver) in self.links or not {sender, receiver} <= self.members.keys():
             return
         self.links[sender, receiver] = deque()
-        self.members[receiver].files.reconnected(sender)
-        self.members[receiver].engine.hello_received(self.members[sender].engine.hello(receiver))
-        self.members[sender].files.reconnected(receiver)
-        self.members[sender].engine.connected(receiver)
+        self.members[receiver].files.on_reconnected(sender)
+        self.members[receiver].engine.on_hello(self.members[sender].engine.hello(receiver))
+        self.members[sender].files.on_reconnected(receiver)
+        self.members[sender].engine.on_connected(receiver)
 
     def disconnect(self, sender: str, receiver: str) -> None:
         if self.links.pop((sender, receiver), None) is None:
             return
         if sender in self.members:
-            self.members[sender].engine.disconnected(receiver)
+            self.members[sender].engine.on_disconnected(receiver)
         if receiver in self.members:
-            self.members[receiver].engine.peer_hung_up(sender)
+            self.members[receiver].engine.on_hang_up(sender)
 
     def connect_all(self) -> None:
         for sender in self.names:
@@ -384,7 +385,7 @@ class Lab:
             return None
         message = link.popleft()
         if isinstance(message, FILE_MESSAGES):
-            self.members[receiver].files.received(sender, message)
+            self.members[receiver].files.receive(sender, message)
         else:
             self.members[receiver].engine.receive(sender, message)
         return message
@@ -393,7 +394,7 @@ class Lab:
 
     def sync(self, name: str) -> None:
         self.members[name].journal.sync()
-        self.members[name].engine.synced()
+        self.members[name].engine.on_synced()
 
     def tick(self, name: str) -> None:
         self.members[name].engine.tick()

@@ -91,7 +91,7 @@ def group_of(clock, letters, *, version=1, replaces=None):
     }
     for member in lab.members.values():
         member.engine.log.add(MEMBERS + encode_members(configuration), 2, 0)
-        member.engine._check_members()
+        member.engine._adopt_members()
     return lab
 
 

@@ -257,9 +257,9 @@ def test_a_directory_of_an_earlier_release_takes_no_bootstrap_id_from_a_disk_tha
     member = structs.replace(member, incarnation=joined.membership.members["n1"].incarnation)
 
     for stranger in (structs.replace(member, sender="n9"), structs.replace(member, incarnation=member.incarnation + 1)):
-        joined.bootstrapper.hello_received(stranger)
+        joined.bootstrapper.on_hello(stranger)
         assert joined.log.bootstrap_id == 0
-    joined.bootstrapper.hello_received(member)
+    joined.bootstrapper.on_hello(member)
     assert joined.log.bootstrap_id == 7
 
 

@@ -19,7 +19,7 @@ def test_only_a_founder_without_members_is_sent_them_and_only_the_first_ones(lab
         add(lab, "n4")
     hello = replace(lab.members["n2"].engine.hello("n1"), members_index=0)
 
-    leader.hello_received(replace(hello, **changes))
+    leader.on_hello(replace(hello, **changes))
 
     assert len(take(lab, "n1", "n2", BootstrapNotice)) == count
 

@@ -39,7 +39,7 @@ def test_a_fetch_that_gets_nothing_more_is_not_called_progress(thin_link):
     watch = returning_node(thin_link).catch_up
     thin_link.run_s(2)
     thin_link.disconnect("n3", "n1")
-    thin_link.members["n1"].files.reconnected("n3")
+    thin_link.members["n1"].files.on_reconnected("n3")
     thin_link.run_s(12)
 
     assert (watch.report.is_gaining, watch.report.left_s) == (False, None)

@@ -17,7 +17,7 @@ def restart(lab: Lab, names: str, version: int, held: int = 0) -> None:
 
 def state(lab: Lab) -> tuple[int, list[str]]:
     membership = lab.members[lab.leader()].engine.membership
-    return membership.command_version, membership.holders
+    return membership.command_version, membership.upgrade_holders
 
 
 def finish(lab: Lab) -> None:

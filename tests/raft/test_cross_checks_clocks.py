@@ -28,7 +28,7 @@ class Machine:
         self.now_s += there_s
         clock_ns = int((self.now_s + ahead_s) * S)
         self.now_s += back_s
-        self.clocks.answered(peer, sent_ns, clock_ns)
+        self.clocks.record_reply(peer, sent_ns, clock_ns)
 
     def off_s(self) -> float:
         """How far the cluster's time is ahead of the true one."""
@@ -86,7 +86,7 @@ def test_when_clocks_part_with_a_node_away_the_time_goes_on_from_when_a_majority
 
 def test_a_new_leader_goes_by_the_time_that_the_last_one_told() -> None:
     machine = Machine(wall_ahead_s=YEAR_S)
-    machine.clocks.told(int(machine.now_s * S))
+    machine.clocks.adopt_time(int(machine.now_s * S))
 
     machine.now_s += 60
     machine.hear("n2", 0.0)
@@ -140,6 +140,6 @@ def test_no_time_is_further_than_its_reach_from_the_clocks_of_a_majority() -> No
 def test_an_answer_to_a_heartbeat_that_this_clock_cannot_have_sent_proves_nothing(sent_ns: int) -> None:
     machine = Machine()
 
-    machine.clocks.answered("n2", sent_ns, 1000 * S)
+    machine.clocks.record_reply("n2", sent_ns, 1000 * S)
 
     assert "n2" not in machine.clocks.offsets_ns()

@@ -31,8 +31,8 @@ class Group:
         leader = self.members["n1"]
         for name in followers:
             try:
-                self.members[name].from_leader(*leader.to_followers())
-                leader.from_follower(name, *self.members[name].to_leader())
+                self.members[name].record_majority(*leader.majority_report())
+                leader.record_follower_sample(name, *self.members[name].latest_sample())
             except DivergedLedgerError as error:
                 stopped.append(str(error).split()[3])
         return stopped

@@ -32,14 +32,14 @@ def is_majority(names):
 def test_what_begins_and_ends_a_dispute(clock, reports, disputed_index):
     detector = DivergenceDetector("n1", is_majority, clock)
     for index in range(1, 6):
-        detector.record_sample(index, 7, turns=2)
+        detector.record_sample(index, 7, digests_per_cycle=2)
     began_s = clock.now_s
 
     for peer, verb, index in map(str.split, reports.split(", ")):
         if verb == "leads":
-            detector.from_leader(0, 0, False)
+            detector.record_majority(0, 0, False)
         else:
-            detector.from_follower(peer, int(index), 7 if verb == "agrees" else 8)
+            detector.record_follower_sample(peer, int(index), 7 if verb == "agrees" else 8)
         clock.now_s += 0.25
 
     assert detector.may_have_diverged == (disputed_index is not None)
@@ -80,11 +80,11 @@ def test_the_agreed_time_is_within_reach_of_a_majority(second, third, time):
     ],
 )
 def test_a_second_reading_of_a_peers_clock(sent_ns, clock_ns, offset_ns):
-    clocks = ClusterClock("n1", 10, wall_ns=lambda: 100, steady_ns=lambda: 100)
-    clocks.told(100)
-    clocks.answered("n2", sent_ns=80, clock_ns=100)  # It is 0 to 20 ahead.
+    clocks = ClusterClock("n1", 10, wall_ns=lambda: 100, monotonic_ns=lambda: 100)
+    clocks.adopt_time(100)
+    clocks.record_reply("n2", sent_ns=80, clock_ns=100)  # It is 0 to 20 ahead.
 
-    clocks.answered("n2", sent_ns, clock_ns)
+    clocks.record_reply("n2", sent_ns, clock_ns)
 
     assert clocks.offsets_ns() == {"n1": 0, "n2": offset_ns}
     assert clocks.is_off("n2") == (abs(offset_ns) > 10)
@@ -107,11 +107,11 @@ def test_a_leader_knows_the_clocks_of_the_connected_followers_and_tells_them_the
 @pytest.mark.parametrize(("digest", "is_disputed"), [(7, False), (8, True)])
 def test_digests_that_are_too_few_for_a_majority_are_a_dispute_only_if_they_differ(clock, digest, is_disputed):
     detector = DivergenceDetector("n1", lambda names: len(names) >= 3, clock)
-    detector.from_leader(0, 0, is_in_doubt=True)
+    detector.record_majority(0, 0, is_in_doubt=True)
 
     for index in range(1, 100):
         detector.record_sample(index, 7)
-        detector.from_follower("n2", index, digest)
+        detector.record_follower_sample("n2", index, digest)
 
     assert detector.may_have_diverged == is_disputed
     assert len(detector._own) == len(detector._reported) == 64, "old digests are forgotten"

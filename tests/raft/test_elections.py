@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.errors import NotLeaderError
-from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER
 from raftpay.raft.messages import (
     AppendReply,
     Confirm,
@@ -18,6 +17,7 @@ from raftpay.raft.messages import (
     TimeoutNow,
     Vote,
 )
+from raftpay.raft.role import CANDIDATE, FOLLOWER, LEADER
 from tests.raft.engine_group import Lab
 from tests.raft.group_steps import take
 
@@ -104,12 +104,16 @@ def test_a_follower_confirms_only_its_own_term(lab, follower, term, replies):
     ("event", "is_restarted"),
     [
         pytest.param(gets("n1", heartbeat(1)), True, id="a heartbeat"),
-        pytest.param(lambda lab: lab.members["n2"].engine.receiving("n1"), True, id="part of the leader's message"),
+        pytest.param(
+            lambda lab: lab.members["n2"].engine.on_partial_message("n1"), True, id="part of the leader's message"
+        ),
         pytest.param(gets("n3", RequestVote(2, 2, 1)), True, id="a vote"),
         pytest.param(time_out, True, id="its own pre-vote"),
         pytest.param(gets("n1", TimeoutNow(1)), True, id="its own campaign"),
         pytest.param(gets("n3", heartbeat(0)), False, id="an old leader"),
-        pytest.param(lambda lab: lab.members["n2"].engine.receiving("n3"), False, id="part of another message"),
+        pytest.param(
+            lambda lab: lab.members["n2"].engine.on_partial_message("n3"), False, id="part of another message"
+        ),
         pytest.param(gets("n3", RequestVote(2, 1, 0)), False, id="a refused vote"),
         pytest.param(gets("n3", PreVote(2, 2, 1)), False, id="a pre-vote"),
     ],
@@ -218,7 +222,7 @@ def test_a_hello_tells_a_peer_all_that_its_messages_have_shown_of_its_disk(follo
     for peer, message in messages:
         follower.receive(peer, message)
 
-    known = follower.hello("n3").known
+    known = follower.hello("n3").watermark
     assert (known.term, known.index) == (term, index)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.errors import EngineStoppedError, NotLeaderError, ProtocolError
-from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER, SMALL_BACKLOG_BYTES
+from raftpay.raft.engine import SMALL_BACKLOG_BYTES
 from raftpay.raft.log import REGULAR
 from raftpay.raft.messages import (
     AppendEntries,
@@ -18,6 +18,7 @@ from raftpay.raft.messages import (
     TimeoutNow,
     Vote,
 )
+from raftpay.raft.role import CANDIDATE, FOLLOWER, LEADER
 from raftpay.storage.hard_state import HardStateFile
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import Clock, Lab
@@ -379,7 +380,7 @@ def test_9_6_a_leader_whose_long_entry_is_still_on_its_way_is_not_deposed(lab: L
     for _ in range(60):
         lab.clock.now_s += 0.05
         for name in ("n2", "n3"):
-            lab.members[name].engine.receiving("n1")
+            lab.members[name].engine.on_partial_message("n1")
             while lab.deliver(name, "n1") is not None:
                 continue
         for name in lab.names:
@@ -600,7 +601,7 @@ def test_5_4_2_a_majority_for_an_entry_of_an_earlier_term_does_not_count_as_comm
     engine.replication.followers["n2"].match_index = old_index
 
     assert engine.replication.quorum_index() == old_index > engine.commit_index
-    assert engine.replication.committed() == 0
+    assert engine.replication.committable_index() == 0
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,10 @@
 import pytest
 
 from raftpay.errors import NotLeaderError
-from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import SLICE_BYTES_MAX
 from raftpay.raft.messages import AppendEntries, AppendReply, Message, PreVote, ReadIndex, ReadIndexReply
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.role import FOLLOWER
 from raftpay.raft.rules import replication
 from raftpay.raft.rules.replication import FollowerProgress
 from raftpay_lab.sim.world.disk import SimDelays
@@ -171,7 +171,7 @@ def test_many_refusals_of_what_was_under_way_bring_one_probe(lab: Lab) -> None:
 
 def test_a_long_backlog_is_sent_in_pieces(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """To read it all at once would hold up the leader's heartbeats."""
-    monkeypatch.setattr(replication, "TURN_BYTES_MAX", 3000)
+    monkeypatch.setattr(replication, "BURST_BYTES_MAX", 3000)
     lab.elect("n1")
     lab.isolate("n3")
     for _ in range(20):
@@ -247,8 +247,8 @@ def test_a_silent_follower_is_sent_one_window_of_the_real_size():
 
     for index in range(2, 6):
         assert progress.has_room(window_bytes)
-        progress.sent(index, window_bytes // 4)
+        progress.record_sent(index, window_bytes // 4)
     assert not progress.has_room(window_bytes)
 
-    progress.answered(AppendReply(1, True, 2, 1), last_index=9)
+    progress.record_reply(AppendReply(1, True, 2, 1), last_index=9)
     assert progress.has_room(window_bytes)

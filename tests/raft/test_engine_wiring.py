@@ -4,18 +4,18 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import saved_watermarks
 from raftpay.raft.messages import Confirm, Heartbeat, HeartbeatReply, Pong, ReadIndex, ReadIndexReply
+from raftpay.raft.role import FOLLOWER
 from tests.raft.group_steps import add, take, write
 
 EVENTS = {
     "start": lambda lab, engine: engine.start(lab.host),
-    "hello": lambda lab, engine: engine.hello_received(lab.members["n2"].engine.hello("n1")),
+    "hello": lambda lab, engine: engine.on_hello(lab.members["n2"].engine.hello("n1")),
     "message": lambda _lab, engine: engine.receive("n2", Confirm(0, 0)),
     "tick": lambda _lab, engine: engine.tick(),
     "advance": lambda _lab, engine: engine.advance(),
-    "fsync": lambda _lab, engine: engine.synced(),
+    "fsync": lambda _lab, engine: engine.on_synced(),
 }
 
 
@@ -55,9 +55,9 @@ def test_a_watermark_is_recorded_before_the_progress_is_forgotten(lab, event):
     if event == "a later term":
         leader.receive("n3", HeartbeatReply(2, 0, 0))
     else:
-        leader.hello_received(replace(lab.members["n2"].engine.hello("n1"), last_index=1))
+        leader.on_hello(replace(lab.members["n2"].engine.hello("n1"), last_index=1))
 
-    assert leader.hello("n2").known.index == 3
+    assert leader.hello("n2").watermark.index == 3
 
 
 def test_a_leader_whose_role_has_changed_forgets_its_followers(lab):

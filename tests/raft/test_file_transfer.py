@@ -45,7 +45,7 @@ class Peers:
         while self.sent:
             sender, receiver, message = self.sent.pop(0)
             if silent not in (sender, receiver):
-                self.files[receiver].received(sender, message)
+                self.files[receiver].receive(sender, message)
 
     def fetch(self, name: str, file: str = NAME) -> tuple[bytearray, list[str | None]]:
         data, givers = bytearray(), list[str | None]()
@@ -79,12 +79,12 @@ def test_a_request_waits_for_the_way_back_unless_it_has_been_given_up(late_s: fl
     peers.files["n2"].is_reached = reached.__contains__
     _, givers = peers.fetch("n1")
     peers.deliver()
-    peers.files["n2"].reconnected("n1")  # The other way.
+    peers.files["n2"].on_reconnected("n1")  # The other way.
     assert (peers.sent, givers) == ([], [])
 
     peers.now_s += late_s
     reached.add("n1")
-    peers.files["n2"].reconnected("n1")
+    peers.files["n2"].on_reconnected("n1")
     peers.deliver()
 
     assert givers == expected
@@ -113,7 +113,7 @@ def test_a_node_gives_no_more_than_its_rate_and_to_all_in_turns() -> None:
     peers.give("n1", CONTENT + CONTENT)
     for asker in ("n2", "n3"):
         for offset in (0, 100, 200):
-            peers.files["n1"].received(asker, FileFetch(NAME, offset, 100))
+            peers.files["n1"].receive(asker, FileFetch(NAME, offset, 100))
     given = {0.0: len(peers.sent)}
     for _ in range(6):
         peers.now_s += 1.0
@@ -128,7 +128,7 @@ def test_a_node_gives_no_more_than_its_rate_and_to_all_in_turns() -> None:
 def test_a_file_that_is_longer_than_expected_is_refused(size: int) -> None:
     peers = Peers("n1", "n2")
     data, givers = peers.fetch("n1")
-    peers.files["n1"].received("n2", FileChunk(NAME, 0, size, b""))
+    peers.files["n1"].receive("n2", FileChunk(NAME, 0, size, b""))
 
     assert (bytes(data), givers) == (b"", [None])
 
@@ -162,7 +162,7 @@ def test_an_empty_chunk_within_a_file_breaks_the_protocol() -> None:
     peers.fetch("n1")
 
     with pytest.raises(ProtocolError, match="a chunk of 0 bytes at 0 of 250"):
-        peers.files["n1"].received("n2", FileChunk(NAME, 0, 250, b""))
+        peers.files["n1"].receive("n2", FileChunk(NAME, 0, 250, b""))
 
 
 def test_a_download_that_begins_again_keeps_nothing_of_the_first_attempt() -> None:

@@ -10,7 +10,7 @@ from tests.raft.group_steps import AFTER_S, cluster, leader_of, nothing, take
 
 def test_a_hello_shows_the_term_of_its_disk_and_a_fork_is_saved_at_once(lab):
     engine = lab.members["n1"].engine
-    engine.hello_received(replace(lab.members["n2"].engine.hello("n1"), term=7))
+    engine.on_hello(replace(lab.members["n2"].engine.hello("n1"), term=7))
     engine.forks.record("n2", 5)
 
     saved = saved_watermarks(engine.log.hard_state)["n2"]
@@ -25,7 +25,7 @@ def test_a_fork_and_a_disputed_ledger_go_with_their_disk(lab, monkeypatch, has_n
     engine.forks.record("n2", 5)
     hello = lab.members["n2"].engine.hello("n1")
 
-    engine.hello_received(replace(hello, outline=None, incarnation=hello.incarnation + 90 * has_new_disk))
+    engine.on_hello(replace(hello, outline=None, incarnation=hello.incarnation + 90 * has_new_disk))
 
     assert (list(engine.forks.peers), replaced) == (([], ["n2"]) if has_new_disk else (["n2"], []))
 
@@ -58,7 +58,7 @@ def test_an_fsync_acknowledges_nothing_to_the_leader_of_a_past_term(lab):
     lab.propose(b"one")
     lab.settle(sync=False)
     follower = lab.members["n2"].engine
-    follower.elections.adopt_term(follower.term + 1)
+    follower.elections.try_adopt_term(follower.term + 1)
 
     lab.sync("n2")
 

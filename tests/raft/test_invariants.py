@@ -75,7 +75,7 @@ def test_a_broken_state_is_found(group: Lab, name: str, plant: Callable[[Engine]
     plant(group.members[name].engine)
 
     with pytest.raises(AssertionError, match=expected):
-        group.members[name].engine.synced()
+        group.members[name].engine.on_synced()
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_a_broken_state_is_found(group: Lab, name: str, plant: Callable[[Engine]
         lambda engine, _lab: engine.tick(),
         lambda engine, _lab: engine.advance(),
         lambda engine, _lab: engine.receive("n3", Vote(0)),
-        lambda engine, lab: engine.hello_received(lab.members["n3"].engine.hello("n2")),
+        lambda engine, lab: engine.on_hello(lab.members["n3"].engine.hello("n2")),
     ],
     ids=["tick", "advance", "receive", "hello"],
 )
@@ -97,7 +97,7 @@ def test_the_state_is_checked_after_each_kind_of_event(group: Lab, event: Callab
 
 
 def test_an_entry_is_not_acknowledged_before_its_fsync(group: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FollowerLog, "durable_index", lambda follower_log: follower_log.index)
+    monkeypatch.setattr(FollowerLog, "durable_index", lambda follower_log: follower_log.match_index)
     group.propose(b"c")
 
     with pytest.raises(AssertionError, match="entry 5 is acknowledged, but only 4 is fsynced"):
@@ -121,7 +121,7 @@ def test_a_candidate_asks_for_no_votes_unless_its_own_is_saved(lab: Lab, monkeyp
 
 
 def test_a_leader_commits_no_entry_beyond_its_log(group: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replication, "committed", lambda _replication: 6)
+    monkeypatch.setattr(Replication, "committable_index", lambda _replication: 6)
     group.propose(b"c")
 
     with pytest.raises(AssertionError, match="entry 6 is committed, but the log ends at 5"):
@@ -133,7 +133,7 @@ def test_a_leader_commits_no_entry_of_an_earlier_term_by_counting(group: Lab, mo
     group.propose(b"c")
     group.deliver("n1", "n2")
     group.kill("n1")
-    monkeypatch.setattr(Replication, "committed", lambda _replication: 5)
+    monkeypatch.setattr(Replication, "committable_index", lambda _replication: 5)
 
     with pytest.raises(AssertionError, match="the leader of term 2 commits entry 5 of term 1"):
         group.elect("n2")
@@ -141,16 +141,16 @@ def test_a_leader_commits_no_entry_of_an_earlier_term_by_counting(group: Lab, mo
 
 def test_a_follower_creates_no_entry(group: Lab) -> None:
     with pytest.raises(AssertionError, match="does not lead"):
-        group.members["n2"].engine._add(NO_OP, lambda *_: None)
+        group.members["n2"].engine._append_entry(NO_OP, lambda *_: None)
 
 
 def test_members_change_one_at_a_time(group: Lab) -> None:
     engine = group.members["n1"].engine
     change = MEMBERS + encode_members(engine.membership.members)
-    engine._add(change, lambda *_: None)
+    engine._append_entry(change, lambda *_: None)
 
     with pytest.raises(AssertionError, match="before the change in entry 5 is committed"):
-        engine._add(change, lambda *_: None)
+        engine._append_entry(change, lambda *_: None)
     assert engine.last_index == 5
 
 

@@ -111,7 +111,7 @@ def test_a_follower_needs_a_snapshot_only_if_its_next_entry_is_gone(lab, before_
     leader.receive("n2", AppendReply(1, False, first_index - before_first, leader.last_index))
 
     assert bool(take(lab, "n1", "n2", AppendEntries)) != needs_snapshot
-    assert leader.replication.unable_followers() == ["n2"] * needs_snapshot
+    assert leader.replication.unavailable_followers() == ["n2"] * needs_snapshot
     lab.clock.now_s += 0.1
     leader.tick()
     assert len(take(lab, "n1", "n2", SnapshotOffer)) == needs_snapshot

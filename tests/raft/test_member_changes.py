@@ -6,9 +6,9 @@ import pytest
 
 from raftpay.errors import MembershipError, NotLeaderError, ProtocolError
 from raftpay.raft.configurations import VOTERS_MAX, decode_members, new_member, with_member, without_vote
-from raftpay.raft.engine import FOLLOWER, LEADER
 from raftpay.raft.io.transport import refusal
 from raftpay.raft.messages import AppendReply, Vote
+from raftpay.raft.role import FOLLOWER, LEADER
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 from tests.raft.group_steps import add, members, nothing, voters
@@ -169,7 +169,7 @@ def test_a_new_node_that_has_not_caught_up_does_not_raise_the_majority(lab: Lab)
     lab.propose(b"money")
     lab.settle()
 
-    assert "n4" in engine.membership.heard
+    assert "n4" in engine.membership.incoming_peers
     assert lab.acknowledged == [b"money"]
 
 

@@ -57,7 +57,7 @@ def test_a_node_that_has_less_than_a_peer_saw_gives_up_its_role_at_once(lab, inc
     leader = lab.elect("n1")
     hello = lab.members["n2"].engine.hello("n1")
 
-    leader.hello_received(replace(hello, known=Watermark(incarnation, term, index)))
+    leader.on_hello(replace(hello, watermark=Watermark(incarnation, term, index)))
 
     assert leader.is_ready == leader.membership.counts_self == (not is_rollback)
     assert lab.renewed == ["n1"] * is_rollback

@@ -50,7 +50,7 @@ async def test_a_peer_that_asks_before_it_can_be_answered_is_answered_then(tmp_p
         entry = entry_name(leader.journal.last_index, leader.journal.term_at(leader.journal.last_index))
         await asker.stop()
         await until(lambda: name not in leader.raft.files.connected())
-        leader.raft.files.received(name, FileFetch(entry, 0, 100))
+        leader.raft.files.receive(name, FileFetch(entry, 0, 100))
 
         await asker.start()
         files = asker.raft.files
@@ -178,7 +178,7 @@ async def test_the_limit_on_returns_to_a_preferred_node_holds_for_the_cluster(tm
         preferred, third = (member for member in group.members.values() if member is not first)
         for one in group.members.values():
             one.raft._engine.membership._options = replace(one.options, preferred_leaders=(preferred.options.name,))
-        await until(lambda: preferred.raft.is_ready and third.raft.health.peer_returned_at_s > 0)
+        await until(lambda: preferred.raft.is_ready and third.raft.health.peer_returned_at_s is not None)
 
         await preferred.raft.hand_over_to(third.options.name)
         await until(lambda: third.raft.is_ready and third.raft._handover.view.flaw(preferred.options.name) is Flaw.NONE)

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.errors import NotLeaderError
-from raftpay.raft.engine import LEADER
 from raftpay.raft.leadership.handover import Handover
 from raftpay.raft.log import REGULAR
 from raftpay.raft.messages import AppendEntries, PreVote, PreVoteReply, RequestVote, Vote
+from raftpay.raft.role import LEADER
 from tests.raft.engine_group import Lab
 from tests.raft.group_steps import add, members, nothing, voters
 from tests.waiting import until

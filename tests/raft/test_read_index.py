@@ -53,7 +53,7 @@ def test_a_silent_follower_delays_reads_by_one_heartbeat_and_is_then_not_asked()
 def test_followers_of_earlier_releases_get_heartbeats():
     lab, leader = settled()
     for peer in ("n2", "n3"):
-        leader.hello_received(replace(lab.members[peer].engine.hello("n1"), knows_confirm=False))
+        leader.on_hello(replace(lab.members[peer].engine.hello("n1"), knows_confirm=False))
     lab.settle()
 
     leader.request_read(lambda _: None)

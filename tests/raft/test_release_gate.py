@@ -34,7 +34,7 @@ def test_an_entry_passes_once_it_is_released_or_applied_elsewhere(lab, released,
         leader.receive("n2", Applied(each))
 
     assert leader.gate.read_index == index
-    assert leader.is_behind == (index > 2)
+    assert leader.should_apply_now == (index > 2)
     lab.run_s(0.1)
     assert applied(lab) == [index] * 3
     lab.host.release_requests = 0
@@ -81,7 +81,7 @@ def test_followers_apply_a_released_entry_on_which_the_leader_is_stuck(lab):
     lab.run_s(0.1)
 
     assert applied(lab) == [2, 3, 3]
-    assert not leader.is_behind
+    assert not leader.should_apply_now
     leader.applier.resume()
     leader.advance()
     assert applied(lab) == [3, 3, 3]
@@ -114,7 +114,7 @@ def test_a_small_backlog_is_applied_at_once_by_a_leader_and_at_the_next_tick_by_
     follower.receive("n1", Heartbeat(1, 3, 0, 0))
 
     assert leader.applied_index == (3 if is_small else 2)
-    assert leader.is_behind == follower.is_behind == (not is_small)
+    assert leader.should_apply_now == follower.should_apply_now == (not is_small)
     follower.advance()
     assert follower.applied_index == (2 if is_small else 3)
 

@@ -48,11 +48,11 @@ def test_the_progress_of_a_follower(events, match_index, next_index, in_flight, 
     for event in events.split(", "):
         match event.split():
             case "sent", last:
-                progress.sent(int(last), size_bytes=100)
+                progress.record_sent(int(last), size_bytes=100)
             case "matched", index:
-                progress.answered(AppendReply(1, True, int(index), 1), last_index=20)
+                progress.record_reply(AppendReply(1, True, int(index), 1), last_index=20)
             case "refused", previous, hint:
-                progress.answered(AppendReply(1, False, int(hint), int(previous)), last_index=20)
+                progress.record_reply(AppendReply(1, False, int(hint), int(previous)), last_index=20)
             case _:
                 progress.reset_connection()
 
@@ -107,7 +107,7 @@ def test_a_heartbeat_vouches_only_for_what_is_committed_and_on_the_leaders_disk(
     for follower in ("n2", "n3"):
         lab.settle_pair("n1", follower)
 
-    heartbeat = leader.replication.heartbeat(leader.cross_checks.to_followers())
+    heartbeat = leader.replication.heartbeat(leader.cross_checks.make_leader_check())
 
     assert (heartbeat.commit_index, heartbeat.held_index) == (3, 2)
 
@@ -120,7 +120,7 @@ def test_a_hello_can_only_lower_what_a_follower_counts_for(lab, hello, match_ind
     leader = lab.elect("n1")
     write(lab, 3)
 
-    leader.hello_received(replace(lab.members["n2"].engine.hello("n1"), **hello))
+    leader.on_hello(replace(lab.members["n2"].engine.hello("n1"), **hello))
 
     assert leader.match_index("n2") == match_index
 
@@ -136,7 +136,7 @@ def test_a_follower_can_store_entries_while_it_is_connected_and_answers(lab, is_
     if not is_connected:
         lab.disconnect("n1", "n3")
 
-    assert leader.replication.unable_followers() == unable
+    assert leader.replication.unavailable_followers() == unable
     assert leader.replication.missing_copies() == []
 
 

@@ -198,7 +198,7 @@ def test_7_a_ledger_in_doubt_replaces_a_damaged_snapshot_once_no_others_are_left
     assert snapshots is not None
     for info in (snapshots.store.previous, snapshots.store.newest):
         flipped(lab.disks["n1"], info)
-        snapshots.doubt(info.name)
+        snapshots.recheck(info.name)
     lab.start("n3")
     lab.connect_all()
     lab.run_s(3)
@@ -700,7 +700,7 @@ def test_7_a_fetch_goes_on_where_it_was_when_another_leader_offers_the_same_snap
     assert offer is not None
     lab.links["n3", "n2"].clear()
 
-    snapshots.fetcher.offered("n2", structs.replace(offer, term=offer.term + 1))
+    snapshots.fetcher.on_offer("n2", structs.replace(offer, term=offer.term + 1))
 
     first = lab.links["n3", "n2"][0]
     assert isinstance(first, FileFetch)
@@ -966,7 +966,7 @@ def test_7_a_newer_offer_of_the_same_leader_replaces_the_download_in_progress(la
     fetcher = lab.members["n3"].snapshots.fetcher
     newer = structs.replace(fetcher.offer, index=fetcher.offer.index + 1, digest=bytes(32))
 
-    fetcher.offered("n1", newer)
+    fetcher.on_offer("n1", newer)
 
     assert fetcher.offer == newer
     assert [one.name for one in fetcher.files.downloads] == [snapshot_name(newer.index, newer.snapshot_term)]
@@ -997,7 +997,7 @@ def test_a_snapshot_that_a_peer_doubts_is_kept_if_it_is_intact(lab: Lab) -> None
     write(lab, 30)
     snapshots, newest = lab.members["n1"].snapshots, newest_of_leader(lab)
 
-    snapshots.doubt(newest.name)
+    snapshots.recheck(newest.name)
 
     assert (snapshots.store.newest, snapshots.is_wanted) == (newest, False)
 
@@ -1013,7 +1013,7 @@ def take_snapshot(lab: Lab) -> None:
 
 
 def check_snapshot(lab: Lab) -> None:
-    lab.members["n1"].snapshots.doubt(newest_of_leader(lab).name)
+    lab.members["n1"].snapshots.recheck(newest_of_leader(lab).name)
 
 
 def sweep_table_files(lab: Lab) -> None:

@@ -224,7 +224,7 @@ def test_a_leader_that_was_frozen_does_not_replace_a_voter_at_once(clock):
     for name in ("n2", "n4"):
         engine.replication.followers[name].heard_s = clock.now_s
 
-    assert engine.spares.look(engine.replication.followers, engine.commit_index, clock.now_s) is None
+    assert engine.spares.plan_replacement(engine.replication.followers, engine.commit_index, clock.now_s) is None
 
 
 @pytest.mark.parametrize(
@@ -379,7 +379,7 @@ def _since_the_start(right, spares, followers, commit_index, now_s):
 
 def _heedless(right, spares, members):
     spares._silent_s["n5"] = 0.0
-    spares._membership.heard.add("n5")
+    spares._membership.incoming_peers.add("n5")
     return right(spares, members)
 
 
@@ -391,7 +391,7 @@ _IN_ORDER = test_the_spare_votes_first_and_the_dead_voter_stays_a_member
 WITHOUT = {
     "the time": (Returns(SparePolicy._is_gone, True), test_a_rolling_reboot_changes_nothing),
     "of this term": (
-        Around(SparePolicy.look, _since_the_start),
+        Around(SparePolicy.plan_replacement, _since_the_start),
         test_a_new_leader_restarts_the_wait_before_a_spare_replaces_a_voter,
     ),
     "the other voters": (Around(SparePolicy._decide, _heedless), test_all_other_voters_must_be_in_touch),

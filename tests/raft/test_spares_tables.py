@@ -22,7 +22,7 @@ def watch(leader, silent_s, *, lagging_until_s=0):
         for name, progress in followers.items():
             progress.heard_s = min(now_s, END_S - silent_s.get(name, 0))
         followers["n4"].match_index = 0 if now_s < lagging_until_s else leader.commit_index
-        decision = leader.spares.look(followers, leader.commit_index, now_s)
+        decision = leader.spares.plan_replacement(followers, leader.commit_index, now_s)
     return decision
 
 

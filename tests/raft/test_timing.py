@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftpay.raft.engine import FOLLOWER, LEADER
 from raftpay.raft.messages import Heartbeat
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.role import FOLLOWER, LEADER
 from raftpay.raft.rules.timing import FACTOR_MAX, AdaptiveTimeouts
 from tests.raft.engine_group import Lab
 
@@ -48,17 +48,17 @@ def test_the_majority_that_is_nearest_counts(lab: Lab) -> None:
     leader = lab.elect("n1")
     leader.timeouts.round_trips_us = {"n2": 1000, "n3": 400_000}
 
-    leader.membership.measured("n3", 400_000)
+    leader.membership.record_round_trip("n3", 400_000)
 
     assert leader.timeouts.round_trip_us == 1000
 
 
 def test_heartbeats_that_waited_in_a_queue_do_not_make_the_times_long() -> None:
     timeouts = AdaptiveTimeouts(RaftOptions("n1", "c", {"n1": "a:1"}))
-    timeouts.measured("n2", 10_000)
+    timeouts.record_round_trip("n2", 10_000)
 
     for _ in range(10):
-        timeouts.measured("n2", 2_000_000)
+        timeouts.record_round_trip("n2", 2_000_000)
 
     assert timeouts.round_trips_us["n2"] < 12_000
 
@@ -69,8 +69,8 @@ def test_the_times_grow_only_so_far_and_not_at_all_where_that_is_configured() ->
         for round_trips in (10, 0)
     )
 
-    timeouts.follow(60_000_000)
-    fixed.follow(100_000)
+    timeouts.scale_to(60_000_000)
+    fixed.scale_to(100_000)
 
     assert timeouts.election_timeout_min_s == pytest.approx(0.3 * FACTOR_MAX)
     assert fixed.election_timeout_min_s == 0.3
@@ -87,7 +87,7 @@ def test_a_follower_keeps_the_times_of_its_leader(lab: Lab) -> None:
 
 def test_a_leader_far_from_its_followers_stays_in_office_for_longer(lab: Lab) -> None:
     leader = lab.elect("n1")
-    leader.timeouts.follow(60_000)
+    leader.timeouts.scale_to(60_000)
     lab.isolate("n1")
 
     lab.run_s(2.3)

@@ -7,8 +7,8 @@ import pytest
 def test_a_round_trip_falls_at_once_and_rises_slowly(lab, first_us, second_us, estimate_us):
     timeouts = lab.members["n1"].engine.timeouts
 
-    timeouts.measured("n2", first_us)
-    timeouts.measured("n2", second_us)
+    timeouts.record_round_trip("n2", first_us)
+    timeouts.record_round_trip("n2", second_us)
 
     assert timeouts.round_trips_us == {"n2": estimate_us}
 
@@ -19,8 +19,8 @@ def test_a_round_trip_falls_at_once_and_rises_slowly(lab, first_us, second_us, e
 def test_the_distance_rises_only_on_a_quiet_link(lab, ping_s, is_quiet, distance_s):
     timeouts = lab.members["n1"].engine.timeouts
 
-    timeouts.pinged(0.25, is_quiet=True)
-    timeouts.pinged(ping_s, is_quiet=is_quiet)
+    timeouts.record_ping(0.25, is_quiet=True)
+    timeouts.record_ping(ping_s, is_quiet=is_quiet)
 
     assert timeouts.distance_us == distance_s * 1e6
 
@@ -29,7 +29,7 @@ def test_the_distance_rises_only_on_a_quiet_link(lab, ping_s, is_quiet, distance
 def test_a_leader_that_has_measured_nothing_leaves_the_timeouts_as_they_are(lab, round_trip_us, timeout_s):
     timeouts = lab.members["n1"].engine.timeouts
 
-    timeouts.follow(100_000)
-    timeouts.follow(round_trip_us)
+    timeouts.scale_to(100_000)
+    timeouts.scale_to(round_trip_us)
 
     assert timeouts.election_timeout_min_s == pytest.approx(timeout_s)

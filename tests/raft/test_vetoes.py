@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.errors import DiskFullError, NotLeaderError
-from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.messages import (
     Heartbeat,
     LogOutline,
@@ -16,6 +15,7 @@ from raftpay.raft.messages import (
     Vote,
     Watermark,
 )
+from raftpay.raft.role import FOLLOWER
 from tests.raft.group_steps import doubt_ledger, group_of, take
 
 
@@ -28,7 +28,7 @@ def test_a_peer_that_has_committed_more_vetoes_every_step_to_leadership(lab, act
     for name in ("n1", "n2"):
         hello = lab.members["n3"].engine.hello(name)
         outline = replace(hello.outline, committed_index=committed_index, last_index=3)
-        lab.members[name].engine.hello_received(replace(hello, outline=outline))
+        lab.members[name].engine.on_hello(replace(hello, outline=outline))
     acts = {
         "pre-vote": lambda: follower.elections.answer_pre_vote(PreVote(2, 2, 1)).granted,
         "vote": lambda: follower.elections.vote("n1", RequestVote(2, 2, 1)),
@@ -56,13 +56,13 @@ def test_a_fork_between_logs_that_share_no_index_lasts_until_they_agree(lab, nam
     hello = lab.members["n3"].engine.hello(name)
     far_ahead = LogOutline(term, 60, 60, (TermStart(term, 50),))
 
-    engine.hello_received(replace(hello, last_index=60, known=known, outline=far_ahead))
+    engine.on_hello(replace(hello, last_index=60, watermark=known, outline=far_ahead))
 
     assert engine.forks.peers == forks
     assert engine.elections.lacks_committed_entry == (not forks), "a forked peer has no veto"
     assert engine.membership.counts_self, "nor does it show a rollback"
     assert lab.renewed == [name] * len(forks)
-    engine.hello_received(replace(hello, outline=None))
+    engine.on_hello(replace(hello, outline=None))
     assert engine.forks.peers == forks
     engine.receive("n3", Heartbeat(0, 1, 0, 0, outline=hello.outline))
     assert engine.forks.peers == {}

@@ -138,8 +138,8 @@ class Cluster:
             return any(one.leader for one in engines)
 
         def has_met(one: Engine) -> bool:
-            return bool(one.membership.members) and {*one.membership.others} <= one.membership.heard & {
-                *one.state.reached
+            return bool(one.membership.members) and {*one.membership.others} <= one.membership.incoming_peers & {
+                *one.state.connected_peers
             }
 
         await until(lambda: has_leader() or all(map(has_met, engines)))
@@ -147,7 +147,7 @@ class Cluster:
             candidate = random.choice([one for one in engines if one.membership.counts_self])
             for one in engines:
                 deadline_s = one.elections.deadline_s
-                one.elections.leader_hung_up()
+                one.elections.on_leader_hang_up()
                 if one is not candidate:
                     one.elections.deadline_s = deadline_s
 

@@ -122,7 +122,7 @@ async def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_an
 
 async def test_a_new_cluster_whose_disks_are_too_full_for_any_commit_names_the_disks(run_cluster, monkeypatch):
     monkeypatch.setattr(FullDisks, "blocking", ["n2", "n3"])
-    monkeypatch.setattr(Replication, "committed", lambda _replication: 0)
+    monkeypatch.setattr(Replication, "committable_index", lambda _replication: 0)
 
     async with run_cluster(STEADY, start=False) as cluster:
         await cluster.start()

@@ -174,7 +174,7 @@ async def test_a_node_with_all_history_is_preferred_as_the_leader(run_cluster):
             leader.check_successor(refill.wiped.name)
 
         await refill.let_wiped_lead()
-        wiped._handover._next_s[reasons.lacks_history] = 0.0
+        wiped._handover._cooldown_end_s[reasons.lacks_history] = 0.0
 
         await until(lambda: wiped.leader in (refill.leader.name, refill.other.name))
 
@@ -184,12 +184,12 @@ async def test_a_node_that_has_handed_leadership_back_is_not_asked_again_at_once
         await refill.cluster.close_node(refill.other)
         complete, partial = refill.leader.raft, refill.wiped.raft
         await refill.let_wiped_lead()
-        partial._handover._next_s[reasons.lacks_history] = 0.0
+        partial._handover._cooldown_end_s[reasons.lacks_history] = 0.0
         await until(lambda: complete.is_ready and partial._handover._task.done())
         await refill.let_wiped_lead()  # So does a leader that cannot reach the backup target.
         await until(lambda: partial.history.complete_among([refill.leader.name]))
 
-        asked, partial._handover._next_s[reasons.lacks_history] = partial._handover._task, 0.0
+        asked, partial._handover._cooldown_end_s[reasons.lacks_history] = partial._handover._task, 0.0
         partial._handover.tick()
 
         assert partial._handover._task is asked
@@ -200,7 +200,7 @@ async def test_a_new_leader_that_cannot_apply_an_earlier_entry_hands_over_even_t
         await refill.cluster.close_node(refill.other)
         complete, partial = refill.leader.raft, refill.wiped.raft
         await refill.let_wiped_lead()
-        partial._handover._next_s[reasons.lacks_history] = 0.0
+        partial._handover._cooldown_end_s[reasons.lacks_history] = 0.0
         await until(lambda: complete.is_ready and partial._handover._task.done())
         assert await results_of(await refill.cluster.client(refill.leader), REFUND) == [0]
         await until(lambda: partial.history.is_holding_up_log)
@@ -275,7 +275,7 @@ async def test_a_replaced_member_stays_until_its_successor_has_all_history(run_c
         await until(lambda: raft.members["n4"].is_voter and not raft.members[old].is_voter)
         await until(lambda: raft.applied_index >= raft.members_index and raft.history.is_known_partial("n4"))
 
-        assert raft._engine.changes._next() is None
+        assert raft._engine.changes._plan_next_change() is None
         assert [one.lacks_history for one in refill.leader.service.reporter.members().members][-1]
 
         refill.give_back()
@@ -325,7 +325,7 @@ async def test_a_voter_that_fell_behind_keeps_its_log_until_it_has_the_history_t
 
         await cluster.start(name, sizes=SIZES)
         behind = cluster.nodes[name]
-        await until(lambda: behind.raft.snapshots.fetcher.not_before_s > 0)
+        await until(lambda: behind.raft.snapshots.fetcher.not_before_s is not None)
 
         assert (behind.replica.archive.segments, status_of(behind).history) == (6, None)
         assert behind.raft.snapshot_index < leader.raft.snapshot_index

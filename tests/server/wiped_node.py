@@ -54,7 +54,7 @@ class Refill:
 
     async def let_wiped_lead(self):
         """Make the wiped node lead, and keep it from handing over, as if no node with all history could."""
-        self.wiped.raft._handover._next_s[reasons.lacks_history] = float("inf")
+        self.wiped.raft._handover._cooldown_end_s[reasons.lacks_history] = float("inf")
         await until(lambda: self.wiped.raft.applied_index == self.leader.raft.last_index)
         await self.leader.raft._handover.to_one_of([self.wiped.name], 10)
         await until(lambda: self.wiped.raft.is_ready)

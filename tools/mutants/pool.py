@@ -12,7 +12,7 @@ from types import CodeType
 
 # Calls and functions that only write logs, messages or metrics.
 REPORTING_CALLS = re.compile(r"log_line|logger\.|logging\.|events\.note|metrics|warnings\.|\.observe$|\.inc$|Error$")
-REPORTING_FUNCTIONS = {"__repr__", "__str__", "_objection", "note_refused_pre_vote"}
+REPORTING_FUNCTIONS = {"__repr__", "__str__", "_refusal_reason", "note_refused_pre_vote"}
 OTHER_BOUNDARY: dict[type, ast.cmpop] = {ast.Lt: ast.LtE(), ast.LtE: ast.Lt(), ast.Gt: ast.GtE(), ast.GtE: ast.Gt()}
 OTHER_EXTREME = {"min": "max", "max": "min"}
 Function = ast.FunctionDef | ast.AsyncFunctionDef

@@ -11,7 +11,8 @@ from typing import Protocol
 
 from raftpay.errors import LeadershipLostError, RaftError, StorageError, WireError
 from raftpay.futures import resolve
-from raftpay.raft.engine import FOLLOWER, Engine
+from raftpay.raft.engine import Engine
+from raftpay.raft.role import FOLLOWER
 from raftpay.storage.journal import Journal, SyncJob
 
 logger = logging.getLogger("raftpay.raft")
@@ -47,18 +48,18 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         # This future completes with the error when the engine has stopped itself.
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
-        self._syncs: FsyncRunner | None = None
+        self._fsync_runner: FsyncRunner | None = None
         self._is_syncing = False
         # True when an fsync has just started. A follower then delays applying entries, so the fsync finishes sooner.
-        self._is_acknowledging = False
+        self._has_just_begun_sync = False
         self._is_step_due = False
         self._timer: asyncio.TimerHandle | None = None
         # This event wakes the callers of `until` each time the engine has run. It stays set once the driver stops.
         self._stepped = asyncio.Event()
-        self._waiters = 0
+        self._waiter_count = 0
 
-    def start(self, syncs: FsyncRunnerFactory) -> None:
-        self._syncs = syncs(self._loop, self._sync_done)
+    def start(self, make_fsync_runner: FsyncRunnerFactory) -> None:
+        self._fsync_runner = make_fsync_runner(self._loop, self._on_sync_done)
         self._tick()
 
     def stop_timer(self) -> None:
@@ -67,16 +68,16 @@ class Driver:
 
     async def stop(self) -> None:
         """Wait for the running fsync to finish, then wake all callers of `until`."""
-        if self._syncs is not None:
-            await asyncio.to_thread(self._syncs.stop)
+        if self._fsync_runner is not None:
+            await asyncio.to_thread(self._fsync_runner.stop)
         self._stepped.set()
 
-    def call(self, call: Callable[..., None], *args: object) -> None:
+    def call(self, method: Callable[..., None], *args: object) -> None:
         """Call an engine method, and schedule `_step` if the engine has work left. A fatal error stops the node."""
         if self.failure.done():
             return
         try:
-            call(*args)
+            method(*args)
         except WireError:
             raise  # A bad message is not fatal. The transport catches this error and closes the connection.
         except Exception as error:  # noqa: BLE001  Stop the node, since asyncio would swallow an OSError.
@@ -87,7 +88,7 @@ class Driver:
         journal = self._journal
         engine = self._engine
         needs_sync = not self._is_syncing and journal.synced_index < journal.last_index
-        if needs_sync or self._waiters or engine.reads.is_waiting or engine.is_behind:
+        if needs_sync or self._waiter_count or engine.reads.is_waiting or engine.should_apply_now:
             self._step_soon()
 
     def _step_soon(self) -> None:
@@ -97,7 +98,7 @@ class Driver:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self._engine.options.heartbeat_s / 4, self._tick)
-        # The event loop reads its sockets between any two ticks, but it may have been blocked since.
+        # The event loop reads its sockets between any two ticks. So all that arrived before the previous tick is read.
         self._engine.elections.read_until_s = self._ticked_s
         self._ticked_s = self._now()
         self._step(is_timer=True)
@@ -112,52 +113,55 @@ class Driver:
             if is_timer:
                 self._engine.tick()
                 self._on_tick()
-                # Each fsync saves the commit index. So only the last commit before a pause needs one of its own.
-                self.sync(saves_commit=self._ticked_s - self._sync_begun_s > self._engine.options.heartbeat_s)
-            elif self._is_acknowledging and self._engine.state.role == FOLLOWER:
+                # Each fsync saves the commit index too. So that needs an fsync of its own only once the log is idle.
+                is_idle = self._ticked_s - self._sync_begun_s > self._engine.options.heartbeat_s
+                self.sync(saves_commit=is_idle)
+            elif self._has_just_begun_sync and self._engine.state.role is FOLLOWER:
                 # Do not apply entries now. That would hold the GIL, delay the fsync thread, and so delay our reply to
                 # the leader. `_step` runs again when the fsync ends.
-                self._is_acknowledging = False
+                self._has_just_begun_sync = False
                 return
             else:
                 self._engine.advance()
         except Exception as error:  # noqa: BLE001  Any error in the engine stops the node.
             self.fail(error)
             return
-        if self._waiters:
+        if self._waiter_count:
             self._stepped.set()
             self._stepped.clear()
-        if self._engine.is_behind:
+        if self._engine.should_apply_now:
             # Apply the remaining entries in the next loop iteration, so that messages are handled in between.
             self._step_soon()
 
     def sync(self, *, saves_commit: bool = False) -> None:
         """Start an fsync of the new entries. If an fsync is running, the next one starts when it ends."""
-        if self._is_syncing or self._syncs is None:
+        if self._is_syncing or self._fsync_runner is None:
             return
         job = self._journal.begin_sync(saves_commit=saves_commit)
         if job is not None:
-            self._is_syncing = self._is_acknowledging = True
+            self._is_syncing = True
+            self._has_just_begun_sync = True
             self._sync_begun_s = self._now()
-            self._syncs.submit(job)
+            self._fsync_runner.submit(job)
 
     @property
     def syncing_s(self) -> float:
         """Return how long the running fsync has taken so far, or 0 if none is running."""
         return self._now() - self._sync_begun_s if self._is_syncing else 0.0
 
-    def _sync_done(self, job: SyncJob, error: StorageError | None) -> None:
+    def _on_sync_done(self, job: SyncJob, error: StorageError | None) -> None:
         self._is_syncing = False
         if error is None:
-            self.call(self._synced, job)
+            self.call(self._complete_sync, job)
         elif not self.failure.done():
             self.fail(error)
 
-    def _synced(self, job: SyncJob) -> None:
-        if self._journal.complete_sync(job) < self._journal.last_index:
-            self.sync()
-        self._is_acknowledging = False
-        self._engine.synced()
+    def _complete_sync(self, job: SyncJob) -> None:
+        synced_index = self._journal.complete_sync(job)
+        if synced_index < self._journal.last_index:
+            self.sync()  # More entries were appended during this fsync.
+        self._has_just_begun_sync = False
+        self._engine.on_synced()
         self._on_fsync(job.took_s)
 
     async def until(self, is_met: Callable[[], bool]) -> None:
@@ -165,15 +169,16 @@ class Driver:
         while not is_met():
             if self._stepped.is_set():
                 raise LeadershipLostError("this node has stopped")
-            self._waiters += 1
+            self._waiter_count += 1
             try:
                 await self._stepped.wait()
             finally:
-                self._waiters -= 1
+                self._waiter_count -= 1
 
     def fail(self, error: Exception) -> None:
         """Stop the engine permanently because of a fatal error. It sends and acknowledges nothing afterwards."""
-        logger.critical("raft stops error=%s", error, exc_info=not isinstance(error, RaftError | StorageError))
+        is_bug = not isinstance(error, RaftError | StorageError)
+        logger.critical("raft stops error=%s", error, exc_info=is_bug)
         resolve(self.failure, error)
         self._engine.applier.abandon()
         self._stepped.set()

@@ -47,8 +47,8 @@ class FilePeer:
         now = asyncio.get_running_loop().time
         self._membership = membership = Membership(options, log, now)
         self._entry_bytes_max = options.entry_bytes_max
-        self.addresses = membership.addresses(0)
-        # The peers to which a connection is open, or ever was.
+        self.addresses = membership.addresses(commit_index=0)
+        # The peers to which a connection is open now, and those to which one has ever been open.
         self._reached: set[str] = set()
         self.ever_reached: set[str] = set()
         # The peers that have sent a message of Raft, and so are not under repair themselves.
@@ -63,22 +63,22 @@ class FilePeer:
         self._woken = asyncio.Event()
         events = PeerEvents(
             hello=membership.hello,
-            hello_received=self._hello_received,
-            received=self._received,
-            receiving=self._receiving,
-            connected=self._connected,
+            hello_received=self._on_hello,
+            received=self._on_message,
+            receiving=self._on_partial_message,
+            connected=self._on_connected,
             disconnected=self._reached.discard,
             hung_up=_ignore,
         )
         self._links = links(options, events)
         self._files: FileTransfers = FileTransfers(
-            log.journal,
-            disk,
-            transfers,
-            now,
-            self._links.send,
-            lambda: self.reached,
-            self._reached.__contains__,
+            journal=log.journal,
+            disk=disk,
+            options=transfers,
+            now=now,
+            send=self._links.send,
+            connected=lambda: self.reached,
+            is_reached=lambda peer: peer in self._reached,
         )
 
     async def start(self) -> None:
@@ -91,35 +91,42 @@ class FilePeer:
 
     @property
     def reached(self) -> list[str]:
+        """Return the peers that can be asked for a file now."""
         return sorted(self._reached - self._silent - self.forked)
 
     @property
     def are_all_running(self) -> bool:
-        return self.addresses.keys() <= self._reached & self._running
+        return all(peer in self._reached and peer in self._running for peer in self.addresses)
 
     @property
     def is_old_copy(self) -> bool:
         """Return whether a peer has seen more on this node's disk than it holds."""
-        return any(self._membership.watermarks.shows_rollback(hello.known) for hello in self._hellos.values())
+        return any(self._membership.watermarks.shows_rollback(hello.watermark) for hello in self._hellos.values())
 
     def term_of(self, peer: str) -> int:
-        """Return the term in which a peer that has sent something was when it connected."""
+        """Return the term in the peer's hello. The peer must have connected to this node."""
         return self._hellos[peer].term
 
     async def wait_for_news(self, timeout_s: float) -> None:
-        """Serve the peers until one connects or turns out to run, but no longer than this."""
-        before = (self.reached, len(self._running))
+        """Serve the peers until one connects, disconnects or turns out to run Raft, but no longer than `timeout_s`."""
+        reached_before = self.reached
+        running_count_before = len(self._running)
         loop = asyncio.get_running_loop()
         end_s = loop.time() + timeout_s
-        await self._serve_until(lambda: (self.reached, len(self._running)) != before or loop.time() > end_s)
+
+        def has_news() -> bool:
+            return self.reached != reached_before or len(self._running) != running_count_before
+
+        await self._serve_until(lambda: has_news() or loop.time() > end_s)
 
     async def fetch(self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None]) -> bool:
         """Fetch a file as `FileTransfers.fetch` does, and return whether the peer has delivered all of it."""
-        return await self._try_download(peer, name, size_max, take, 0) is not None
+        return await self._try_download(peer, name, size_max, take, following_count=0) is not None
 
     async def read_entries(self, peer: str, first: EntryId, count: int) -> list[bytes]:
         """Return the payloads of at most `count` entries of one term, or [] if the peer has not delivered the first."""
-        return await self._read(peer, entry_name(*first), self._entry_bytes_max + _ENTRY_SLACK_BYTES, count - 1)
+        name = entry_name(first.log_index, first.term)
+        return await self._read(peer, name, self._entry_bytes_max + _ENTRY_SLACK_BYTES, following_count=count - 1)
 
     async def _read(self, peer: str, name: str, size_max: int, following_count: int) -> list[bytes]:
         data = bytearray()
@@ -133,20 +140,30 @@ class FilePeer:
     async def _try_download(
         self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None], following_count: int
     ) -> Download | None:
+        # When the download ends, this gets one item: the peer that has delivered the file, or None.
         senders: list[str | None] = []
-        download = Download(name, size_max, take, senders.append, [peer] if peer in self.reached else [])
-        download.following_count = following_count
-        download.following_bytes = self._entry_bytes_max
+        download = Download(
+            name=name,
+            size_max=size_max,
+            take=take,
+            done=senders.append,
+            peers=[peer] if peer in self.reached else [],
+            following_count=following_count,
+            following_bytes=self._entry_bytes_max,
+        )
         self._files.begin(download)
         await self._serve_until(lambda: bool(senders))
-        if peer in self._reached and self._files.now() - self._files.heard_s.get(peer, 0.0) > TIMEOUT_S:
+        heard_s = self._files.heard_s.get(peer, 0.0)
+        if peer in self._reached and self._files.now() - heard_s > TIMEOUT_S:
             self._silent.add(peer)
-        return None if senders[0] is None or peer in self.forked else download
+        if senders[0] is None or peer in self.forked:
+            return None
+        return download
 
     async def list_snapshots(self, peer: str) -> list[EntryId]:
         """Return the last entry of each snapshot that the peer has, intact or not."""
-        names = b"".join(await self._read(peer, SNAPSHOT_LIST_NAME, _LIST_BYTES_MAX, 0))
-        return [EntryId(int(index), int(term)) for index, term in _SNAPSHOT.findall(names)]
+        names = b"".join(await self._read(peer, SNAPSHOT_LIST_NAME, _LIST_BYTES_MAX, following_count=0))
+        return [EntryId(log_index=int(index), term=int(term)) for index, term in _SNAPSHOT.findall(names)]
 
     async def _serve_until(self, is_over: Callable[[], bool]) -> None:
         while not is_over():
@@ -156,33 +173,33 @@ class FilePeer:
             timer.cancel()
             self._files.tick()
 
-    def _hello_received(self, hello: Hello) -> None:
+    def _on_hello(self, hello: Hello) -> None:
         self._hellos[hello.sender] = hello
         if self._has_forked(hello):
             self.forked.add(hello.sender)
         self._running.discard(hello.sender)
         self._silent.discard(hello.sender)
-        self._files.reconnected(hello.sender)
+        self._files.on_reconnected(hello.sender)
 
     def _has_forked(self, hello: Hello) -> bool:
-        known = self._membership.watermarks.of(hello.sender)
-        if known.fork_index and known.incarnation == hello.incarnation:
+        watermark = self._membership.watermarks.of(hello.sender)
+        if watermark.fork_index and watermark.incarnation == hello.incarnation:
             return True
         return hello.outline is not None and any(try_find_fork(own, hello.outline) for own in self.outlines)
 
-    def _connected(self, peer: str) -> None:
+    def _on_connected(self, peer: str) -> None:
         self._reached.add(peer)
         self.ever_reached.add(peer)
-        self._files.reconnected(peer)
+        self._files.on_reconnected(peer)
 
-    def _receiving(self, peer: str) -> None:
+    def _on_partial_message(self, peer: str) -> None:
         """Keep waiting for a long reply that is arriving over a slow link."""
         self._files.heard_s[peer] = self._files.now()
 
-    def _received(self, peer: str, message: Message) -> None:
+    def _on_message(self, peer: str, message: Message) -> None:
         self._silent.discard(peer)
         if isinstance(message, FILE_MESSAGES):
-            self._files.received(peer, message)
+            self._files.receive(peer, message)
             self._woken.set()
         else:
             self._running.add(peer)

@@ -31,7 +31,7 @@ TIMEOUT_S: Final = 5.0
 WAITING_MAX: Final = 4096
 # After a pause, a sender may exceed its rate limit by this many seconds' worth of bytes, as chunks go out in bursts.
 CATCH_UP_S: Final = 0.05
-# No snapshot has this name. A node answers it with the names of its snapshots, and 0.5.0 as it does any unknown file.
+# No snapshot has this name. A request for it gets the names of the node's snapshots. Release 0.5.0 reports it missing.
 SNAPSHOT_LIST_NAME: Final = f"{SNAPSHOTS_FOLDER}/0-0.snap"
 # A node sends at most this many entries along with a requested one, so that it is not kept from its other work.
 FOLLOWING_COUNT_MAX: Final = 8192
@@ -44,9 +44,10 @@ def entry_name(index: int, term: int) -> str:
 
 def write_chunk(disk: Disk, name: str, data: bytes, offset: int) -> None:
     """Write a downloaded chunk into a file. A chunk at offset 0 recreates the file."""
-    if not offset and disk.exists(name):
+    is_first = offset == 0
+    if is_first and disk.exists(name):
         disk.remove(name)
-    file = disk.open(name) if offset else disk.create(name)
+    file = disk.create(name) if is_first else disk.open(name)
     try:
         file.pwrite(data, offset)
     finally:
@@ -58,13 +59,17 @@ class ByteRateLimit:
     """Limits sending to a number of bytes per second."""
 
     bytes_s: float
-    _next_s: float = float("-inf")
+    # When the next bytes may be sent, or None if none have been sent yet.
+    _next_s: float | None = None
 
     def is_due(self, now_s: float) -> bool:
-        return now_s >= self._next_s
+        return self._next_s is None or now_s >= self._next_s
 
     def spend(self, size_bytes: int, now_s: float) -> None:
-        self._next_s = max(self._next_s, now_s - CATCH_UP_S) + size_bytes / self.bytes_s
+        start_s = now_s - CATCH_UP_S
+        if self._next_s is not None:
+            start_s = max(start_s, self._next_s)
+        self._next_s = start_s + size_bytes / self.bytes_s
 
 
 @dataclass(slots=True, eq=False)
@@ -73,11 +78,12 @@ class Download:
 
     name: str
     size_max: int
+    # See `FileTransfers.fetch` for these two callbacks.
     take: Callable[[bytes, int], None]
     done: Callable[[str | None], None]
     # The peers that may still have the file. The first is being asked now.
     peers: list[str]
-    # How many bytes have been received, counted from the start of the file.
+    # How many bytes have been received, and how many requested. Both count from the start of the file.
     have_bytes: int = 0
     asked_bytes: int = 0
     # The size of the file, or None until the first chunk arrives.
@@ -90,7 +96,9 @@ class Download:
     @property
     def is_fully_requested(self) -> bool:
         """Return whether no more chunks can be requested now. Only one is requested until the file size is known."""
-        return self.asked_bytes >= (self.have_bytes + 1 if self.total_bytes is None else self.total_bytes)
+        if self.total_bytes is None:
+            return self.asked_bytes > self.have_bytes
+        return self.asked_bytes >= self.total_bytes
 
     def begin_again(self) -> None:
         self.have_bytes = self.asked_bytes = 0
@@ -114,6 +122,7 @@ class FileTransfers:
     # Each of these is called with the name of a local file that is unreadable, or that a peer received corrupt.
     on_damaged: list[Callable[[str], None]] = field(default_factory=list)
     downloads: list[Download] = field(default_factory=list)
+    # When each peer last sent a chunk, or was asked for one after a pause.
     heard_s: dict[str, float] = field(default_factory=dict)
     # The requests of each peer that have not been served yet, oldest first.
     waiting: dict[str, deque[FileFetch]] = field(default_factory=dict)
@@ -130,14 +139,15 @@ class FileTransfers:
         if self.downloads:
             now_s = self.now()
             for download in list(self.downloads):
+                # The callback of an earlier download may have cancelled this one.
                 is_waiting = download in self.downloads and download.asked_bytes > download.have_bytes
                 if is_waiting and now_s - self.heard_s[download.peers[0]] > TIMEOUT_S:
                     self._try_next_peer(download)
-            self._ask()
+            self._request_chunks()
         if self.waiting:
             self._serve()
 
-    def received(self, peer: str, message: FileFetch | FileChunk | FileDamaged) -> None:
+    def receive(self, peer: str, message: FileFetch | FileChunk | FileDamaged) -> None:
         match message:
             case FileFetch() if not self.is_reached(peer):
                 self.early.setdefault(peer, deque(maxlen=WAITING_MAX)).append((self.now(), message))
@@ -145,7 +155,7 @@ class FileTransfers:
                 self.waiting.setdefault(peer, deque(maxlen=WAITING_MAX)).append(message)
                 self._serve()
             case FileChunk():
-                self._take(peer, message)
+                self._on_chunk(peer, message)
             case FileDamaged():
                 self._report_damaged(message.name)
 
@@ -153,13 +163,13 @@ class FileTransfers:
         for listener in self.on_damaged:
             listener(name)
 
-    def reconnected(self, peer: str) -> None:
+    def on_reconnected(self, peer: str) -> None:
         """Restart the transfers with a peer that has reconnected, because messages in flight may be lost."""
         self.waiting.pop(peer, None)
         if peer in self.early and self.is_reached(peer):
             for asked_s, message in self.early.pop(peer):
                 if self.now() - asked_s <= TIMEOUT_S:
-                    self.received(peer, message)
+                    self.receive(peer, message)
         for download in self.downloads:
             if download.peers[0] == peer:
                 download.asked_bytes = download.have_bytes
@@ -182,48 +192,62 @@ class FileTransfers:
         delivered the file, or None if none did. Files longer than `size_max` are refused. `have_bytes` resumes an
         earlier fetch from the same peers.
         """
-        return self.begin(Download(name, size_max, take, done, list(peers), have_bytes, have_bytes))
+        download = Download(
+            name=name,
+            size_max=size_max,
+            take=take,
+            done=done,
+            peers=list(peers),
+            have_bytes=have_bytes,
+            asked_bytes=have_bytes,
+        )
+        return self.begin(download)
 
     def begin(self, download: Download) -> Download:
         if download.peers:
             self.downloads.append(download)
-            self._ask()
+            self._request_chunks()
         else:
             download.done(None)
         return download
 
     def cancel(self, downloads: Iterable[Download]) -> None:
         """Stop these downloads without calling their `done` callbacks."""
-        gone = list(downloads)
-        self.downloads = [download for download in self.downloads if download not in gone]
+        cancelled = list(downloads)
+        self.downloads = [download for download in self.downloads if download not in cancelled]
 
-    def _ask(self) -> None:
+    def _request_chunks(self) -> None:
         """Request more chunks until the window of bytes in flight is full."""
-        room = WINDOW_BYTES - sum(download.asked_bytes - download.have_bytes for download in self.downloads)
+        room_bytes = WINDOW_BYTES - sum(download.asked_bytes - download.have_bytes for download in self.downloads)
         for download in self.downloads:
-            while room > 0 and not download.is_fully_requested:
+            while room_bytes > 0 and not download.is_fully_requested:
                 if download.asked_bytes == download.have_bytes:
+                    # Nothing is in flight, so the peer's timeout starts with this request.
                     self.heard_s[download.peers[0]] = self.now()
                 size = self.options.chunk_bytes
                 if download.total_bytes is not None:
                     size = min(size, download.total_bytes - download.asked_bytes)
                 request = FileFetch(
-                    download.name, download.asked_bytes, size, download.following_count, download.following_bytes
+                    name=download.name,
+                    offset=download.asked_bytes,
+                    size_bytes=size,
+                    following_count=download.following_count,
+                    following_bytes=download.following_bytes,
                 )
                 self.send(download.peers[0], request)
                 download.asked_bytes += size
-                room -= size
+                room_bytes -= size
 
-    def _take(self, peer: str, chunk: FileChunk) -> None:
+    def _on_chunk(self, peer: str, chunk: FileChunk) -> None:
         """Store a chunk if it is the next one that a download expects. Ignore any other chunk as stale."""
         self.heard_s[peer] = self.now()
-        wanted = chunk.name, peer, chunk.offset
-        download = next((one for one in self.downloads if (one.name, one.peers[0], one.have_bytes) == wanted), None)
+        download = self._download_expecting(peer, chunk)
         if download is None:
             return
         end = chunk.offset + len(chunk.data)
-        # Try the next peer if this one lacks the file (size 0), or if the size that it reports cannot be right.
-        if not max(end, 1) <= chunk.total_bytes <= download.size_max:
+        peer_lacks_file = chunk.total_bytes == 0
+        is_size_plausible = end <= chunk.total_bytes <= download.size_max
+        if peer_lacks_file or not is_size_plausible:
             self._try_next_peer(download)
             return
         if not chunk.data and end < chunk.total_bytes:
@@ -233,14 +257,20 @@ class FileTransfers:
         except DiskFullError:
             self._end(download, None)
             return
-        if not chunk.offset:
+        if chunk.offset == 0:
             download.following = chunk.following[: download.following_count]
         download.have_bytes = end
         download.total_bytes = chunk.total_bytes
         download.asked_bytes = max(download.asked_bytes, end)
         if end == chunk.total_bytes:
             self._end(download, peer)
-        self._ask()
+        self._request_chunks()
+
+    def _download_expecting(self, peer: str, chunk: FileChunk) -> Download | None:
+        for download in self.downloads:
+            if download.name == chunk.name and download.peers[0] == peer and download.have_bytes == chunk.offset:
+                return download
+        return None
 
     def _try_next_peer(self, download: Download) -> None:
         """Restart a download with the next peer, or give it up if no peer is left."""
@@ -248,7 +278,7 @@ class FileTransfers:
         download.begin_again()
         if not download.peers:
             self._end(download, None)
-        self._ask()
+        self._request_chunks()
 
     def _end(self, download: Download, peer: str | None) -> None:
         self.downloads.remove(download)
@@ -262,26 +292,33 @@ class FileTransfers:
         while self.waiting and self.rate.is_due(now_s):
             peer = next(iter(self.waiting))
             messages = self.waiting.pop(peer)
-            chunk = self._chunk(messages.popleft())
+            chunk = self._read_chunk(messages.popleft())
             if messages:
-                self.waiting[peer] = messages
+                self.waiting[peer] = messages  # This puts the peer at the end of the line.
             self.rate.spend(len(chunk.data) + sum(map(len, chunk.following)), now_s)
             self.send(peer, chunk)
 
-    def _chunk(self, message: FileFetch) -> FileChunk:
-        entry = _ENTRY.fullmatch(message.name)
+    def _read_chunk(self, message: FileFetch) -> FileChunk:
+        """Return the answer to a request. A file or entry that cannot be read is reported as missing."""
+        following: tuple[bytes, ...] = ()
         try:
-            data, size = self._read(message) if entry is None else self._entry(message, int(entry[1]), int(entry[2]))
+            if entry_match := _ENTRY.fullmatch(message.name):
+                index, term = map(int, entry_match.groups())
+                data, total_bytes = self._read_entry(message, index, term)
+                if total_bytes > 0 and message.offset == 0:
+                    following = self._read_following(message, index, term)
+            else:
+                data, total_bytes = self._read_file(message)
         except StorageError as error:
             data = b""
-            size = 0
+            total_bytes = 0
             if isinstance(error, CorruptionError):
                 self._report_damaged(message.name)
-        if entry is None or not size or message.offset:
-            return FileChunk(message.name, message.offset, size, data)
-        return FileChunk(message.name, 0, size, data, self._following(message, int(entry[1]), int(entry[2])))
+        return FileChunk(
+            name=message.name, offset=message.offset, total_bytes=total_bytes, data=data, following=following
+        )
 
-    def _following(self, message: FileFetch, index: int, term: int) -> tuple[bytes, ...]:
+    def _read_following(self, message: FileFetch, index: int, term: int) -> tuple[bytes, ...]:
         """Return the payloads of the entries after `index` that have its term. They end before any damaged entry."""
         count = min(message.following_count, FOLLOWING_COUNT_MAX, self.journal.last_index - index)
         bytes_max = min(message.following_bytes, WINDOW_BYTES)
@@ -294,14 +331,17 @@ class FileTransfers:
                 return tuple(entry.payload for entry in entries if entry.term == term)
         return ()
 
-    def _entry(self, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
+    def _read_entry(self, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
+        """Return the requested part of an entry's payload, and its whole size. The size is 0 if it is missing."""
         journal = self.journal
-        if not journal.first_index <= index <= journal.last_index or journal.term_at(index) != term:
+        has_entry = journal.first_index <= index <= journal.last_index and journal.term_at(index) == term
+        if not has_entry:
             return b"", 0
         payload = journal.entry(index).payload
         return payload[message.offset : message.offset + message.size_bytes], len(payload)
 
-    def _read(self, message: FileFetch) -> tuple[bytes, int]:
+    def _read_file(self, message: FileFetch) -> tuple[bytes, int]:
+        """Return the requested part of a file, and its whole size. The size is 0 if it is missing."""
         if self.disk is not None and message.name == SNAPSHOT_LIST_NAME:
             names = " ".join(name for name in self.disk.list(SNAPSHOTS_FOLDER) if name.endswith(".snap")).encode()
             return names[message.offset : message.offset + message.size_bytes], len(names)
@@ -309,7 +349,8 @@ class FileTransfers:
             return b"", 0
         file = self.disk.open(message.name)
         try:
-            size = file.size()
-            return file.pread(min(message.size_bytes, max(0, size - message.offset)), message.offset), size
+            total_bytes = file.size()
+            left_bytes = max(0, total_bytes - message.offset)
+            return file.pread(min(message.size_bytes, left_bytes), message.offset), total_bytes
         finally:
             file.close()

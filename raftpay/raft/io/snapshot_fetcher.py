@@ -5,8 +5,8 @@ downloads the missing ones from any peer. Downloads resume after reconnects and 
 state is built from the snapshot, and the engine decides whether to install it.
 
 If the snapshot names summaries of its history, these are enough for a new or wiped node. It fetches the rows while it
-already runs (replica/history_fetcher.py). A voter that has merely fallen behind fetches the new segments first. The
-snapshot replaces its log, which may be one of only two copies of entries that it has acknowledged.
+already runs (replica/history_fetcher.py). A voter that has merely fallen behind must fetch the new segments first,
+because the snapshot replaces its log, which may hold one of only two copies of some acknowledged entries.
 """
 
 import logging
@@ -49,19 +49,19 @@ def _is_snapshot(name: str) -> bool:
 
 
 @dataclass(slots=True)
-class _Loaded:
-    """Holds a state that was built from a snapshot. Calling `become` swaps it in, and `was` keeps the old state."""
+class _LoadedState:
+    """Holds a state that was built from a snapshot, and after `swap_in` the state that it has replaced."""
 
-    become: Callable[[], object] | None = None
-    was: object = None
+    swap_state: Callable[[], object] | None = None
+    old_state: object = None
 
-    def take_over(self) -> None:
-        assert self.become is not None
-        self.was = self.become()
+    def swap_in(self) -> None:
+        assert self.swap_state is not None
+        self.old_state = self.swap_state()
 
     def free(self) -> Steps:
         """Drop the references to both states. Run this off the event loop, because freeing a large state is slow."""
-        self.become = self.was = None
+        self.swap_state = self.old_state = None
         yield
 
 
@@ -87,19 +87,21 @@ class SnapshotFetcher:
     verifying: set[str] = field(default_factory=set)
     # For each file name, the peers that sent a corrupt copy.
     damaged: dict[str, set[str]] = field(default_factory=dict)
-    not_before_s: float = float("-inf")
+    # After a failed download, offers are ignored until this time.
+    not_before_s: float | None = None
     # The digest of a snapshot whose ledger state was invalid, and the time at which to try it again.
-    rejected: tuple[bytes, float] = (b"", float("-inf"))
+    rejected_digest: bytes | None = None
+    rejected_until_s: float | None = None
     # The node reports a full disk until this time, because a download found no space.
-    full_until_s: float = float("-inf")
+    full_until_s: float | None = None
     # The bytes that have arrived since this node started.
     fetched_bytes: int = 0
 
     @property
     def left_bytes(self) -> int:
         """Return the bytes still to be fetched. The missing history files count only once the snapshot has arrived."""
-        begun = sum(download.size_max - download.have_bytes for download in self.downloads)
-        return begun + sum(file.size_bytes for file in self.lacking)
+        downloading_bytes = sum(download.size_max - download.have_bytes for download in self.downloads)
+        return downloading_bytes + sum(file.size_bytes for file in self.lacking)
 
     @property
     def source(self) -> str:
@@ -109,22 +111,23 @@ class SnapshotFetcher:
     @property
     def is_out_of_space(self) -> bool:
         """Return whether a download recently found the disk full, so that this node cannot catch up."""
-        return self.files.now() < self.full_until_s
+        return self._is_before(self.full_until_s)
 
-    def offered(self, leader: str, offer: SnapshotOffer) -> None:
+    def _is_before(self, time_s: float | None) -> bool:
+        now_s = self.files.now()
+        return time_s is not None and now_s < time_s
+
+    def on_offer(self, leader: str, offer: SnapshotOffer) -> None:
         """Start fetching a snapshot that the leader offers, unless that download is already in progress."""
-        digest, again_s = self.rejected
-        if (
-            self.is_reading
-            or self.files.now() < self.not_before_s
-            or (offer.digest == digest and self.files.now() < again_s)
-        ):
+        if self.is_reading or self._is_before(self.not_before_s):
+            return
+        if offer.digest == self.rejected_digest and self._is_before(self.rejected_until_s):
             return
         if self.offer is not None:
-            if (self.leader, self.offer.digest) == (leader, offer.digest):
-                return
             if self.leader != leader:
                 self.abandon()
+            elif self.offer.digest == offer.digest:
+                return
             else:
                 # Cancel only the old snapshot's download. The new snapshot needs the same history files.
                 obsolete = [download for download in self.downloads if _is_snapshot(download.name)]
@@ -134,11 +137,13 @@ class SnapshotFetcher:
         self.leader = leader
         self.offer = offer
         name = snapshot_name(offer.index, offer.snapshot_term)
-        have = self.store.part_bytes(part_name(offer.digest))
-        logger.info("fetching snapshot index=%d from=%s bytes=%d have=%d", offer.index, leader, offer.size_bytes, have)
-        self._fetch(StateFile(name, offer.size_bytes, offer.digest), [leader])
+        have_bytes = self.store.part_bytes(part_name(offer.digest))
+        logger.info(
+            "fetching snapshot index=%d from=%s bytes=%d have=%d", offer.index, leader, offer.size_bytes, have_bytes
+        )
+        self._fetch(StateFile(name=name, size_bytes=offer.size_bytes, digest=offer.digest), [leader])
         if not self.downloads:
-            self._read()  # Nothing is left to download: an earlier attempt already got the whole snapshot.
+            self._read_snapshot()  # Nothing is left to download: an earlier attempt already got the whole snapshot.
 
     def abandon(self) -> None:
         """Stop fetching. The files downloaded so far are kept for the next offer."""
@@ -157,9 +162,9 @@ class SnapshotFetcher:
     def _fetch(self, file: StateFile, peers: list[str]) -> None:
         """Download a file, resuming any interrupted download, even from before a restart."""
         part = part_name(file.digest)
-        have = self.store.part_bytes(part)
-        if have >= file.size_bytes:
-            self._arrived(file, peers[0])
+        have_bytes = self.store.part_bytes(part)
+        if have_bytes >= file.size_bytes:
+            self._on_downloaded(file, peers[0])
             return
 
         def take(data: bytes, offset: int) -> None:
@@ -171,18 +176,18 @@ class SnapshotFetcher:
             self.fetched_bytes += len(data)
 
         def done(peer: str | None) -> None:
-            # Find it by `take`. To name the download here, which holds this function, would make a reference cycle.
-            self.downloads = [one for one in self.downloads if one.take is not take]
+            # Identify this download by its `take`. Using the variable `download` here would make a reference cycle.
+            self.downloads = [other for other in self.downloads if other.take is not take]
             if peer is None:
-                self._given_up(file)
+                self._on_download_failed(file)
             else:
-                self._arrived(file, peer)
-            self._continue()
+                self._on_downloaded(file, peer)
+            self._fetch_more()
 
-        download = self.files.fetch(file.name, file.size_bytes, take, done, peers=peers, have_bytes=have)
+        download = self.files.fetch(file.name, file.size_bytes, take, done, peers=peers, have_bytes=have_bytes)
         self.downloads.append(download)
 
-    def _continue(self) -> None:
+    def _fetch_more(self) -> None:
         """Request more of the missing files. Once all downloads have ended, read the snapshot again."""
         others = [peer for peer in self.files.connected() if peer != self.leader]
         while self.lacking and len(self.downloads) < DOWNLOADS_MAX:
@@ -191,14 +196,14 @@ class SnapshotFetcher:
             if peers:
                 self._fetch(file, peers)
             else:
-                self._given_up(file)
+                self._on_download_failed(file)
         if not self.downloads and self.offer is not None:
-            if self.files.now() < self.not_before_s:
+            if self._is_before(self.not_before_s):
                 self.offer = None  # A download failed, so start over with a later offer.
             else:
-                self._read()
+                self._read_snapshot()
 
-    def _given_up(self, file: StateFile) -> None:
+    def _on_download_failed(self, file: StateFile) -> None:
         """Handle a download that failed because no peer has the file or the disk is full.
 
         A snapshot is requested again at the next offer, and a history file only after RETRY_S.
@@ -210,9 +215,8 @@ class SnapshotFetcher:
         self.damaged.pop(file.name, None)
         self.not_before_s = self.files.now() + RETRY_S
 
-    def _arrived(self, file: StateFile, peer: str) -> None:
+    def _on_downloaded(self, file: StateFile, peer: str) -> None:
         """Verify a downloaded history file and add it to the archive, while other downloads continue."""
-
         part = part_name(file.digest)
 
         def done(error: StorageError | None) -> None:
@@ -220,10 +224,10 @@ class SnapshotFetcher:
             if isinstance(error, DiskFullError):
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
-                # The corrupt file is already deleted, so `_read` will find it missing and fetch it again.
+                # The corrupt file is already deleted, so `_read_snapshot` will find it missing and fetch it again.
                 logger.warning("fetched file rejected from=%s error=%s", peer, error.found)
                 self.damaged.setdefault(file.name, set()).add(peer)
-                self.files.send(peer, FileDamaged(file.name))
+                self.files.send(peer, FileDamaged(name=file.name))
             elif error is not None:
                 raise error
 
@@ -242,12 +246,13 @@ class SnapshotFetcher:
 
     # ---- loading
 
-    def _read(self) -> None:
+    def _read_snapshot(self) -> None:
         """Read the snapshot's list of files. Fetch the missing ones, or load the state if none is missing."""
         offer = self.offer
-        lacking = list[StateFile]()
+        # The background job fills in these three.
+        lacking: list[StateFile] = []
         written = SnapshotResult()
-        loaded = _Loaded()
+        loaded = _LoadedState()
         assert offer is not None
         self.is_reading = True
 
@@ -260,29 +265,33 @@ class SnapshotFetcher:
                 if written.info is not None:
                     # The file is intact but its ledger is invalid. Reject only this snapshot, not other leaders'
                     # offers: the cluster may need this node to form a majority.
-                    self.rejected = offer.digest, self.files.now() + RETRY_S
+                    self.rejected_digest = offer.digest
+                    self.rejected_until_s = self.files.now() + RETRY_S
                 else:
-                    self.files.send(self.leader, FileDamaged(snapshot_name(offer.index, offer.snapshot_term)))
+                    self.files.send(self.leader, FileDamaged(name=snapshot_name(offer.index, offer.snapshot_term)))
                 self.abandon()
             elif error is not None:
                 raise error
             elif written.info is not None:
                 self._install(written.info, loaded)
-            elif self.offer is offer:
-                wanted = {part_name(digest) for digest in (offer.digest, *(file.digest for file in lacking))}
+            elif self.offer is offer:  # Files are missing, and this snapshot is still wanted.
+                wanted = {part_name(file.digest) for file in lacking}
+                wanted.add(part_name(offer.digest))
                 self.store.forget(name for name in self.store.parts() if name not in wanted)
                 self.lacking.extend(first_to_fetch(lacking))
-                self._continue()
+                self._fetch_more()
 
-        self.run(self._take_in(offer, lacking, written, loaded), done)
+        self.run(self._load_if_complete(offer, lacking, written, loaded), done)
 
-    def _take_in(
-        self, offer: SnapshotOffer, lacking: list[StateFile], written: SnapshotResult, loaded: _Loaded
+    def _load_if_complete(
+        self, offer: SnapshotOffer, lacking: list[StateFile], written: SnapshotResult, loaded: _LoadedState
     ) -> Steps:
+        """List in `lacking` the files that must come first. If there are none, store the snapshot and load it."""
         part = part_name(offer.digest)
         yield from self.store.lacking(part, lacking)
         named = self.store.header_of(part).files
         is_lazy = has_summaries(named) and not self.is_voter()
+        # The state machine fetches some files by itself: all segments if it is lazy, else those that it has begun.
         is_postponed = is_segment_file if is_lazy else self.machine.is_fetching
         lacking[:] = [file for file in lacking if not is_postponed(file.name)]
         if not lacking:
@@ -291,12 +300,12 @@ class SnapshotFetcher:
             yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
             yield from self._load(written, loaded)
 
-    def _load(self, written: SnapshotResult, loaded: _Loaded) -> Steps:
+    def _load(self, written: SnapshotResult, loaded: _LoadedState) -> Steps:
         """Build a new state from the verified snapshot, without installing it yet."""
         info = written.info
         assert info is not None
         try:
-            loaded.become = self.machine.load(self.store.chunks(info))
+            loaded.swap_state = self.machine.load(self.store.chunks(info))
         except CorruptionError:
             # The file is intact, so the leader's ledger was corrupt in memory. Another leader will offer a better
             # snapshot. Delete this one durably, or the next start would try to load it and fail.
@@ -308,14 +317,14 @@ class SnapshotFetcher:
             raise StorageError(f"the snapshot of entry {info.index} could not be restored: {error}") from error
         yield
 
-    def _install(self, info: SnapshotInfo, loaded: _Loaded) -> None:
+    def _install(self, info: SnapshotInfo, loaded: _LoadedState) -> None:
         self.abandon()
         try:
-            is_installed = self.install(info, loaded.take_over)
+            is_installed = self.install(info, loaded.swap_in)
         except DiskFullError as error:
             is_installed = False
             self._note_disk_full(error)
         if is_installed:
             self.store.forget(self.store.adopt(info))
-            self.full_until_s = float("-inf")
+            self.full_until_s = None
         self.run(loaded.free(), lambda _: None)

@@ -30,6 +30,11 @@ from raftpay.storage.journal import Journal
 from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, SnapshotStore, StateFile
 
+logger = logging.getLogger("raftpay.raft")
+
+# A snapshot is cheapest just after the state has shrunk. It is then taken early, at this share of `log_bytes_max`.
+EARLY_SHARE: Final = 2 / 3
+
 
 @dataclass(slots=True)
 class Compaction:
@@ -41,39 +46,40 @@ class Compaction:
     now: Clock
     # The snapshot that followers are fetching. It is kept, together with the log after it.
     pinned: SnapshotInfo | None = None
-    # When the pinned snapshot was last offered to a follower.
-    offered_s: float = float("-inf")
+    # When the pinned snapshot was last offered to a follower, or None if none has been.
+    offered_s: float | None = None
     # The log is corrupt up to this index, so that part is not kept for lagging followers.
     damaged_index: int = 0
 
     def tick(self, now_s: float) -> None:
         """Stop keeping the offered snapshot once no follower needs it, or once the log after it has grown too long."""
-        if self.pinned is not None and (
-            now_s - self.offered_s > self.options.pin_timeout_s
-            or self.journal.bytes_after(self.pinned.index) > self.options.pin_log_bytes_max
-        ):
+        if self.pinned is None:
+            return
+        is_unwanted = self.offered_s is None or now_s - self.offered_s > self.options.pin_timeout_s
+        if is_unwanted or self.journal.bytes_after(self.pinned.index) > self.options.pin_log_bytes_max:
             self.pinned = None
 
     def offer_to(self, peer: str, term: int, send: Send) -> None:
         """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet."""
         info = self.pinned or self.store.newest
-        if info is not None and info.index >= self.journal.first_index - 1:
+        if info is None:
+            return
+        has_log_after_snapshot = self.journal.first_index <= info.index + 1
+        if has_log_after_snapshot:
             self.pinned = info
             self.offered_s = self.now()
-            send(peer, SnapshotOffer(term, info.index, info.term, info.size_bytes, info.digest))
+            offer = SnapshotOffer(
+                term=term, index=info.index, snapshot_term=info.term, size_bytes=info.size_bytes, digest=info.digest
+            )
+            send(peer, offer)
 
     def compact(self) -> None:
         """Delete the journal segments that the newest snapshot covers, but keep a tail for lagging followers."""
-        index = 0 if self.store.newest is None else self.store.newest.index
-        limit = index if self.pinned is None else min(index, self.pinned.index)
-        kept = max(self.damaged_index, self.journal.index_before(self.options.tail_bytes))
-        self.journal.compact_to(min(limit, kept))
-
-
-logger = logging.getLogger("raftpay.raft")
-
-# A snapshot is cheapest just after the state has shrunk. It is then taken early, at this share of `log_bytes_max`.
-EARLY_SHARE: Final = 2 / 3
+        covered_index = 0 if self.store.newest is None else self.store.newest.index
+        if self.pinned is not None:
+            covered_index = min(covered_index, self.pinned.index)
+        before_tail_index = max(self.damaged_index, self.journal.index_before(self.options.tail_bytes))
+        self.journal.compact_to(min(covered_index, before_tail_index))
 
 
 def write_snapshot(
@@ -110,9 +116,11 @@ class Snapshotter:
         self._members = members
         self._cluster = cluster_hash(cluster_id)
         self._term_starts = term_starts
-        self.compaction = Compaction(files.journal, parts.store, parts.options, files.now)
-        self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install, is_voter)
-        files.on_damaged.append(self.doubt)
+        self.compaction = Compaction(journal=files.journal, store=parts.store, options=parts.options, now=files.now)
+        self.fetcher = SnapshotFetcher(
+            store=parts.store, machine=parts.machine, files=files, run=self._run, install=install, is_voter=is_voter
+        )
+        files.on_damaged.append(self.recheck)
         self.is_writing = False
         # After a snapshot failed on a full disk, the log must grow to this size before the next attempt.
         self._retry_bytes = 0
@@ -120,8 +128,8 @@ class Snapshotter:
         self._short_index = 0
         self._has_shrunk = False
         # Why a snapshot is needed however short the log is, or None. It is taken at `not_before_s` at the earliest.
-        self._requested_for: str | None = None
-        self.not_before_s = float("-inf")
+        self._request_reason: str | None = None
+        self.not_before_s: float | None = None
         # The applied index at the latest tick, and at the latest request. An earlier snapshot does not serve a request.
         self._applied_index = 0
         self._requested_index = 0
@@ -148,17 +156,18 @@ class Snapshotter:
     @property
     def has_gap(self) -> bool:
         """Return whether entries after the newest snapshot are missing or corrupt, so that a restart would fail."""
-        return max(self.compaction.journal.first_index - 1, self.compaction.damaged_index) > self.index
+        compacted_index = self.compaction.journal.first_index - 1
+        return compacted_index > self.index or self.compaction.damaged_index > self.index
 
     def request(self, reason: str) -> None:
-        """Have a snapshot taken as soon as an entry after the newest one is applied. The log says why."""
-        self._requested_for = self._requested_for or reason
+        """Have a snapshot taken as soon as there is an applied entry that no snapshot has. `reason` is logged."""
+        self._request_reason = self._request_reason or reason
         self._requested_index = self._applied_index
 
     @property
     def is_wanted(self) -> bool:
         """Return whether a requested snapshot has yet to be written."""
-        return self._requested_for is not None
+        return self._request_reason is not None
 
     def tick(self, applied_index: int, now_s: float) -> None:
         """Start a snapshot if one is due. The log is compacted once that snapshot is verified.
@@ -171,20 +180,28 @@ class Snapshotter:
             self._sweep()
         has_shrunk = self._has_shrunk
         self._has_shrunk = False
-        # An attempt that fails fills the disk for a moment. So an optional one also waits for the log to grow.
-        is_worthwhile = now_s >= self.not_before_s and self.is_worthwhile() and self.log_bytes > self._retry_bytes
-        if applied_index == self._short_index and not (self.is_wanted or has_shrunk or is_worthwhile):
+        # An attempt that fails fills the disk for a moment. So after one, an optional snapshot waits for more log too.
+        is_worthwhile = self._may_attempt(now_s) and self.is_worthwhile() and self.log_bytes > self._retry_bytes
+        has_special_reason = self.is_wanted or has_shrunk or is_worthwhile
+        if applied_index == self._short_index and not has_special_reason:
             return
-        newest = self.store.newest
-        index, size = (0, 0) if newest is None else (newest.index, newest.size_bytes)
-        if self.is_writing or applied_index <= max(1, index):
+        has_new_entries = applied_index > max(1, self.index)  # Entry 1 is in every log, and changes nothing.
+        if self.is_writing or not has_new_entries:
             return
-        length = self.log_bytes
-        limit = self.options.log_bytes_max * (EARLY_SHARE if has_shrunk else 1)
-        if length > max(limit, size // 2, self._retry_bytes) or self.is_due(now_s) or is_worthwhile:
-            self._make(applied_index, length)
+        log_bytes = self.log_bytes
+        if log_bytes > self._log_bytes_limit(has_shrunk=has_shrunk) or self.is_due(now_s) or is_worthwhile:
+            self._take_snapshot(applied_index, log_bytes)
         else:
             self._short_index = applied_index
+
+    def _log_bytes_limit(self, *, has_shrunk: bool) -> float:
+        """Return the size of the log beyond which a snapshot is taken (see `SnapshotOptions.log_bytes_max`)."""
+        share = EARLY_SHARE if has_shrunk else 1
+        snapshot_bytes = 0 if self.store.newest is None else self.store.newest.size_bytes
+        return max(share * self.options.log_bytes_max, snapshot_bytes // 2, self._retry_bytes)
+
+    def _may_attempt(self, now_s: float) -> bool:
+        return self.not_before_s is None or now_s >= self.not_before_s
 
     def note_shrunk(self) -> None:
         """Note that the state has just shrunk, so that the next tick takes a snapshot early, while it is cheap."""
@@ -192,7 +209,7 @@ class Snapshotter:
 
     def is_due(self, now_s: float) -> bool:
         """Return whether a snapshot must be taken now, regardless of the length of the log."""
-        return self.is_wanted and now_s >= self.not_before_s
+        return self.is_wanted and self._may_attempt(now_s)
 
     def compact_past(self, index: int) -> None:
         """Drop the log up to the applied entry `index`, because it is corrupt. Take a snapshot first if necessary."""
@@ -202,13 +219,20 @@ class Snapshotter:
         else:
             self.compaction.compact()
 
-    def _make(self, index: int, length: int) -> None:
+    def _take_snapshot(self, index: int, log_bytes: int) -> None:
         members = self._members(index)
         if members is None:
             return  # This node is joining, and does not know the configuration at this index yet.
         snapshot = self._machine.snapshot()
         term = self.compaction.journal.term_at(index)
-        header = SnapshotHeader(self._cluster, index, term, members, [], self._term_starts(index))
+        header = SnapshotHeader(
+            cluster=self._cluster,
+            index=index,
+            term=term,
+            members=members,
+            files=[],
+            term_starts=self._term_starts(index),
+        )
         written = SnapshotResult()
         self.is_writing = True
 
@@ -219,7 +243,7 @@ class Snapshotter:
             snapshot.release()
             if isinstance(error, DiskFullError):
                 self.store.is_sweep_due = True
-                self._retry_bytes = length + self.options.log_bytes_max // 10
+                self._retry_bytes = log_bytes + self.options.log_bytes_max // 10
                 self.not_before_s = self._now() + RETRY_S
                 logger.warning("no disk space for a snapshot, will retry error=%s", error)
                 return
@@ -227,11 +251,12 @@ class Snapshotter:
                 raise error
             assert written.info is not None
             if self.is_wanted:
-                logger.info("a snapshot was requested because %s", self._requested_for)
+                logger.info("a snapshot was requested because %s", self._request_reason)
                 self.compaction.pinned = None  # Stop offering the older snapshot, which may be corrupt.
             self._retry_bytes = 0
-            if index >= max(self._requested_index, self.compaction.damaged_index):
-                self._requested_for = None
+            serves_request = index >= self._requested_index and index >= self.compaction.damaged_index
+            if serves_request:
+                self._request_reason = None
             self._adopt(written.info)
             # A table file may have been found damaged just after this snapshot chose to build on it.
             damaged = self.store.tables.damaged - self.store.tables.in_use
@@ -254,34 +279,36 @@ class Snapshotter:
 
     def _adopt(self, info: SnapshotInfo) -> None:
         pinned = self.compaction.pinned
-        self.store.forget(name for name in self.store.adopt(info) if pinned is None or name != pinned.name)
+        obsolete_names = self.store.adopt(info)
+        self.store.forget(name for name in obsolete_names if pinned is None or name != pinned.name)
         self.fetcher.remove_partial_files()  # The new snapshot makes abandoned downloads useless.
         logger.info("snapshot index=%d term=%d bytes=%d", info.index, info.term, info.size_bytes)
         self.compaction.compact()
 
-    def _relied_on(self) -> list[SnapshotInfo]:
+    def _snapshots_in_use(self) -> list[SnapshotInfo]:
         """Return the snapshots in use: the newest, the previous one as a fallback, and the one offered to followers."""
         snapshots = (self.store.newest, self.store.previous, self.compaction.pinned)
         return [info for info in snapshots if info is not None]
 
     def table_files(self) -> dict[str, StateFile]:
         """Return the table files of the snapshots in use, by name."""
-        return {file.name: file for info in self._relied_on() for file in info.header.table_files}
+        return {file.name: file for info in self._snapshots_in_use() for file in info.header.table_files}
 
     def lose_table_file(self, file: StateFile, reason: StorageError) -> None:
         """Stop using every snapshot that needs this damaged file. The next snapshot replaces it from memory."""
-        for info in self._relied_on():
-            if file in info.header.files and info in self._relied_on():
+        for info in self._snapshots_in_use():
+            # Check again, because a snapshot may be listed twice, and so may have been dropped by this very loop.
+            if file in info.header.files and info in self._snapshots_in_use():
                 self.lose(info, reason)
 
-    def doubt(self, name: str) -> None:
+    def recheck(self, name: str) -> None:
         """Verify a snapshot again, because a peer received a corrupt copy or a part of it was unreadable."""
-        info = next((info for info in self._relied_on() if info.name == name), None)
+        info = next((info for info in self._snapshots_in_use() if info.name == name), None)
         if info is None:
             return
 
         def done(error: StorageError | None) -> None:
-            if error is None or info not in self._relied_on():
+            if error is None or info not in self._snapshots_in_use():
                 return  # The snapshot is intact, or is obsolete and may have been deleted.
             if not isinstance(error, CorruptionError):
                 raise error

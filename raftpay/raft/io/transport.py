@@ -16,7 +16,7 @@ import socket
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from raftpay.addresses import split_address
 from raftpay.backoff import backoff_s
@@ -41,10 +41,11 @@ HELLO_BYTES_MAX: Final = 4096
 UNKNOWN_CONNECTIONS_MAX: Final = 64
 # The last refusal is remembered for this many node names, so that a node which keeps dialling is logged only once.
 REFUSED_MAX: Final = 100
-# A second process with a peer's name is suspected once this many open connections in a row were replaced while new.
+# Two processes seem to share a peer's name if this many of its connections in a row are replaced by newer ones, each
+# within _NEW_CONNECTION_S.
 REPLACEMENTS_MAX: Final = 5
 _NEW_CONNECTION_S: Final = 10.0
-# This matches the error for a peer of another protocol version. Other releases parse it, so never reword that error.
+# These two recognize a refusal because of the release. Other releases parse those refusals too, so never reword them.
 _TOO_OLD: Final = (
     "runs a release before 0.3.0, which cannot run beside this one. Stop all nodes, upgrade them, and start them "
     "again. To keep taking payments, upgrade to 0.5.0 first, one node at a time"
@@ -86,7 +87,8 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
             f"{own.sender} belongs to cluster {own.cluster_id}, the caller to {hello.cluster_id}: "
             "give each cluster its own ports"
         )
-    if hello.bootstrap_id != own.bootstrap_id and hello.bootstrap_id and own.bootstrap_id:
+    have_bootstrap_ids = hello.bootstrap_id != 0 and own.bootstrap_id != 0
+    if have_bootstrap_ids and hello.bootstrap_id != own.bootstrap_id:
         return (
             f"{own.sender} and the caller have different bootstrap ids for cluster {own.cluster_id}: one was restored "
             "from a backup, or bootstrapped separately, and their ledgers differ. Find out which nodes have the "
@@ -105,16 +107,20 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
 
 
 def version_problem(reason: str) -> str:
-    """Return advice for the operator if a peer refused us because of the protocol version, else ""."""
+    """Return advice for the operator if a connection was refused because the releases differ too much, else "".
+
+    This has to read the text, because a `HelloReply` has nothing else, and may come from any release.
+    """
     if reason.endswith(_TOO_OLD):
         return reason
-    found = _OTHER_VERSION.fullmatch(reason)
-    if found is None:
+    match = _OTHER_VERSION.fullmatch(reason)
+    if match is None:
         return ""
-    peer, theirs, ours = found.groups()
+    peer, theirs, ours = match.groups()
+    age = "an older" if int(theirs) < int(ours) else "a newer"
     return (
-        f"it cannot talk to {peer}, which runs {'an older' if int(theirs) < int(ours) else 'a newer'} release (peer "
-        f"protocol {theirs}, this node has {ours}). Stop the nodes of the older release, upgrade them, and start them"
+        f"it cannot talk to {peer}, which runs {age} release (peer protocol {theirs}, this node has {ours}). Stop the "
+        "nodes of the older release, upgrade them, and start them"
     )
 
 
@@ -157,7 +163,7 @@ class _Connection(asyncio.Protocol):
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        is_long = False
+        has_file_chunk = False
         try:
             if self.peer is None and len(data) > HELLO_BYTES_MAX:
                 # Refuse the data without decoding it. It could be thousands of tiny frames, which would stall the node.
@@ -168,8 +174,9 @@ class _Connection(asyncio.Protocol):
                 message = messages.decode(payload)
                 self._on_message(self, message)
                 # Report a file chunk to the engine as a sign of life, because the engine never sees the chunk itself.
-                is_long = is_long or isinstance(message, FileChunk)
-            if (is_long or self.decoder.has_partial_payload) and not self.is_closed:
+                if isinstance(message, FileChunk):
+                    has_file_chunk = True
+            if (has_file_chunk or self.decoder.has_partial_payload) and not self.is_closed:
                 self._on_part(self)
         except WireError as error:
             self._log_protocol_error(error)
@@ -225,7 +232,10 @@ class _Connection(asyncio.Protocol):
         if self.peer is not None:
             return self.peer
         address = None if self.transport is None else self.transport.get_extra_info("peername")
-        return "unknown" if not address else f"{address[0]}:{address[1]}"
+        if not address:
+            return "unknown"
+        host, port, *_ = address
+        return f"{host}:{port}"
 
 
 class _Dialler:
@@ -244,41 +254,45 @@ class _Dialler:
         # The connection on which messages are sent, once the peer has accepted our hello.
         self.connection: _Connection | None = None
         # The IP address from which the peer last called. DNS may not know it yet.
-        self._seen_at: str | None = None
+        self._caller_ip: str | None = None
         self._wake = asyncio.Event()
         # While a connection attempt waits for the peer's reply: its timeout, and the time at which it began.
-        self._waiting: asyncio.Timeout | None = None
+        self._dial_timeout: asyncio.Timeout | None = None
         self._dialled_s = 0.0
         # The connection of the latest attempt, and the futures for the peer's reply on it and for its end.
         # The reply is None if the connection ends first.
         self._attempt: _Connection | None = None
-        self._accepted: asyncio.Future[HelloReply | None] | None = None
+        self._hello_reply: asyncio.Future[HelloReply | None] | None = None
         self._ended: asyncio.Future[None] | None = None
         # The peer's latest reason for refusing us.
         self.refusal = ""
         self._unauthenticated = LogThrottle()
 
-    def wake(self, seen_at: str | None) -> None:
+    def wake(self, caller_ip: str | None) -> None:
         """Dial the peer now, because it has just connected to us. Restart a pending attempt that seems stuck."""
-        self._seen_at = seen_at
+        self._caller_ip = caller_ip
         self._wake.set()
         now_s = asyncio.get_running_loop().time()
         is_stale = now_s - self._dialled_s > STALE_DIAL_S
-        if self._waiting is not None and is_stale and not self._waiting.expired():
-            self._waiting.reschedule(now_s)
+        if self._dial_timeout is not None and is_stale and not self._dial_timeout.expired():
+            self._dial_timeout.reschedule(now_s)
 
     async def run(self) -> None:
-        pauses = 0
+        retry_count = 0
         try:
             while True:
                 self._wake.clear()
-                if self._peer not in self._cut_to and await self._serve_at_any_address():
-                    pauses = 0
-                wait_s = backoff_s(pauses, self._options.reconnect_min_s, self._options.reconnect_max_s, random.uniform)
+                if self._peer not in self._cut_to:
+                    was_accepted = await self._serve_at_any_address()
+                    if was_accepted:
+                        retry_count = 0
+                wait_s = backoff_s(
+                    retry_count, self._options.reconnect_min_s, self._options.reconnect_max_s, random.uniform
+                )
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait_s):
                         await self._wake.wait()
-                pauses += 1
+                retry_count += 1
         finally:
             self._attempt = None  # The connection refers back to this object.
 
@@ -287,16 +301,17 @@ class _Dialler:
         if await self._serve_one_connection(self.address):
             return True
         host, port = split_address(self.address)
-        seen_at = self._seen_at
-        self._seen_at = None
-        if seen_at is None or not is_name(host) or self._peer in self._cut_to:
+        caller_ip = self._caller_ip
+        self._caller_ip = None
+        if caller_ip is None or not is_name(host) or self._peer in self._cut_to:
             return False
-        return await self._serve_one_connection(f"[{seen_at}]:{port}" if ":" in seen_at else f"{seen_at}:{port}")
+        is_ipv6 = ":" in caller_ip
+        return await self._serve_one_connection(f"[{caller_ip}]:{port}" if is_ipv6 else f"{caller_ip}:{port}")
 
     async def _serve_one_connection(self, address: str) -> bool:
         """Dial the peer once, and wait until the connection ends. Return whether the peer accepted our hello."""
         loop = asyncio.get_running_loop()
-        self._accepted = loop.create_future()
+        self._hello_reply = loop.create_future()
         self._ended = loop.create_future()
         connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, throttle=self._unauthenticated)
         self._attempt = connection
@@ -305,10 +320,11 @@ class _Dialler:
         tls = None if self._options.tls is None else self._options.tls.call(self._peer)
         try:
             self._dialled_s = loop.time()
-            async with asyncio.timeout(HELLO_TIMEOUT_S) as self._waiting:
+            async with asyncio.timeout(HELLO_TIMEOUT_S) as timeout:
+                self._dial_timeout = timeout
                 await dial(lambda: connection, address, from_host=own_host, tls=tls)
                 connection.send(*_framed(self._events.hello(self._peer)))
-                if (reply := await self._accepted) is None:
+                if (reply := await self._hello_reply) is None:
                     return False
         except OSError as error:
             if isinstance(error, TlsError | socket.gaierror):
@@ -319,14 +335,13 @@ class _Dialler:
             connection.close()
             raise
         finally:
-            self._waiting = None
+            self._dial_timeout = None
         if reply.refusal:
             self._note_refusal(reply.refusal)
             connection.close()
             return False
         self.refusal = ""
-        assert connection.transport is not None
-        self.host = connection.transport.get_extra_info("peername", (self.host,))[0]
+        self.host = _remote_ip(connection) or self.host
         connection.peer = self._peer
         self.connection = connection
         self._events.connected(self._peer)
@@ -339,18 +354,18 @@ class _Dialler:
         return True
 
     def _on_message(self, connection: _Connection, message: Message) -> None:
-        assert self._accepted is not None
-        if self._accepted.cancelled():
+        assert self._hello_reply is not None
+        if self._hello_reply.cancelled():
             return  # The dial has just timed out or been cancelled.
-        if not isinstance(message, HelloReply) or self._accepted.done():
+        if not isinstance(message, HelloReply) or self._hello_reply.done():
             raise ProtocolError(f"expected one hello reply, found {type(message).__name__}")
-        self._accepted.set_result(message)
+        self._hello_reply.set_result(message)
 
     def _on_lost(self, connection: _Connection) -> None:
         if connection is not self._attempt:
             return  # The end of a connection that we closed may be reported after the next attempt has begun.
-        if self._accepted is not None and not self._accepted.done():
-            self._accepted.set_result(None)
+        if self._hello_reply is not None and not self._hello_reply.done():
+            self._hello_reply.set_result(None)
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
 
@@ -358,6 +373,18 @@ class _Dialler:
         if refusal != self.refusal:
             self.refusal = refusal
             logger.error("peer refuses the connection peer=%s reason=%s", self._peer, refusal)
+
+
+def _remote_ip(connection: _Connection) -> str | None:
+    assert connection.transport is not None
+    address = connection.transport.get_extra_info("peername")
+    return address[0] if address else None
+
+
+class _RefusedCaller(NamedTuple):
+    reason: str
+    # True if the caller speaks our version of the protocol, but runs a release before 0.3.0.
+    is_too_old: bool
 
 
 def _framed(message: Message) -> tuple[FramePriority, list[bytes]]:
@@ -397,17 +424,19 @@ class PeerTransport:
         self._peers: dict[str, str] = {}
         # The addresses of peers that called us but are only in a newer configuration than ours. We dial them to reply.
         self._unlisted: dict[str, str] = {}
-        # The peers that `set_peers` has dropped in this turn of the loop. A node that reconnects names them again in
-        # the next, so they are hung up on, and not told that they are no members.
+        # The peers that `set_peers` has dropped in this iteration of the event loop. To reconnect, a node drops all its
+        # peers and names them again in the next iteration. One that calls meanwhile must not be told it is no member.
         self._just_dropped: set[str] = set()
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._cancelled_tasks: set[asyncio.Task[None]] = set()
         # The newest incoming connection from each peer.
         self._incoming: dict[str, _Connection] = {}
-        self._unknown: set[_Connection] = set()
-        self._refused: dict[str, str] = {}
+        self._awaiting_hello: set[_Connection] = set()
+        # The latest refusal of each caller.
+        self._refused: dict[str, _RefusedCaller] = {}
         self._unauthenticated = LogThrottle()
         # The last encoded message is cached, because the same message often goes to several followers.
-        self._encoded: tuple[Message, tuple[FramePriority, list[bytes]]] | None = None
+        self._cached_message: Message | None = None
+        self._cached_frames: tuple[FramePriority, list[bytes]] = (FramePriority.URGENT, [])
         # For a simulated partition (`cut`): the peers that we do not dial, and the peers that we do not read from.
         self._cut_to: set[str] = set()
         self._cut_from: frozenset[str] = frozenset()
@@ -417,9 +446,9 @@ class PeerTransport:
         tls = self._options.tls
         context = None if tls is None else lambda: tls.accepting_peers
         self._server = await listen(
-            self._accept, self._options.own_address, key="peer", tls=context, is_expected=self._is_peers
+            self._accept, self._options.own_address, key="peer", tls=context, is_expected=self._is_peer_host
         )
-        self._dial()
+        self._update_diallers()
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
         """Set the peers to dial, as a map from name to address. Connections to all other nodes are closed."""
@@ -429,15 +458,16 @@ class PeerTransport:
         self._peers = dict(peers)
         self._unlisted.clear()
         if self._server is not None:
-            self._dial()
+            self._update_diallers()
 
     def refusal(self) -> str:
         """Return a peer's reason for refusing this node, or "" if none does. A version mismatch is reported first."""
         reasons = [dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal]
-        too_old = [
-            reason for peer, reason in self._refused.items() if peer in self._peers and reason.endswith(_TOO_OLD)
-        ]
-        return next(filter(version_problem, [*reasons, *too_old]), reasons[0] if reasons else "")
+        too_old = [caller.reason for peer, caller in self._refused.items() if peer in self._peers and caller.is_too_old]
+        for reason in [*reasons, *too_old]:
+            if version_problem(reason):
+                return reason
+        return reasons[0] if reasons else ""
 
     def cut(self, *, to: frozenset[str], senders: frozenset[str]) -> None:
         """Simulate a partition: stop dialling the peers in `to`, and stop reading from `senders`.
@@ -445,11 +475,13 @@ class PeerTransport:
         Open connections fall silent, as they do when packets are dropped. When a cut ends, they are closed, so that
         what was sent meanwhile is lost. Only the fault injector of a local cluster calls this, at both ends of a link.
         """
+        newly_cut = senders - self._cut_from
+        healed = self._cut_from - senders
         for peer, connection in list(self._incoming.items()):
             assert connection.transport is not None
-            if peer in senders - self._cut_from and not connection.is_closed:
+            if peer in newly_cut and not connection.is_closed:
                 connection.transport.pause_reading()
-            elif peer in self._cut_from - senders:
+            elif peer in healed:
                 connection.close()
         self._cut_from = senders
         self._cut_to.clear()
@@ -460,9 +492,12 @@ class PeerTransport:
         return {peer: dialler.connection for peer, (dialler, _) in self._diallers.items() if dialler.connection}
 
     def retransmits(self) -> dict[str, int]:
-        return {peer: each.retransmits() for peer, each in self.outgoing().items() if not each.is_closed}
+        return {
+            peer: connection.retransmits() for peer, connection in self.outgoing().items() if not connection.is_closed
+        }
 
-    def _dial(self) -> None:
+    def _update_diallers(self) -> None:
+        """Stop the diallers of peers that are gone or have moved, and start one for each peer that has none."""
         wanted = self._unlisted | self._peers
         for peer, (dialler, task) in list(self._diallers.items()):
             if wanted.get(peer) != dialler.address:
@@ -470,8 +505,8 @@ class PeerTransport:
                 if dialler.connection is not None:
                     self._events.disconnected(peer)
                 task.cancel()
-                self._leaving.add(task)
-                task.add_done_callback(self._leaving.discard)
+                self._cancelled_tasks.add(task)
+                task.add_done_callback(self._cancelled_tasks.discard)
                 if peer not in wanted and peer in self._incoming:
                     self._incoming[peer].close()
         for peer in sorted(wanted.keys() - self._diallers.keys()):
@@ -479,43 +514,47 @@ class PeerTransport:
             self._diallers[peer] = dialler, asyncio.create_task(dialler.run(), name=f"dial {peer}")
 
     async def stop(self) -> None:
-        await cancel_and_wait(*(task for _, task in self._diallers.values()), *self._leaving)
+        await cancel_and_wait(*(task for _, task in self._diallers.values()), *self._cancelled_tasks)
         if self._server is not None:
             self._server.close()
-        for connection in [*self._incoming.values(), *self._unknown]:
+        for connection in [*self._incoming.values(), *self._awaiting_hello]:
             connection.close()
 
     def send(self, peer: str, message: Message) -> None:
         """Send to a peer if it is connected, else drop the message. A peer that does not read is disconnected."""
-        entry = self._diallers.get(peer)
-        connection = None if entry is None else entry[0].connection
+        if peer not in self._diallers:
+            return
+        dialler, _ = self._diallers[peer]
+        connection = dialler.connection
         if connection is None or connection.is_closed or connection.transport is None:
             return
-        if self._encoded is None or self._encoded[0] is not message:
-            self._encoded = (message, _framed(message))
-        priority, frames = self._encoded[1]
+        if message is not self._cached_message:
+            self._cached_frames = _framed(message)
+            self._cached_message = message
+        priority, frames = self._cached_frames
         for frame in frames:
             self.sent_bytes += len(frame)
         limit = self._unsent_bytes_max
-        if connection.send(priority, frames) > limit:
+        unsent_bytes = connection.send(priority, frames)
+        if unsent_bytes > limit:
             logger.warning("peer does not read, connection closed peer=%s unsent_bytes_max=%d", peer, limit)
             connection.close()
 
-    def _is_peers(self, host: str) -> bool:
+    def _is_peer_host(self, host: str) -> bool:
         return any(dialler.host == host for dialler, _ in self._diallers.values())
 
     def _accept(self) -> _Connection:
         connection = _Connection(
             HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, throttle=self._unauthenticated
         )
-        if len(self._unknown) >= UNKNOWN_CONNECTIONS_MAX:
-            self._unknown.pop().close()
-        self._unknown.add(connection)
-        asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._expect_hello, connection)
+        if len(self._awaiting_hello) >= UNKNOWN_CONNECTIONS_MAX:
+            self._awaiting_hello.pop().close()
+        self._awaiting_hello.add(connection)
+        asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._close_without_hello, connection)
         return connection
 
-    def _expect_hello(self, connection: _Connection) -> None:
-        if connection in self._unknown:
+    def _close_without_hello(self, connection: _Connection) -> None:
+        if connection in self._awaiting_hello:
             connection.close()
 
     def _on_message(self, connection: _Connection, message: Message) -> None:
@@ -526,46 +565,49 @@ class PeerTransport:
             return
         if not isinstance(message, Hello):
             raise ProtocolError(f"expected a hello, found {type(message).__name__}")
-        if message.sender in self._cut_from or message.sender in self._just_dropped:
+        self._on_hello(connection, message)
+
+    def _on_hello(self, connection: _Connection, hello: Hello) -> None:
+        """Accept or refuse a new incoming connection. An accepted one replaces the peer's previous connection."""
+        if hello.sender in self._cut_from or hello.sender in self._just_dropped:
             connection.close()
             return
         reason = (
-            self._misnamed(connection, message)
-            or refusal(self._events.hello(message.sender), message, self._diallers)
-            or self._bad_address(message)
+            self._certificate_problem(connection, hello)
+            or refusal(self._events.hello(hello.sender), hello, self._diallers)
+            or self._address_problem(hello)
         )
-        connection.send(*_framed(HelloReply(reason)))
+        connection.send(*_framed(HelloReply(refusal=reason)))
         if reason:
-            self._note_refusal(connection, message, reason)
+            self._note_refusal(connection, hello, reason)
             connection.is_closed = True
             assert connection.transport is not None
             connection.transport.close()
             return
-        connection.peer = message.sender
-        self._refused.pop(message.sender, None)
+        connection.peer = hello.sender
+        self._refused.pop(hello.sender, None)
         connection.decoder.frame_bytes_max = self._options.frame_bytes_max
-        self._unknown.discard(connection)
-        older = self._incoming.get(message.sender)
-        self._incoming[message.sender] = connection
+        self._awaiting_hello.discard(connection)
+        older = self._incoming.get(hello.sender)
+        self._incoming[hello.sender] = connection
         if older is not None:
             _note_replacement(older, connection)
             older.close()
-        if message.sender not in self._diallers:
-            self._unlisted[message.sender] = message.address
-            self._dial()
-        assert connection.transport is not None
-        peer_end = connection.transport.get_extra_info("peername")
-        self._diallers[message.sender][0].wake(peer_end[0] if peer_end else None)
-        self._events.hello_received(message)
+        if hello.sender not in self._diallers:
+            self._unlisted[hello.sender] = hello.address
+            self._update_diallers()
+        dialler, _ = self._diallers[hello.sender]
+        dialler.wake(_remote_ip(connection))
+        self._events.hello_received(hello)
 
-    def _misnamed(self, connection: _Connection, hello: Hello) -> str:
+    def _certificate_problem(self, connection: _Connection, hello: Hello) -> str:
         """Return why the caller's certificate does not match the name in its hello. "" means a match, or no TLS."""
         if self._options.tls is None:
             return ""
         assert connection.transport is not None
         return self._options.tls.name_mismatch(connection.transport.get_extra_info("peercert"), hello.sender)
 
-    def _bad_address(self, hello: Hello) -> str:
+    def _address_problem(self, hello: Hello) -> str:
         """Return why an unlisted caller cannot be dialled at the address in its hello, or "" if it can."""
         try:
             if hello.sender not in self._diallers:
@@ -580,14 +622,16 @@ class PeerTransport:
 
     def _note_refusal(self, connection: _Connection, hello: Hello, reason: str) -> None:
         """Log a refusal once for each caller and reason, because a removed node keeps dialling."""
-        if self._refused.get(hello.sender) != reason:
+        is_too_old = hello.version == messages.PROTOCOL_VERSION and not hello.knows_pings
+        caller = _RefusedCaller(reason=reason, is_too_old=is_too_old)
+        if self._refused.get(hello.sender) != caller:
             if len(self._refused) >= REFUSED_MAX:
                 self._refused.clear()
-            self._refused[hello.sender] = reason
+            self._refused[hello.sender] = caller
             logger.error("caller refused address=%s reason=%s", connection.describe(), reason)
 
     def _on_lost(self, connection: _Connection) -> None:
-        self._unknown.discard(connection)
+        self._awaiting_hello.discard(connection)
         peer = connection.peer
         if peer is not None and self._incoming.get(peer) is connection:
             del self._incoming[peer]

@@ -1,6 +1,7 @@
 """Notices a leader that no client reaches, while its followers keep sending clients to it.
 
-Any request that the leader serves ends the suspicion. So a client with a bad route cannot move a leader in use.
+Any request that the leader serves shows that it is reachable. So one client with a bad route cannot cause a handover
+while others use the leader.
 """
 
 from collections import deque
@@ -11,14 +12,14 @@ from raftpay.raft.messages import HealthStats
 
 # A leader is unreached once it has served nobody for this long since a follower sent a client to it.
 UNREACHED_S: Final = 10
-# Clients must have been sent to it in this many of the last _REMEMBERED_S seconds. One or two such seconds can be the
-# late report of a client that did arrive.
+# Clients must have been sent to it in this many of the last _REMEMBERED_S seconds. Fewer prove nothing, because a
+# follower may report a redirect only after the leader has served that client.
 _REDIRECTING_SECONDS_MIN: Final = 3
 _REMEMBERED_S: Final = 60
 
 
 class ClientTraffic:
-    """The server sets `has_served`, and counts its redirects in `redirect_count`."""
+    """Compares what the leader serves with what its peers redirect. The server updates the two public attributes."""
 
     def __init__(self) -> None:
         # True if a client has written to the ledger or queried it at this node in the current second.
@@ -29,14 +30,17 @@ class ClientTraffic:
         self._redirecting: deque[set[str]] = deque(maxlen=_REMEMBERED_S)
 
     def end_second(self, peers: Mapping[str, HealthStats], *, is_leading: bool) -> set[str]:
-        """Return the peers that clients reach, if no client reaches this leader. Otherwise return none."""
+        """Return the peers that clients reach, if no client reaches this leader. Otherwise return an empty set."""
         counts = {name: health.redirect_count for name, health in peers.items()}
-        self._redirecting.append({name for name, count in counts.items() if count > self._peer_counts.get(name, count)})
+        previous = self._peer_counts
+        self._redirecting.append({name for name in counts if name in previous and counts[name] > previous[name]})
         self._peer_counts = counts
         if self.has_served or not is_leading:
             self._redirecting.clear()
         self.has_served = False
+        # How long ago each of the seconds was in which a client was redirected.
         ages_s = [age_s for age_s, names in enumerate(reversed(self._redirecting)) if names]
-        if len(ages_s) < _REDIRECTING_SECONDS_MIN or ages_s[-1] < UNREACHED_S:
+        is_unreached = len(ages_s) >= _REDIRECTING_SECONDS_MIN and max(ages_s) >= UNREACHED_S
+        if not is_unreached:
             return set()
-        return set().union(*self._redirecting)
+        return {name for names in self._redirecting for name in names}

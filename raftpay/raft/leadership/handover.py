@@ -8,14 +8,14 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
-from math import inf
 from typing import Final
 
 from raftpay.errors import LeadershipLostError, MembershipError, NotLeaderError
-from raftpay.raft.engine import LEADER, Engine
-from raftpay.raft.leadership.leader_view import Flaw, LeaderView
-from raftpay.raft.leadership.node_health import BULK_BYTES_S, SLOW_LINKS, HealthMonitor
-from raftpay.raft.leadership.reasons import REASONS, Reason, not_preferred, sick, unreached
+from raftpay.raft.engine import Engine
+from raftpay.raft.leadership.leader_view import AskedSuccessor, Flaw, LeaderView
+from raftpay.raft.leadership.node_health import BULK_BYTES_S, HealthMonitor, Slowness
+from raftpay.raft.leadership.reasons import REASONS, Reason, not_preferred, unhealthy, unreached
+from raftpay.raft.role import LEADER
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -24,14 +24,14 @@ _TURN_S: Final = 120.0
 # A handover's timeout allows this many round trips: for the last entries, a new measurement, and the election.
 _ROUND_TRIPS: Final = 3
 
-Until = Callable[[Callable[[], bool]], Awaitable[None]]
-Confirm = Callable[[str], Awaitable[bool]]
+WaitUntil = Callable[[Callable[[], bool]], Awaitable[None]]
+ConfirmSuccessor = Callable[[str], Awaitable[bool]]
 
 
 class Handover:
-    """Owns the pause of writes, the timeout, and each reason's cooldown. `until` waits for a condition."""
+    """Carries out handovers, and starts one when a reason for it applies. `until` waits for a condition."""
 
-    def __init__(self, engine: Engine, until: Until, health: HealthMonitor) -> None:
+    def __init__(self, engine: Engine, until: WaitUntil, health: HealthMonitor) -> None:
         self._engine = engine
         self._until = until
         self._now = engine.now
@@ -44,7 +44,7 @@ class Handover:
         self._running_count = 0
         # For each reason: since when it holds, when its cooldown ends, and when each node was last asked for it.
         self._since_s: dict[Reason, float] = {}
-        self._next_s: dict[Reason, float] = {}
+        self._cooldown_end_s: dict[Reason, float] = {}
         self._asked_s: dict[tuple[Reason, str], float] = {}
 
     @property
@@ -68,57 +68,65 @@ class Handover:
             raise MembershipError(f"{name} is a spare: it has no vote, so it cannot lead")
         if not members[name].is_voter:
             raise MembershipError(f"{name} is a learner: it can lead once it has caught up and votes")
-        if name != engine.options.name and name not in engine.state.reached:
+        if name != engine.options.name and name not in engine.state.connected_peers:
             raise MembershipError(f"{name} is not connected to the leader: start it, or check its network")
         if engine.membership.history.is_known_partial(name) and not engine.membership.history.is_partial:
             raise MembershipError(f"{name} is still fetching history: it can lead once `raftpay status` shows it done")
 
     async def to_another(self, timeout_s: float) -> bool:
         """Hand over to any voter that catches up, the fittest first. Return whether it worked."""
-        return await self.to_one_of(self.view.ranked(self._engine.membership.other_voters, Flaw.BEHIND), timeout_s)
+        successors = self.view.ranked(self._engine.membership.other_voters, tolerated=Flaw.BEHIND)
+        return await self.to_one_of(successors, timeout_s)
 
-    async def to_one_of(self, names: Sequence[str], timeout_s: float, try_confirm: Confirm | None = None) -> bool:
+    async def to_one_of(
+        self, names: Sequence[str], timeout_s: float, try_confirm: ConfirmSuccessor | None = None
+    ) -> bool:
         """Hand over to the first of `names` that has the whole log. Return whether another node leads now.
 
-        For half of the time, a node with which payments would wait does not overtake a fitter one.
+        In the first half of the timeout, it waits for the nodes at the front of `names` that could serve payments at
+        once, if there are any. After that, any of `names` will do.
 
         `try_confirm` is awaited with the successor's name once it has caught up. False cancels the handover.
         """
         engine = self._engine
         term = engine.term
-        if engine.role != LEADER:
+        if engine.role is not LEADER:
             return False
         fit = list(takewhile(lambda name: self.view.flaw(name) < Flaw.BACKLOG, names))
         half_time_s = self._now() + timeout_s / 2
 
-        def ready() -> str | None:
-            candidates = fit if fit and self._now() < half_time_s else names
-            return next(filter(self.view.is_caught_up, candidates), None)
+        def ready_successor() -> str | None:
+            waits_for_fit = bool(fit) and self._now() < half_time_s
+            candidates = fit if waits_for_fit else names
+            return next((name for name in candidates if self.view.is_caught_up(name)), None)
+
+        def is_wait_over() -> bool:
+            # Without a connected majority, no successor could win.
+            return ready_successor() is not None or not engine.state.hasQuorum or engine.term != term
 
         # Pause writes. New entries would keep the successor's log behind, and then it could not win the election.
         self._running_count += 1
         try:
             async with asyncio.timeout(timeout_s):
-                # Wait until a successor has caught up. Stop waiting if no majority is connected, since none could win.
-                await self._until(lambda: bool(ready()) or not engine.state.hasQuorum or engine.term != term)
-                if engine.term == term and (successor := ready()):
+                await self._until(is_wait_over)
+                if engine.term == term and (successor := ready_successor()):
                     if try_confirm is not None and not await try_confirm(successor):
                         return False
                     engine.hand_over(successor)
-                await self._until(lambda: self._is_done() or not engine.state.hasQuorum)
+                await self._until(lambda: self._has_other_leader() or not engine.state.hasQuorum)
         except TimeoutError:
             return False
         finally:
             self._running_count -= 1
-        return self._is_done()
+        return self._has_other_leader()
 
-    def _is_done(self) -> bool:
+    def _has_other_leader(self) -> bool:
         return self._engine.leader not in (None, self._engine.options.name)
 
     def tick(self) -> None:
         """Start a handover for the first reason that is due and has a successor, unless one is under way."""
         view = self.view
-        if self._engine.state.role != LEADER:
+        if self._engine.state.role is not LEADER:
             view.is_leading = False
             return
         if not view.is_leading:
@@ -127,13 +135,13 @@ class Handover:
         if self.is_pending:
             return
         now_s = self._now()
-        holding = {reason: names for reason in REASONS if (names := reason(view))}
-        self._since_s = {reason: self._since_s.get(reason, now_s) for reason in holding}
-        for reason, names in holding.items():
+        applicable = {reason: names for reason in REASONS if (names := reason(view))}
+        self._since_s = {reason: self._since_s.get(reason, now_s) for reason in applicable}
+        for reason, names in applicable.items():
             policy = REASONS[reason]
-            due_s = max(self._since_s[reason] + policy.after_s, self._next_s.get(reason, now_s))
+            due_s = max(self._since_s[reason] + policy.after_s, self._cooldown_end_s.get(reason, now_s))
             if now_s >= due_s and (successors := view.ranked(names, policy.tolerated)):
-                self._next_s[reason] = now_s + policy.every_s
+                self._cooldown_end_s[reason] = now_s + policy.every_s
                 self._task = asyncio.create_task(self._attempt(reason, successors, view.complaint))
                 break
         view.complaint = None
@@ -142,39 +150,49 @@ class Handover:
     async def _attempt(self, reason: Reason, successors: list[str], complaint: str | None) -> None:
         engine = self._engine
         policy = REASONS[reason]
-        sickness = self.view.survey.sickness(engine.options.name)
-        why = policy.message.format(complaint=complaint, sickness=sickness, next_index=engine.applied_index + 1)
+        slowness = self.view.survey.slowness(engine.options.name)
+        why = policy.message.format(complaint=complaint, slowness=slowness or "", next_index=engine.applied_index + 1)
         long_ago_s = self._now() - _TURN_S
-        successors.sort(key=lambda name: max(long_ago_s, self._asked_s.get((reason, name), -inf)))
+
+        def last_asked_s(name: str) -> float:
+            return max(long_ago_s, self._asked_s.get((reason, name), long_ago_s))
+
+        successors.sort(key=last_asked_s)  # The nodes that were not asked recently keep their order.
 
         async def announce(successor: str) -> bool:
             logger.log(policy.log_level, "%s, asking another node to lead node=%s", why, successor)
             self._asked_s[reason, successor] = self._now()
-            self.view.last_asked = successor, engine.term, self._now()
+            self.view.last_asked = AskedSuccessor(name=successor, term=engine.term, asked_s=self._now())
             return True
 
         if reason is not_preferred:
             self._health.returned_at_s = self._now()
         elif reason is unreached:
-            # This node now rests, so it does not get leadership back merely because it is in the preferred zone.
-            self._health.step_aside.stepped_aside(self._now())
+            # This starts a cooldown. Otherwise this node could get leadership back merely for being a preferred leader.
+            self._health.step_aside.record_step_aside(self._now())
         with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
-            if reason is sick:
-                await self._step_aside(successors, sickness, announce)
+            if reason is unhealthy:
+                await self._step_aside(successors, slowness, announce)
             else:
                 await self.to_one_of(successors, engine.timeouts.election_timeout_min_s, announce)
-            logger.info("another node was asked to lead leader=%s done=%s", engine.leader, self._is_done())
+            logger.info("another node was asked to lead leader=%s done=%s", engine.leader, self._has_other_leader())
 
-    async def _step_aside(self, successors: Sequence[str], sickness: str, announce: Confirm) -> None:
-        """Hand over for sickness. If this node's own traffic may slow its links, measure them again in the pause."""
+    async def _step_aside(
+        self, successors: Sequence[str], slowness: Slowness | None, announce: ConfirmSuccessor
+    ) -> None:
+        """Hand over because this node is slow.
+
+        Its own traffic may be what slows its links. They are then measured again while writes are paused, and the
+        handover is cancelled if they have recovered.
+        """
         step_aside = self._health.step_aside
-        slow_s = self.view.survey.round_trip_s(self._engine.options.name) if sickness == SLOW_LINKS else 0.0
+        slow_s = self.view.survey.round_trip_s(self._engine.options.name) if slowness is Slowness.LINKS else 0.0
         may_be_saturated = slow_s > 0 and self._health.own.sent_bytes_s >= BULK_BYTES_S
 
         async def try_confirm(successor: str) -> bool:
             if may_be_saturated and await self._quiet_round_trip_s() < slow_s / 2:
                 return False
-            step_aside.stepped_aside(self._now())
+            step_aside.record_step_aside(self._now())
             for listener in self.on_step_aside:
                 listener()
             return await announce(successor)
@@ -182,16 +200,19 @@ class Handover:
         step_aside.begin_attempt()
         # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
         timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
-        if not await self.to_one_of(successors, timeout_s, try_confirm) and may_be_saturated:
+        has_handed_over = await self.to_one_of(successors, timeout_s, try_confirm)
+        if may_be_saturated and not has_handed_over:
             step_aside.postpone(self._now())
 
     async def _quiet_round_trip_s(self) -> float:
         """Measure the round trip to a majority once no entries are in flight. Return 0 if leadership was lost."""
         engine = self._engine
-        errors = list[Exception | None]()
-        connected = engine.replication.connected()
+        connected = engine.replication.connected_followers()
         await self._until(lambda: all(engine.match_index(peer) == engine.last_index for peer in connected))
         begun_s = self._now()
-        engine.request_read(errors.append)
-        await self._until(lambda: bool(errors))
-        return 0.0 if errors[0] else self._now() - begun_s
+        # A read takes one round trip to a majority. Its outcome is None, or an error.
+        outcomes: list[Exception | None] = []
+        engine.request_read(outcomes.append)
+        await self._until(lambda: bool(outcomes))
+        (error,) = outcomes
+        return self._now() - begun_s if error is None else 0.0

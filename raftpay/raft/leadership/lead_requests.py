@@ -12,7 +12,10 @@ HandOver = Callable[[str, str], Awaitable[int]]
 
 
 class LeadRequests:
-    """Both ends of a `LeadRequest`. The server sets `hand_over`, because the leader records who asked."""
+    """Sends a `LeadRequest` on a follower, and answers it on the leader.
+
+    The server sets `hand_over`, because it also records who has asked.
+    """
 
     hand_over: HandOver
 
@@ -29,11 +32,11 @@ class LeadRequests:
         Raises MembershipError if the successor cannot lead, and NotLeaderError if the request should be repeated.
         """
         leader = self._engine.leader
-        hello = self._engine.membership.hellos.get(leader or "")
+        hello = None if leader is None else self._engine.membership.hellos.get(leader)
         if hello is None or not hello.knows_lead_requests:
             raise NotLeaderError(leader)
         self._number += 1
-        request = LeadRequest(self._engine.term, self._number, successor, caller)
+        request = LeadRequest(term=self._engine.term, number=self._number, successor=successor, caller=caller)
         self._replies[request.number] = asyncio.get_running_loop().create_future()
         try:
             self._send(hello.sender, request)
@@ -46,13 +49,13 @@ class LeadRequests:
             raise NotLeaderError(self._engine.leader)
         return reply.new_term
 
-    def received(self, peer: str, message: LeadRequest | LeadReply) -> None:
+    def receive(self, peer: str, message: LeadRequest | LeadReply) -> None:
         if isinstance(message, LeadRequest):
             task = asyncio.create_task(self._answer(peer, message))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        elif (reply := self._replies.get(message.number)) is not None and not reply.done():
-            reply.set_result(message)
+        elif (future := self._replies.get(message.number)) is not None and not future.done():
+            future.set_result(message)
 
     def stop(self) -> None:
         for task in self._tasks:
@@ -62,9 +65,10 @@ class LeadRequests:
         try:
             if request.term != self._engine.term:
                 raise NotLeaderError(self._engine.leader)
-            reply = LeadReply(request.number, await self.hand_over(request.successor, request.caller))
+            new_term = await self.hand_over(request.successor, request.caller)
+            reply = LeadReply(number=request.number, new_term=new_term)
         except MembershipError as error:
-            reply = LeadReply(request.number, refusal=str(error))
+            reply = LeadReply(number=request.number, refusal=str(error))
         except RaftError:
-            reply = LeadReply(request.number)
+            reply = LeadReply(number=request.number)  # The follower's caller should ask again.
         self._send(peer, reply)

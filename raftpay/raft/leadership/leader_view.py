@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from math import ceil, inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.raft.configurations import voters
 from raftpay.raft.engine import Engine
@@ -25,7 +25,7 @@ class Flaw(IntEnum):
     UNWELL = 1
     LACKS_HISTORY = 2
     WRONG_CLOCK = 3
-    # From here on, payments would wait. This node stores the log, but is late in applying it.
+    # With this flaw or a worse one, payments would wait. The node stores the log, but is late in applying it.
     BACKLOG = 4
     # It has lost files, or cannot use the backup target.
     UNABLE = 5
@@ -33,38 +33,53 @@ class Flaw(IntEnum):
     BEHIND = 7
 
 
+class AskedSuccessor(NamedTuple):
+    """Records that this leader has asked the node `name` to take over."""
+
+    name: str
+    term: int
+    asked_s: float
+
+
 class TargetComparison:
     """Finds the peers that can use the backup target while this leader cannot."""
 
     def __init__(self) -> None:
-        # How many probes this node and each peer had passed when this leader was last free of doubt, and how many
-        # seconds ago that was.
+        # How many probes in a row this node had passed a second ago.
         self._own_count = 0
-        self._counts: dict[str, int] = {}
-        self._doubted_s = 0
+        # How many each peer had passed when this leader's own probes began to fail.
+        self._baseline_counts: dict[str, int] = {}
+        # For how many seconds they have failed since.
+        self._failing_s = 0
 
     def better_peers(self, own: TargetAccess, peers: Mapping[str, HealthStats]) -> list[str]:
         """Return the peers that have shown that they do better. Call it once a second."""
         counts = {name: health.target.passed_count for name, health in peers.items() if health.target is not None}
-        has_passed = own.passed_count > 0 and (own.passed_count != self._own_count or not own.is_in_doubt)
+        is_probe_hanging = own.is_in_doubt and own.passed_count == self._own_count
+        has_passed = own.passed_count > 0 and not is_probe_hanging
         self._own_count = own.passed_count
         if has_passed or not own.is_awaited:
-            self._counts = counts
-            self._doubted_s = 0
+            self._baseline_counts = counts
+            self._failing_s = 0
             return []
-        self._doubted_s += 1
-        self._counts = {name: min(count, self._counts.get(name, count)) for name, count in counts.items()}
-        better = [name for name, count in counts.items() if count - self._counts[name] >= _PROBES_AHEAD]
-        # A peer of 0.5.0 does not probe. It can only be tried, after the others have had time to show what they can do.
-        untested = [name for name, health in peers.items() if health.target is None and health.has_seen_target]
-        return better or (untested if self._doubted_s > 2 * _PROBES_AHEAD else [])
+        self._failing_s += 1
+        # A peer's count starts again after a failed probe, and so must its baseline.
+        self._baseline_counts = {
+            name: min(count, self._baseline_counts.get(name, count)) for name, count in counts.items()
+        }
+        better = [name for name, count in counts.items() if count - self._baseline_counts[name] >= _PROBES_AHEAD]
+        if better or self._failing_s <= 2 * _PROBES_AHEAD:
+            return better
+        # The peers that probe have had time to show that they do better. So try those of 0.5.0, which do not probe.
+        return [name for name, health in peers.items() if health.target is None and health.has_seen_target]
 
 
 def _has_lost_target(health: HealthStats) -> bool:
     """Return whether a node could not acknowledge as a leader: its probes fail, or it has not seen the target yet."""
     if health.target is None:
         return False
-    return health.has_seen_target is False or (health.target.is_in_doubt and not health.target.passed_count)
+    are_probes_failing = health.target.is_in_doubt and health.target.passed_count == 0
+    return are_probes_failing or health.has_seen_target is False
 
 
 class LeaderView:
@@ -74,27 +89,27 @@ class LeaderView:
         self.engine = engine
         self.health = health
         self.is_leading = False
-        # Since the reasons were last checked: why the server could not serve, and the entry that was applied before.
+        # Why the server could not serve, if it has reported that since the reasons were last checked.
         self.complaint: str | None = None
+        # The applied index when the reasons were last checked.
         self.applied_before = 0
-        # The node that was last asked to take over for any of the reasons, with the term and the time.
-        self.last_asked = "", 0, -inf
+        self.last_asked: AskedSuccessor | None = None
         self._target_comparison = TargetComparison()
         # The findings of the last second.
-        self.survey = HealthSurvey({}, [])
+        self.survey = HealthSurvey(health={}, voters=[])
         self.healthier: list[str] = []
         self.better_with_target: list[str] = []
         self.reached_by_clients: list[str] = []
-        self._unwell: list[str] = []
-        # How far the quickest node had applied the log in each recent second. Followers note this too. The oldest index
-        # is overdue: a second and an election timeout are both over, so heartbeats and pings have carried the news.
+        self._unhealthy: list[str] = []
+        # How far the quickest node had applied the log in each recent second, oldest first. The first index is older
+        # than both a second and an election timeout, so every node should have applied and reported it by now.
         kept_count = 1 + ceil(engine.options.election_timeout_min_s)
         self._due_indexes = deque([0] * kept_count, maxlen=kept_count)
 
     def begin_term(self) -> None:
         self.is_leading = True
         self.complaint = None
-        for findings in (self.healthier, self.better_with_target, self.reached_by_clients, self._unwell):
+        for findings in (self.healthier, self.better_with_target, self.reached_by_clients, self._unhealthy):
             findings.clear()
         self.health.step_aside.begin_term(self.engine.now())
         self.engine.timeouts.distance_us = 0
@@ -109,19 +124,19 @@ class LeaderView:
         self._due_indexes.append(min(furthest_index, engine.commit_index))
         if not self.is_leading or not engine.is_ready:
             return
-        self.survey = HealthSurvey(peers | {engine.options.name: own}, voters(engine.membership.members))
-        sick = [name for name, health in peers.items() if health.is_resting or self.survey.sickness(name)]
-        self._unwell = sick + self.health.silent
-        self.healthier = self.health.step_aside.successors(self.survey, engine.now())
+        self.survey = HealthSurvey(health=peers | {engine.options.name: own}, voters=voters(engine.membership.members))
+        unhealthy = [name for name, health in peers.items() if health.is_resting or self.survey.slowness(name)]
+        self._unhealthy = unhealthy + self.health.silent
+        self.healthier = self.health.step_aside.choose_successors(self.survey, engine.now())
         if (round_trip_s := self.survey.round_trip_s(engine.options.name)) < inf:
-            engine.timeouts.pinged(round_trip_s, is_quiet=own.sent_bytes_s < BULK_BYTES_S)
+            engine.timeouts.record_ping(round_trip_s, is_quiet=own.sent_bytes_s < BULK_BYTES_S)
 
     def flaw(self, name: str) -> Flaw:
         """Return the worst that is known of a peer as the next leader."""
         membership = self.engine.membership
         disks = self.engine.full_disks
         clocks = self.engine.cross_checks.clocks
-        if not membership.counts(name) or not self._is_within(name, _LACKING_MAX):
+        if not membership.counts(name) or not self._lacks_at_most(name, _LACKING_MAX):
             return Flaw.BEHIND
         if name in disks.followers or (disks.blocking and not disks.has_majority_with_space):
             return Flaw.NO_SPACE
@@ -134,10 +149,10 @@ class LeaderView:
             return Flaw.WRONG_CLOCK
         if membership.history.is_known_partial(name):
             return Flaw.LACKS_HISTORY
-        if name not in peers or name in self._unwell or membership.members[name].is_spare:
+        if name not in peers or name in self._unhealthy or membership.members[name].is_spare:
             return Flaw.UNWELL
         # Its pings must be answered by a majority that keeps up, and whose clocks are right.
-        linked = [other for other in peers[name].links if other in peers and self._is_within(other, _LACKING_MAX)]
+        linked = [other for other in peers[name].links if other in peers and self._lacks_at_most(other, _LACKING_MAX)]
         supporters = [other for other in linked if not clocks.is_off(other)]
         return Flaw.NONE if membership.is_majority([name, *supporters]) else Flaw.UNWELL
 
@@ -151,7 +166,7 @@ class LeaderView:
         """Return the last entry that this node or a peer has applied, or 0 if the peer has not said so recently."""
         if name == self.engine.options.name:
             return self.engine.applied_index
-        # Releases up to 0.8.0 renew the first number only once a second.
+        # A ping has the index in two fields. Releases up to 0.8.0 update this one only once a second.
         reported = self.health.peers.get(name, HealthStats()).applied_index
         return max(reported, self.engine.membership.history.reported_index(name))
 
@@ -161,15 +176,21 @@ class LeaderView:
 
     def _overdue_count(self, name: str) -> int:
         applied_index = self.applied_index(name)
-        return max(0, self._due_indexes[0] - applied_index) if applied_index else 0
+        if applied_index == 0:
+            return 0  # The peer has not reported recently.
+        return max(0, self._due_indexes[0] - applied_index)
 
     def is_caught_up(self, name: str) -> bool:
         """Return whether a voter has the whole log, and no write would be left in doubt if it took over now."""
         engine = self.engine
-        # While the ledgers differ, a commit may need empty members that only another leader can refill.
+        # While the ledgers differ, do not wait for a commit. It may need an empty member that refuses this leader's
+        # snapshot, and that only another leader can refill.
         is_settled = engine.commit_index == engine.last_index or bool(engine.cross_checks.divergence.dispute)
-        return is_settled and name in engine.membership.other_voters and self._is_within(name, 0)
+        return is_settled and name in engine.membership.other_voters and self._lacks_at_most(name, 0)
 
-    def _is_within(self, name: str, lacking_max: int) -> bool:
-        index = self.engine.match_index(name)
-        return name in self.engine.state.reached and index is not None and index >= self.engine.last_index - lacking_max
+    def _lacks_at_most(self, name: str, entry_count: int) -> bool:
+        """Return whether a peer is connected, and lacks at most this many of the leader's entries."""
+        match_index = self.engine.match_index(name)
+        if match_index is None or name not in self.engine.state.connected_peers:
+            return False
+        return self.engine.last_index - match_index <= entry_count

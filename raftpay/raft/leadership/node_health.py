@@ -1,22 +1,23 @@
-"""Measures each node's event loop, disk and links, and decides when an unhealthy ("sick") leader should step aside.
+"""Measures each node's event loop, disk and links, and decides when an unhealthy leader should step aside.
 
 `HealthMonitor` takes the measurements. Every node pings every other, because only the links between followers can
 distinguish a badly connected leader from a slow network. A ping carries the sender's statistics for the last second.
 
 `HealthSurvey` and `StepAsidePolicy` judge these statistics for reasons.py, by these rules:
-1. A node is sick if it performs clearly worse than another member, or than it did before. A node is not sick merely
-   because it is far away or busy, or because the whole machine or network is slow.
+1. A node is unhealthy if it performs clearly worse than another member, or than it did before. It is not unhealthy
+   merely because it is far away or busy, or because the whole machine or network is slow.
 2. A leader steps aside for a member that was healthy and clearly better in most of the last seconds.
 3. No leader steps aside shortly after another has.
-4. A leader that has been sick ever since it took over from a sick leader waits far longer, because leading itself may
-   be what makes these nodes sick.
-5. A node that has stepped aside "rests": it is the last choice as a successor, for longer each time. It may look
-   healthy only because it has less to do.
+4. A leader that has been unhealthy ever since it took over from an unhealthy leader waits far longer, because the work
+   of leading may be the cause.
+5. A node that has stepped aside has a cooldown (`is_resting`), which gets longer each time. Meanwhile it is the last
+   choice as a successor, because it may look healthy only for having less to do.
 """
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from math import ceil, inf
 from statistics import fmean, median_low
 from typing import Final
@@ -53,7 +54,7 @@ class Timings:
         self._current: list[float] = []
         self.add = self._current.append
 
-    def renew(self) -> None:
+    def end_second(self) -> None:
         self.last = sorted(self._current)
         self._current.clear()
 
@@ -62,7 +63,7 @@ class HealthMonitor:
     """Measures this node's health, and collects the statistics of its peers.
 
     `tick` must be called every `tick_s`. `cpu_s` and `sent_bytes` return the CPU time used and the bytes sent so far.
-    `pinged` returns the connected peers.
+    `connected_peers` returns the connected peers.
     """
 
     _host: RaftHost
@@ -74,7 +75,7 @@ class HealthMonitor:
         now: Clock,
         cpu_s: Callable[[], float],
         sent_bytes: Callable[[], int],
-        pinged: Callable[[], list[str]],
+        connected_peers: Callable[[], list[str]],
         send: Callable[[str, Message], None],
         step_aside: "StepAsidePolicy",
         history: HistoryCopies,
@@ -83,14 +84,14 @@ class HealthMonitor:
         self._tick_s = tick_s
         self._cpu_s = cpu_s
         self._sent_bytes = sent_bytes
-        self._pinged = pinged
+        self._connected_peers = connected_peers
         self._send = send
         self.step_aside = step_aside
         self.history = history
         self.clients = ClientTraffic()
         # When this node, and when any of its peers, last asked a preferred leader to take over.
-        self.returned_at_s = -inf
-        self.peer_returned_at_s = -inf
+        self.returned_at_s: float | None = None
+        self.peer_returned_at_s: float | None = None
         # This node's statistics for the last second.
         self.own = HealthStats()
         # Each of these is called once a second, after the statistics and timings have been updated.
@@ -101,8 +102,9 @@ class HealthMonitor:
         self.loop_delays = Timings()
         # The round trips of pings and heartbeats to each peer, including the time spent in both processes.
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
-        # By peer: the latest health report in `_reported`, recent ping round trips in `_answers`, with arrival times.
+        # The latest health report of each peer, as (arrival time, report).
         self._reported: dict[str, tuple[float, HealthStats]] = {}
+        # The recent answers of each peer to our pings, as (arrival time, round trip).
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
         self._fsyncs_s: deque[float] = deque(maxlen=FSYNC_SECONDS)
@@ -111,35 +113,39 @@ class HealthMonitor:
     def start(self, host: RaftHost) -> None:
         self._host = host
         self._ticked_s = self._now()
-        self._used_s = self._cpu_s()
+        self._cpu_used_s = self._cpu_s()
         self._ping_due_s = self._ticked_s + PING_EVERY_S
         self._begin_second()
 
     def _begin_second(self) -> None:
-        self._begun = self._ticked_s, self._used_s, self._sent_bytes()
+        self._second_began_s = self._ticked_s
+        self._cpu_used_before_s = self._cpu_used_s
+        self._sent_before_bytes = self._sent_bytes()
         self._stalled_s = 0.0
 
     @property
     def peers(self) -> dict[str, HealthStats]:
         """Return the health statistics of the peers that have reported recently."""
-        horizon_s = self._now() - FRESH_S
-        return {peer: health for peer, (at_s, health) in self._reported.items() if at_s > horizon_s}
+        cutoff_s = self._now() - FRESH_S
+        return {peer: health for peer, (at_s, health) in self._reported.items() if at_s > cutoff_s}
 
     @property
     def silent(self) -> list[str]:
         """Return the connected peers whose health report is overdue."""
-        known = self.peers
-        return [peer for peer in self._pinged() if peer not in known]
+        reporting = self.peers
+        return [peer for peer in self._connected_peers() if peer not in reporting]
 
     def tick(self) -> None:
         now_s = self._now()
-        used_s = self._cpu_s()
+        cpu_used_s = self._cpu_s()
         late_s = max(0.0, now_s - self._ticked_s - self._tick_s)
         self.loop_delays.add(late_s)
         if late_s > TIMER_S:
-            self._stalled_s += max(0.0, late_s - TIMER_S - (used_s - self._used_s))
+            # A delay is a stall only as far as this process's own work does not explain it.
+            worked_s = cpu_used_s - self._cpu_used_s
+            self._stalled_s += max(0.0, late_s - TIMER_S - worked_s)
         self._ticked_s = now_s
-        self._used_s = used_s
+        self._cpu_used_s = cpu_used_s
         if now_s < self._ping_due_s:
             return
         self._ping_due_s = max(self._ping_due_s + PING_EVERY_S, now_s + PING_EVERY_S / 2)
@@ -147,39 +153,49 @@ class HealthMonitor:
         if self._ping_count % PINGS_PER_SECOND == 0:
             self._end_second()
         health = replace(self.own, applied_index=self.history.applied_index())
-        ping = Ping(int(self._now() * 1e6), health, self.history.own_index)
-        for peer in self._pinged():
+        ping = Ping(sent_us=int(self._now() * 1e6), health=health, history_index=self.history.own_index)
+        for peer in self._connected_peers():
             self._send(peer, ping)
 
-    def received(self, peer: str, message: Ping | Pong) -> None:
-        now_s = self._now()
+    def receive(self, peer: str, message: Ping | Pong) -> None:
         if isinstance(message, Ping):
-            self._send(peer, Pong(message.sent_us))
-            self._reported[peer] = now_s, message.health
-            self.history.note(peer, message.history_index)
-            if message.health.returned_s is not None:
-                self.peer_returned_at_s = max(self.peer_returned_at_s, now_s - message.health.returned_s)
+            self._on_ping(peer, message)
+        else:
+            self._on_pong(peer, message)
+
+    def _on_ping(self, peer: str, ping: Ping) -> None:
+        now_s = self._now()
+        self._send(peer, Pong(sent_us=ping.sent_us))
+        self._reported[peer] = now_s, ping.health
+        self.history.note(peer, ping.history_index)
+        if ping.health.returned_s is not None:
+            returned_at_s = now_s - ping.health.returned_s
+            if self.peer_returned_at_s is None or returned_at_s > self.peer_returned_at_s:
+                self.peer_returned_at_s = returned_at_s
+
+    def _on_pong(self, peer: str, pong: Pong) -> None:
+        now_s = self._now()
+        took_s = now_s - pong.sent_us / 1e6
         # Ignore implausible times: the pong may answer a ping from before a restart, with another clock.
-        elif 0 < (took_s := now_s - message.sent_us / 1e6) < ANSWERS_KEPT * PING_EVERY_S:
+        if 0 < took_s < ANSWERS_KEPT * PING_EVERY_S:
             self._answers.setdefault(peer, deque(maxlen=ANSWERS_KEPT)).append((now_s, took_s))
             self.round_trips[peer].add(took_s)
 
     def _end_second(self) -> None:
-        begun_s, used_s, sent_bytes = self._begun
         now_s = self._ticked_s
-        lasted_s = now_s - begun_s
-        aside_s, is_resting = self.step_aside.told(now_s)
+        lasted_s = now_s - self._second_began_s
+        aside_s, is_resting = self.step_aside.report(now_s)
         for timings in (self.fsyncs, self.commits, self.loop_delays, *self.round_trips.values()):
-            timings.renew()
+            timings.end_second()
         if self.fsyncs.last:
             self._fsyncs_s.append(median_low(self.fsyncs.last))
         self.own = HealthStats(
             late_s=fmean(self.loop_delays.last),
             stalled=self._stalled_s / lasted_s,
-            busy=(self._used_s - used_s) / lasted_s,
+            busy=(self._cpu_used_s - self._cpu_used_before_s) / lasted_s,
             fsync_s=median_low(self._fsyncs_s) if len(self._fsyncs_s) > FSYNC_SECONDS // 2 else 0.0,
-            sent_bytes_s=int((self._sent_bytes() - sent_bytes) / lasted_s),
-            links={peer: link for peer in self._answers if (link := self._link(peer)) is not None},
+            sent_bytes_s=int((self._sent_bytes() - self._sent_before_bytes) / lasted_s),
+            links={peer: link for peer in self._answers if (link := self._measure_link(peer)) is not None},
             aside_s=aside_s,
             is_resting=is_resting,
             is_refusing=self._host.is_refusing_writes(),
@@ -187,25 +203,32 @@ class HealthMonitor:
             target=self._host.target_access(),
             has_lost_files=self._host.has_lost_files(),
             redirect_count=self.clients.redirect_count,
-            returned_s=max(0.0, now_s - self.returned_at_s) if self.returned_at_s > -inf else None,
+            returned_s=None if self.returned_at_s is None else max(0.0, now_s - self.returned_at_s),
         )
         self._begin_second()
         for callback in self.on_second:
             callback()
 
-    def _link(self, peer: str) -> LinkStats | None:
+    def _measure_link(self, peer: str) -> LinkStats | None:
         answers = self._answers[peer]
         recent_s = [took_s for at_s, took_s in answers if at_s > self._ticked_s - SHORTEST_OF_S]
         if not recent_s:
             return None
         shortest_s = min(recent_s)
-        self._usual_s[peer] = usual_s = min(shortest_s, self._usual_s.get(peer, shortest_s) * USUAL_RISE)
-        return LinkStats(shortest_s, usual_s, sorted(took_s for _, took_s in answers)[(len(answers) - 1) * 3 // 4])
+        usual_s = min(shortest_s, self._usual_s.get(peer, shortest_s) * USUAL_RISE)
+        self._usual_s[peer] = usual_s
+        round_trips_s = sorted(took_s for _, took_s in answers)
+        upper_quartile_s = round_trips_s[(len(round_trips_s) - 1) * 3 // 4]
+        return LinkStats(round_trip_s=shortest_s, usual_s=usual_s, answer_s=upper_quartile_s)
 
 
-STARVED: Final = "it gets too little processor time"
-SLOW_LINKS: Final = "its links have become slow"
-SLOW_DISK: Final = "its disk is slow"
+class Slowness(StrEnum):
+    """What makes a node unhealthy. The values are shown to the operator."""
+
+    CPU = "it gets too little processor time"
+    LINKS = "its links have become slow"
+    DISK = "its disk is slow"
+
 
 # A node is starved of CPU if it waits for a CPU for at least STALLED_MIN of the time. It must also wait
 # STALLED_TIMES_PEER times as long as a peer does, and STALLED_TIMES_BUSY times as long as it runs.
@@ -217,24 +240,26 @@ ROUND_TRIP_TIMES: Final = 2
 ROUND_TRIP_MORE_S: Final = 0.003
 # A ping can take this much longer than the fastest ping by normal jitter. Any further delay counts as packet loss.
 JITTER_S: Final = 0.005
+# A disk is slow if an fsync takes at least FSYNC_MIN_S, and FSYNC_TIMES_PEER times as long as on a peer.
 FSYNC_MIN_S: Final = 0.015
 FSYNC_TIMES_PEER: Final = 5
 # A node that sends faster than this may be slowing down its own links and disk.
 BULK_BYTES_S: Final = 256 * 1024
 
 # A successor must have been healthier than the leader in at least this share of the recent seconds.
-MOST: Final = 0.75
-# These three are multiples of `step_aside_s`. GAP is the least time between two handovers. SICK_BACKOFF_FACTOR is the
-# wait of a leader that was never healthy. REST is how long a node avoids leading after it has stepped aside.
-GAP: Final = 2.5
-SICK_BACKOFF_FACTOR: Final = 15
-REST: Final = 4
-# A node's waits (SICK_BACKOFF_FACTOR, REST) grow by this factor for each time it stepped aside in the last two hours.
+HEALTHIER_SHARE_MIN: Final = 0.75
+# The least time between two handovers (rule 3). This and the next two are multiples of `step_aside_s`.
+GAP_FACTOR: Final = 2.5
+# The wait of a leader that was never healthy (rule 4).
+BACKOFF_FACTOR: Final = 15
+# How long a node avoids leading after it has stepped aside (rule 5).
+COOLDOWN_FACTOR: Final = 4
+# A node's backoff and cooldown grow by this factor for each time that it has stepped aside within REMEMBERED_S.
 GROWTH: Final = 4
 REMEMBERED_S: Final = 7200.0
 WAIT_MAX_S: Final = 3600.0
 # A new leader that is healthy for this many seconds in a row has shown that leading does not overload it.
-WELL_S: Final = 3
+HEALTHY_S: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,139 +269,172 @@ class HealthSurvey:
     health: Mapping[str, HealthStats]
     voters: Sequence[str]
 
-    def sickness(self, name: str) -> str:
-        """Return why a member is unhealthy, or "" if nothing is known to be wrong with it."""
-        others = [other for other in self.voters if other != name and other in self.health]
+    def slowness(self, name: str) -> Slowness | None:
+        """Return why a member is unhealthy, or None if nothing is known to be wrong with it."""
         if name not in self.health:
-            return ""
-        if any(self._is_starved(name, beside=other) for other in others):
-            return STARVED
-        if inf > self.round_trip_s(name) > ROUND_TRIP_TIMES * self._usual_s(name) + ROUND_TRIP_MORE_S:
-            return SLOW_LINKS
-        faster = [other for other in others if self._has_slower_disk(name, beside=other)]
-        return SLOW_DISK if len(faster) > len(others) / 2 else ""
+            return None
+        others = [other for other in self.voters if other != name and other in self.health]
+        if any(self._is_starved(name, compared_to=other) for other in others):
+            return Slowness.CPU
+        round_trip_s = self.round_trip_s(name)
+        limit_s = ROUND_TRIP_TIMES * self._usual_s(name) + ROUND_TRIP_MORE_S
+        if round_trip_s != inf and round_trip_s > limit_s:
+            return Slowness.LINKS
+        faster = [other for other in others if self._has_slower_disk(name, compared_to=other)]
+        return Slowness.DISK if len(faster) > len(others) / 2 else None
 
     def better_than(self, name: str) -> list[str]:
         """Return the healthy voters that clearly do not share the named member's problem with CPU, disk or links."""
-        sickness = self.sickness(name)
-        if not sickness:
+        slowness = self.slowness(name)
+        if slowness is None:
             return []
-        well = [other for other in self.voters if other in self.health and not self.sickness(other)]
-        if sickness == STARVED:
-            return [other for other in well if self._is_starved(name, beside=other)]
-        if sickness == SLOW_DISK:
-            return [other for other in well if self._has_slower_disk(name, beside=other)]
-        return [other for other in well if ROUND_TRIP_TIMES * self.round_trip_s(other) < self.round_trip_s(name)]
+        healthy = [other for other in self.voters if other in self.health and self.slowness(other) is None]
+        if slowness is Slowness.CPU:
+            return [other for other in healthy if self._is_starved(name, compared_to=other)]
+        if slowness is Slowness.DISK:
+            return [other for other in healthy if self._has_slower_disk(name, compared_to=other)]
+        return [other for other in healthy if ROUND_TRIP_TIMES * self.round_trip_s(other) < self.round_trip_s(name)]
 
     def round_trip_s(self, name: str) -> float:
         """Return how long the member needs to reach a majority and hear back, or infinity if that is unknown."""
         return self._to_majority([self._delay_s(name, other) for other in self.voters if other != name])
 
     def _usual_s(self, name: str) -> float:
-        ends = (self._ends(name, other) for other in self.voters if other != name)
-        return self._to_majority([min((link.usual_s for link in links), default=inf) for links in ends])
+        """Return the member's usual round trip to a majority, or infinity if that is unknown."""
+        return self._to_majority([self._usual_delay_s(name, other) for other in self.voters if other != name])
+
+    def _usual_delay_s(self, name: str, other: str) -> float:
+        return min((link.usual_s for link in self._link_stats(name, other)), default=inf)
 
     def _to_majority(self, times_s: list[float]) -> float:
-        return sorted([0.0, *times_s])[len(self.voters) // 2]
+        """Return how soon a majority has answered a member, given its times to the other voters. Its own time is 0."""
+        quickest_first = sorted([0.0, *times_s])
+        return quickest_first[len(self.voters) // 2]
 
-    def _ends(self, one: str, other: str) -> list[LinkStats]:
+    def _link_stats(self, name: str, other: str) -> list[LinkStats]:
         """Return the statistics of a link from both of its ends, or an empty list unless both have reported."""
-        ways = (one, other), (other, one)
-        links = [self.health[a].links[b] for a, b in ways if a in self.health and b in self.health[a].links]
-        return links if len(links) == len(ways) else []
+        if name not in self.health or other not in self.health:
+            return []
+        outward = self.health[name].links.get(other)
+        inward = self.health[other].links.get(name)
+        if outward is None or inward is None:
+            return []
+        return [outward, inward]
 
-    def _delay_s(self, one: str, other: str) -> float:
+    def _delay_s(self, name: str, other: str) -> float:
         """Estimate a link's round trip, including the cost of packet loss but not the delays in the two processes."""
-        ends = self._ends(one, other)
+        ends = self._link_stats(name, other)
         if not ends:
             return inf
-        late_s = self.health[one].late_s + self.health[other].late_s
+        late_s = self.health[name].late_s + self.health[other].late_s
         shortest_s = min(link.round_trip_s for link in ends)
         answer_s = min(link.answer_s for link in ends)
-        return max(0.0, shortest_s - late_s, answer_s - 3 * late_s - JITTER_S)
+        without_loss_s = shortest_s - late_s
+        # A slow answer has met longer delays in the processes than the average one.
+        with_loss_s = answer_s - 3 * late_s - JITTER_S
+        return max(0.0, without_loss_s, with_loss_s)
 
-    def _is_starved(self, name: str, *, beside: str) -> bool:
+    def _is_starved(self, name: str, *, compared_to: str) -> bool:
         own = self.health[name]
-        other = self.health[beside]
+        other = self.health[compared_to]
         return own.stalled >= max(STALLED_MIN, STALLED_TIMES_BUSY * own.busy, STALLED_TIMES_PEER * other.stalled)
 
-    def _has_slower_disk(self, name: str, *, beside: str) -> bool:
+    def _has_slower_disk(self, name: str, *, compared_to: str) -> bool:
         own = self.health[name]
-        other = self.health[beside]
+        other = self.health[compared_to]
         is_comparable = other.fsync_s > 0 and own.sent_bytes_s < BULK_BYTES_S
         return is_comparable and own.fsync_s - own.late_s >= max(FSYNC_MIN_S, FSYNC_TIMES_PEER * other.fsync_s)
 
 
 class StepAsidePolicy:
-    """Decides when the node `name` gives up leadership, after it has been unhealthy for `sick_s` seconds.
+    """Decides when the node `name` gives up leadership, after it has been unhealthy for `step_aside_s` seconds.
 
     It implements rules 2 to 5 of this module. All times are monotonic.
     """
 
-    def __init__(self, name: str, sick_s: float) -> None:
+    def __init__(self, name: str, step_aside_s: float) -> None:
         self._name = name
-        self._sick_s = sick_s
+        self._step_aside_s = step_aside_s
         # For each recent second of this term, the members that were clearly healthier than this node.
-        self._better: deque[list[str]] = deque(maxlen=max(1, ceil(sick_s)))
+        self._better: deque[list[str]] = deque(maxlen=max(1, ceil(step_aside_s)))
+        # When this node has recently stepped aside, oldest first.
         self._own_asides_s: list[float] = []
-        self._latest_aside_s = -inf
-        self._led_since_s = self._postponed_until_s = self._rests_until_s = -inf
-        self._well_s = 0
+        # When any member last stepped aside.
+        self._latest_aside_s: float | None = None
+        self._led_since_s: float | None = None
+        self._postponed_until_s: float | None = None
+        self._cooldown_end_s: float | None = None
+        # For how many seconds in a row this leader has been healthy. Once it has reached HEALTHY_S, it stays there.
+        self._healthy_s = 0
         # True if this node has already asked another to take over in this term, and still leads.
         self._has_asked = False
 
-    def told(self, now_s: float) -> tuple[float | None, bool]:
+    def report(self, now_s: float) -> tuple[float | None, bool]:
         """Return how long ago this node gave up leadership for bad health, and whether it should avoid leading yet."""
-        return now_s - self._own_asides_s[-1] if self._own_asides_s else None, now_s < self._rests_until_s
+        aside_s = now_s - self._own_asides_s[-1] if self._own_asides_s else None
+        is_cooling_down = self._cooldown_end_s is not None and now_s < self._cooldown_end_s
+        return aside_s, is_cooling_down
 
     def begin_term(self, now_s: float) -> None:
         """Forget the health observations of earlier terms, because this node has just become the leader."""
         self._better.clear()
         self._led_since_s = now_s
-        self._well_s = 0
+        self._healthy_s = 0
         self._has_asked = False
 
-    def successors(self, survey: HealthSurvey, now_s: float) -> list[str]:
+    def choose_successors(self, survey: HealthSurvey, now_s: float) -> list[str]:
         """Return the members to which this leader should hand over now, best first. Call it once a second."""
         for health in survey.health.values():
             if health.aside_s is not None:
-                self._latest_aside_s = max(self._latest_aside_s, now_s - health.aside_s)
+                aside_at_s = now_s - health.aside_s
+                if self._latest_aside_s is None or aside_at_s > self._latest_aside_s:
+                    self._latest_aside_s = aside_at_s
         better = survey.better_than(self._name)
         self._better.append(better)
-        if self._well_s < WELL_S:
-            self._well_s = 0 if survey.sickness(self._name) else self._well_s + 1
-        if len(self._better) < self._sick_s or now_s < self._not_before_s(now_s):
+        if self._healthy_s < HEALTHY_S:
+            self._healthy_s = 0 if survey.slowness(self._name) else self._healthy_s + 1
+        observed_s = len(self._better)
+        if observed_s < self._step_aside_s or not self.may_step_aside(now_s):
             return []
-        steady = [name for name in better if sum(name in then for then in self._better) >= MOST * len(self._better)]
-        return sorted(steady, key=lambda name: (survey.health[name].is_resting, survey.round_trip_s(name)))
+        successors = [name for name in better if self._seconds_healthier(name) >= HEALTHIER_SHARE_MIN * observed_s]
+        return sorted(successors, key=lambda name: (survey.health[name].is_resting, survey.round_trip_s(name)))
+
+    def _seconds_healthier(self, name: str) -> int:
+        return sum(name in healthier for healthier in self._better)
 
     def may_step_aside(self, now_s: float) -> bool:
-        """Return whether the last handover for a fault, by any member, is long enough ago (rule 3)."""
-        return now_s >= self._not_before_s(now_s)
-
-    def _not_before_s(self, now_s: float) -> float:
-        gap_end_s = self._latest_aside_s + GAP * self._sick_s
-        is_sick_successor = self._well_s < WELL_S and self._led_since_s < gap_end_s and not self._has_asked
-        end_s = self._latest_aside_s + self._grown_s(SICK_BACKOFF_FACTOR, now_s) if is_sick_successor else gap_end_s
-        return max(end_s, self._postponed_until_s)
+        """Return whether the last handover for a fault, by any member, is long enough ago (rules 3 and 4)."""
+        if self._postponed_until_s is not None and now_s < self._postponed_until_s:
+            return False
+        if self._latest_aside_s is None:
+            return True
+        gap_end_s = self._latest_aside_s + GAP_FACTOR * self._step_aside_s
+        follows_unhealthy_leader = self._led_since_s is None or self._led_since_s < gap_end_s
+        was_never_healthy = self._healthy_s < HEALTHY_S
+        if follows_unhealthy_leader and was_never_healthy and not self._has_asked:
+            return now_s >= self._latest_aside_s + self._wait_s(BACKOFF_FACTOR, now_s)
+        return now_s >= gap_end_s
 
     def begin_attempt(self) -> None:
-        """Forget the health observations, so that another attempt to step aside needs `sick_s` seconds of new ones."""
+        """Forget the health observations, so that another attempt needs `step_aside_s` seconds of new ones."""
         self._better.clear()
 
-    def stepped_aside(self, now_s: float) -> None:
+    def record_step_aside(self, now_s: float) -> None:
         """Record that this node has asked another to take over. It then avoids leading for a while."""
-        self._rests_until_s = now_s + self._grown_s(REST, now_s)
-        self._own_asides_s = [*self._remembered(now_s), now_s]
+        self._cooldown_end_s = now_s + self._wait_s(COOLDOWN_FACTOR, now_s)
+        self._own_asides_s = [*self._recent_asides_s(now_s), now_s]
         self._latest_aside_s = now_s
         self._has_asked = True
 
     def postpone(self, now_s: float) -> None:
         """Postpone the next attempt to step aside, because this node's own traffic had made its links look slow."""
-        self._postponed_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
+        self._postponed_until_s = now_s + BACKOFF_FACTOR * self._step_aside_s
 
-    def _remembered(self, now_s: float) -> list[float]:
+    def _recent_asides_s(self, now_s: float) -> list[float]:
         return [at_s for at_s in self._own_asides_s if at_s > now_s - REMEMBERED_S]
 
-    def _grown_s(self, times: float, now_s: float) -> float:
-        return min(WAIT_MAX_S, times * self._sick_s * float(GROWTH ** min(len(self._remembered(now_s)), 10)))
+    def _wait_s(self, factor: float, now_s: float) -> float:
+        """Return this multiple of `step_aside_s`, grown for each time that this node has recently stepped aside."""
+        aside_count = min(len(self._recent_asides_s(now_s)), 10)
+        growth = float(GROWTH**aside_count)
+        return min(WAIT_MAX_S, factor * self._step_aside_s * growth)

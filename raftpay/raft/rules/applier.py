@@ -40,7 +40,7 @@ class Applier:
         # The callbacks of the entries that were proposed on this node and are not answered yet, by index.
         self._proposals: dict[int, ProposalDone] = {}
 
-    def proposed(self, index: int, done: ProposalDone) -> None:
+    def add_proposal(self, index: int, done: ProposalDone) -> None:
         """Register `done` to receive the outcome of the entry just appended at `index`."""
         self._proposals[index] = done
 
@@ -65,12 +65,17 @@ class Applier:
         state = self._state
         first = state.applied_index + 1
         last = state.commit_index
-        # Ask the gate even during a pause. The followers can then apply the entry, and show that this node is stuck.
-        if first > last or not self._gate.admits(first) or self.is_paused:
+        if first > last:
+            return
+        # Ask the gate even during a pause, so that the entry is backed up. The followers can then apply it, from which
+        # a leader learns that it is stuck.
+        if not self._gate.try_admit(first) or self.is_paused:
             return
         self.due_index = last
-        for entry in self._log.committed(first, first if self._is_preparing else last):
-            if entry.index > first and not self._gate.admits(entry.index):
+        if self._is_preparing:
+            last = first  # Later entries would probably be read in vain.
+        for entry in self._log.read_slice(first, last):
+            if entry.index > first and not self._gate.try_admit(entry.index):
                 return
             kind = entry.payload[:1]
             command = entry.payload[1:]

@@ -83,9 +83,9 @@ class Bootstrapper:
                 is_transient=True,
             )
         members = initial_members(expected, hellos, self._options.clients, self._options.spares)
-        older = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
-        if older and any(member.is_spare for member in members.values()):
-            raise MembershipError(f"spares need command version {SPARES_VERSION}: upgrade {', '.join(older)} first")
+        too_old = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
+        if too_old and any(member.is_spare for member in members.values()):
+            raise MembershipError(f"spares need command version {SPARES_VERSION}: upgrade {', '.join(too_old)} first")
         self._adopt_config(members)
         return True
 
@@ -98,7 +98,7 @@ class Bootstrapper:
 
     # ---- messages from peers
 
-    def hello_received(self, hello: Hello) -> None:
+    def on_hello(self, hello: Hello) -> None:
         """Adopt the peer's bootstrap id if this node has none yet.
 
         An empty directory keeps the first id permanently, so it can then only get its data from that cluster's leader.
@@ -107,7 +107,8 @@ class Bootstrapper:
         """
         if hello.bootstrap_id and not self._log.bootstrap_id:
             member = self._membership.members.get(hello.sender)
-            if self._log.is_fresh or (member is not None and member.incarnation == hello.incarnation):
+            is_from_member = member is not None and member.incarnation == hello.incarnation
+            if self._log.is_fresh or is_from_member:
                 with contextlib.suppress(DiskFullError):  # If the disk is full, the id is adopted from a later hello.
                     self._log.join(hello.bootstrap_id)
                     self._on_hello_changed()
@@ -117,14 +118,11 @@ class Bootstrapper:
         """Send the first configuration to a peer that is an initial member and has no configuration yet."""
         hello = self._membership.hellos.get(peer)
         member = self._membership.members.get(peer)
-        if (
-            self._membership.index == BOOTSTRAP_INDEX
-            and hello is not None
-            and member is not None
-            and hello.members_index == 0
-            and hello.incarnation == member.incarnation
-        ):
-            self._send(peer, BootstrapNotice(encode_members(self._membership.members)))
+        if self._membership.index != BOOTSTRAP_INDEX or hello is None or member is None:
+            return
+        has_no_configuration = hello.members_index == 0
+        if has_no_configuration and hello.incarnation == member.incarnation:
+            self._send(peer, BootstrapNotice(members=encode_members(self._membership.members)))
 
     def on_notice(self, message: BootstrapNotice) -> None:
         """Adopt the first configuration from a peer's notice, if it lists this node and its data directory.
@@ -132,13 +130,10 @@ class Bootstrapper:
         The log need not be empty, because the leader's entries can arrive before the notice.
         """
         members = decode_members(message.members)
-        me = members.get(self._options.name)
-        if (
-            not self._membership.members
-            and self._log.bootstrap_id in (0, bootstrap_id(message.members))
-            and me is not None
-            and me.incarnation == self._log.hard_state.incarnation
-        ):
+        own = members.get(self._options.name)
+        lists_this_directory = own is not None and own.incarnation == self._log.hard_state.incarnation
+        has_other_bootstrap_id = self._log.bootstrap_id not in (0, bootstrap_id(message.members))
+        if lists_this_directory and not has_other_bootstrap_id and not self._membership.members:
             with contextlib.suppress(DiskFullError):  # The peer resends the notice when it reconnects.
                 self._adopt_config(members)
 
@@ -147,8 +142,8 @@ class Bootstrapper:
     @property
     def awaited(self) -> list[str]:
         """Return the other initial members that are not connected to this node."""
-        heard = {*self._membership.heard, self._options.name}
-        return [name for name in sorted(self._options.founders) if name not in heard]
+        present = {*self._membership.incoming_peers, self._options.name}
+        return [name for name in sorted(self._options.founders) if name not in present]
 
     @property
     def waits_for(self) -> str:

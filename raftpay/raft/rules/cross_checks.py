@@ -2,7 +2,7 @@
 
 `ClusterClock` finds the cluster's time, which is what the clocks of a majority show. A follower reads its clock between
 receiving a heartbeat and answering it. So the leader knows that clock to within one round trip, however asymmetric the
-link is. The time of a command must be provably within `reach_ns` of the clocks of a majority.
+link is. The time of a command must be provably within `tolerance_ns` of the clocks of a majority.
 
 `DivergenceDetector` checks that all members have the same ledger state. Each node takes a digest of part of its state
 after the same entries (replica/state_machine.py), and reports the latest in its heartbeat replies. The leader announces
@@ -25,6 +25,8 @@ from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.timing import Clock
 from raftpay.times import utc_text
 
+logger = logging.getLogger("raftpay.raft")
+
 # A monotonic clock is assumed to drift by at most 1 ns in 1,000. Real clocks drift ten times less.
 _DRIFT_PARTS: Final = 1000
 # The latest time that fits into a log entry, in the year 2262.
@@ -46,33 +48,41 @@ class ClockOffset(Struct, frozen=True, gc=False):
         return self.low - drift, self.high + drift
 
 
-def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], reach: int, is_majority: IsMajority) -> int | None:
-    """Return a time that is within `reach` of the clocks of a majority, preferring `own`. Return None if none is.
+def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], tolerance: int, is_majority: IsMajority) -> int | None:
+    """Return a time that is within `tolerance` of the clocks of a majority, preferring `own`. Return None if none is.
 
     `clocks` gives the earliest and the latest time that each member's clock may show.
     """
 
+    # For each member, the times that are within the tolerance of whatever its clock shows.
+    windows = {name: (latest - tolerance, earliest + tolerance) for name, (earliest, latest) in clocks.items()}
+
     def is_agreed(time: int) -> bool:
-        return is_majority([name for name, (low, high) in clocks.items() if high - reach <= time <= low + reach])
+        return is_majority([name for name, (start, end) in windows.items() if start <= time <= end])
 
     if is_agreed(own):
         return own
-    borders = [border for low, high in clocks.values() for border in (high - reach, low + reach)]
-    agreed = sorted(filter(is_agreed, [*borders, *((low + high) // 2 for low, high in clocks.values())]))
+    # Try the ends and the middle of each window, and take the median of the times on which a majority agrees.
+    candidates = []
+    for start, end in windows.values():
+        candidates += [start, (start + end) // 2, end]
+    agreed = sorted(time for time in candidates if is_agreed(time))
     return agreed[len(agreed) // 2] if agreed else None
 
 
 class ClusterClock:
     """Tracks the clocks of all members, as seen by the node `name`, and derives the cluster's time from them."""
 
-    def __init__(self, name: str, reach_ns: int, wall_ns: Callable[[], int], steady_ns: Callable[[], int]) -> None:
+    def __init__(
+        self, name: str, tolerance_ns: int, wall_ns: Callable[[], int], monotonic_ns: Callable[[], int]
+    ) -> None:
         self._name = name
-        self.reach_ns = reach_ns
+        self.tolerance_ns = tolerance_ns
         self._wall_ns = wall_ns
-        self._steady_ns = steady_ns
+        self._monotonic_ns = monotonic_ns
         self._offsets: dict[str, ClockOffset] = {}
         # Add this offset to our monotonic clock to get the cluster's time. None until a majority has agreed on a time.
-        self._agreed: int | None = None
+        self._agreed_offset_ns: int | None = None
 
     def wall_ns(self) -> int:
         """Return this node's wall clock, clamped to the range that fits into the log (1970 to 2262)."""
@@ -80,16 +90,16 @@ class ClusterClock:
 
     # ---- messages between the members
 
-    def told(self, time_ns: int) -> None:
+    def adopt_time(self, time_ns: int) -> None:
         """Adopt the cluster's time from the leader's heartbeat."""
-        self._agreed = time_ns - self._steady_ns()
+        self._agreed_offset_ns = time_ns - self._monotonic_ns()
 
-    def answered(self, peer: str, sent_ns: int, clock_ns: int) -> None:
+    def record_reply(self, peer: str, sent_ns: int, clock_ns: int) -> None:
         """Update a peer's clock offset from its reply to a heartbeat.
 
         `sent_ns` is our monotonic time when the heartbeat was sent, and `clock_ns` is the peer's wall clock.
         """
-        now_ns = self._steady_ns()
+        now_ns = self._monotonic_ns()
         if not 0 < sent_ns <= now_ns:
             return
         low = clock_ns - now_ns
@@ -100,7 +110,7 @@ class ClusterClock:
             if old_low <= high and low <= old_high:
                 low = max(low, old_low)
                 high = min(high, old_high)
-        self._offsets[peer] = ClockOffset(low, high, now_ns)
+        self._offsets[peer] = ClockOffset(low=low, high=high, at_ns=now_ns)
 
     def forget(self, peer: str) -> None:
         """Forget the clock of a disconnected peer, because it may be reset while the peer is unreachable."""
@@ -119,50 +129,54 @@ class ClusterClock:
         If no majority agrees on any time, return the last agreed time plus the monotonic time since. Raises ClockError
         if no majority has agreed yet.
         """
-        steady_ns = self._steady_ns()
-        clocks = self._shown()
-        time = agreed_time(clocks[self._name][0], clocks, self.reach_ns, is_majority)
+        monotonic_ns = self._monotonic_ns()
+        clocks = self._readings()
+        own_ns, _ = clocks[self._name]
+        time = agreed_time(own_ns, clocks, self.tolerance_ns, is_majority)
         if time is not None:
-            self._agreed = time - steady_ns
-        elif self._agreed is None:
-            shown = ", ".join(f"{name} {_shown_utc(low, high)}" for name, (low, high) in sorted(clocks.items()))
+            self._agreed_offset_ns = time - monotonic_ns
+        elif self._agreed_offset_ns is None:
+            readings = ", ".join(
+                f"{name} {_describe_reading(low, high)}" for name, (low, high) in sorted(clocks.items())
+            )
             raise ClockError(
-                f"the time is not known: the clocks of a majority do not agree ({shown}). Correct the wrong one, or "
+                f"the time is not known: the clocks of a majority do not agree ({readings}). Correct the wrong one, or "
                 "start the nodes that are down"
             )
-        return steady_ns + self._agreed
+        return monotonic_ns + self._agreed_offset_ns
 
     @property
     def agreed_ns(self) -> int | None:
         """Return the cluster's time as last agreed or heard from the leader, or None while it is unknown."""
-        return None if self._agreed is None else self._steady_ns() + self._agreed
+        return None if self._agreed_offset_ns is None else self._monotonic_ns() + self._agreed_offset_ns
 
     def offsets_ns(self) -> dict[str, int]:
         """Return how far each known clock is ahead of the cluster's time. Empty while that time is unknown."""
-        if self._agreed is None:
+        if self._agreed_offset_ns is None:
             return {}
-        time_ns = self._steady_ns() + self._agreed
-        return {name: (low + high) // 2 - time_ns for name, (low, high) in self._shown().items()}
+        time_ns = self._monotonic_ns() + self._agreed_offset_ns
+        return {name: (low + high) // 2 - time_ns for name, (low, high) in self._readings().items()}
 
     def is_off(self, name: str) -> bool:
-        """Return whether the member's clock is known to differ from the cluster's time by more than `reach_ns`."""
-        if name == self._name and self._agreed is not None:
+        """Return whether the member's clock is known to differ from the cluster's time by more than the tolerance."""
+        if name == self._name and self._agreed_offset_ns is not None:
             # Check our own clock directly. A leader asks on every tick, and need not compute the peers' offsets.
-            return abs(self.wall_ns() - self._steady_ns() - self._agreed) > self.reach_ns
-        return abs(self.offsets_ns().get(name, 0)) > self.reach_ns
+            error_ns = self.wall_ns() - (self._monotonic_ns() + self._agreed_offset_ns)
+            return abs(error_ns) > self.tolerance_ns
+        return abs(self.offsets_ns().get(name, 0)) > self.tolerance_ns
 
-    def _shown(self) -> dict[str, tuple[int, int]]:
+    def _readings(self) -> dict[str, tuple[int, int]]:
         """Return the earliest and the latest time that each member's clock may show now."""
-        now_ns = self._steady_ns()
+        now_ns = self._monotonic_ns()
         wall_ns = self.wall_ns()
-        shown = {self._name: (wall_ns, wall_ns)}
-        for peer, reading in self._offsets.items():
-            low, high = reading.at(now_ns)
-            shown[peer] = now_ns + low, now_ns + high
-        return shown
+        readings = {self._name: (wall_ns, wall_ns)}
+        for peer, offset in self._offsets.items():
+            low, high = offset.at(now_ns)
+            readings[peer] = now_ns + low, now_ns + high
+        return readings
 
 
-def _shown_utc(low: int, high: int) -> str:
+def _describe_reading(low: int, high: int) -> str:
     return utc_text((low + high) // 2, "T") + "Z"
 
 
@@ -179,7 +193,7 @@ class DigestDispute:
     names: list[str]
     since_s: float
     # The dispute ends after a majority has agreed on this many more digests. Each digest covers part of the ledger.
-    left: int
+    agreements_needed: int
     # The members whose disks have been replaced since the dispute began.
     replaced: set[str] = field(default_factory=set)
 
@@ -196,22 +210,23 @@ class DivergenceDetector:
         self._majority: dict[int, int] = {}
         self._reported: dict[int, dict[str, int]] = {}
         # Each digest covers part of the ledger. This many digests in a row cover all of it.
-        self._turns = 1
+        self._digests_per_cycle = 1
         self._dispute: DigestDispute | None = None
         self._is_leader_in_doubt = False
         # True if a digest of this node or of the majority has been added since the last comparison.
         self._is_check_due = False
 
-    def record_sample(self, index: int, digest: int, turns: int = 1) -> None:
+    def record_sample(self, index: int, digest: int, digests_per_cycle: int = 1) -> None:
         """Record this node's ledger digest after entry `index`. It is compared at the next heartbeat."""
-        self._turns = turns
+        self._digests_per_cycle = digests_per_cycle
         self._keep(self._own, index, digest)
 
-    def to_followers(self) -> tuple[int, int, bool]:
+    def majority_report(self) -> tuple[int, int, bool]:
         """Return the newest index and digest on which a majority agrees, and whether there is a dispute."""
-        return *next(reversed(self._majority.items()), (0, 0)), self._dispute is not None
+        index, digest = _newest_sample(self._majority)
+        return index, digest, self._dispute is not None
 
-    def from_leader(self, index: int, digest: int, is_in_doubt: bool) -> None:
+    def record_majority(self, index: int, digest: int, is_in_doubt: bool) -> None:
         """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
         self._dispute = None
         self._is_leader_in_doubt = is_in_doubt
@@ -220,18 +235,18 @@ class DivergenceDetector:
             self._keep(self._majority, index, digest)
         self._check()
 
-    def to_leader(self) -> tuple[int, int]:
+    def latest_sample(self) -> tuple[int, int]:
         """Return this node's newest ledger digest as (log index, digest), to send in a heartbeat reply."""
-        return next(reversed(self._own.items()), (0, 0))
+        return _newest_sample(self._own)
 
-    def from_follower(self, peer: str, index: int, digest: int) -> None:
+    def record_follower_sample(self, peer: str, index: int, digest: int) -> None:
         """Record a follower's digest. Raises DivergedLedgerError if a majority disagrees with this leader."""
         self._is_leader_in_doubt = False
         if index in self._own and index not in self._majority:
-            told = self._reported.setdefault(index, {})
-            told[peer] = digest
-            self._decide(index, told | {self._name: self._own[index]})
-            _forget(self._reported)
+            reported_digests = self._reported.setdefault(index, {})
+            reported_digests[peer] = digest
+            self._decide(index, reported_digests | {self._name: self._own[index]})
+            _drop_oldest(self._reported)
         self._check()
 
     def note_replaced(self, peer: str) -> None:
@@ -240,29 +255,42 @@ class DivergenceDetector:
             self._dispute.replaced.add(peer)
 
     def _decide(self, index: int, digests: dict[str, int]) -> None:
-        dispute = self._dispute
-        for digest in set(digests.values()):
-            if self._is_majority([name for name, other in digests.items() if other == digest]):
+        """Record the digest that a majority has after entry `index`, or else a dispute if the members differ."""
+        distinct_digests = set(digests.values())
+        for digest in distinct_digests:
+            supporters = [name for name, reported in digests.items() if reported == digest]
+            if self._is_majority(supporters):
                 self._keep(self._majority, index, digest)
                 del self._reported[index]
-                if dispute is not None and index >= dispute.index:
-                    dispute.left -= 1
-                    self._dispute = dispute if dispute.left > 0 and index != dispute.index else None
+                self._count_agreement(index)
                 return
-        if len(set(digests.values())) > 1 and (dispute is None or index > dispute.index):
+        dispute = self._dispute
+        is_news = dispute is None or index > dispute.index
+        if len(distinct_digests) > 1 and is_news:
             since_s = self._now() if dispute is None else dispute.since_s
-            self._dispute = DigestDispute(index, sorted(digests), since_s, self._turns)
+            self._dispute = DigestDispute(
+                index=index, names=sorted(digests), since_s=since_s, agreements_needed=self._digests_per_cycle
+            )
+
+    def _count_agreement(self, index: int) -> None:
+        """End a dispute once a majority has agreed on the disputed digest, or on enough later ones."""
+        dispute = self._dispute
+        if dispute is None or index < dispute.index:
+            return
+        dispute.agreements_needed -= 1
+        if index == dispute.index or dispute.agreements_needed <= 0:
+            self._dispute = None
 
     def _keep(self, samples: dict[int, int], index: int, digest: int) -> None:
         samples[index] = digest
         self._is_check_due = True
-        _forget(samples)
+        _drop_oldest(samples)
 
     def _check(self) -> None:
         if not self._is_check_due:
             return
         for index, digest in self._majority.items():
-            if self._own.get(index, digest) != digest:
+            if index in self._own and self._own[index] != digest:
                 raise DivergedLedgerError(
                     f"the ledger of {self._name} has diverged from the majority after entry {index}, so the node "
                     f"stops. Test its memory and disk, then run `raftpay node rebuild --name {self._name}`"
@@ -277,7 +305,10 @@ class DivergenceDetector:
     @property
     def has_last_disputed_copy(self) -> bool:
         """Return whether the ledger digests are in dispute, and all other disputing members have lost their disks."""
-        return self._dispute is not None and set(self._dispute.names) <= {self._name, *self._dispute.replaced}
+        dispute = self._dispute
+        if dispute is None:
+            return False
+        return all(name in dispute.replaced for name in dispute.names if name != self._name)
 
     @property
     def dispute(self) -> str:
@@ -293,12 +324,16 @@ class DivergenceDetector:
         )
 
 
-def _forget(by_index: dict[int, Any]) -> None:  # The type is Any because only the keys are used.
+def _newest_sample(digests: dict[int, int]) -> tuple[int, int]:
+    """Return the index and digest that were added last, or (0, 0) if there are none."""
+    return next(reversed(digests.items()), (0, 0))
+
+
+def _drop_oldest(by_index: dict[int, Any]) -> None:  # The type is Any because only the keys are used.
     while len(by_index) > _SAMPLES_KEPT:
-        del by_index[next(iter(by_index))]
+        oldest_index = next(iter(by_index))
+        del by_index[oldest_index]
 
-
-logger = logging.getLogger("raftpay.raft")
 
 # Clocks are compared at this interval, not for each command. In between, time advances with the monotonic clock.
 _COMPARE_EVERY_NS: Final = 10_000_000
@@ -309,45 +344,49 @@ class CrossChecks:
 
     def __init__(self, options: RaftOptions, membership: Membership, now: Clock, wall_ns: Callable[[], int]) -> None:
         self._now = now
-        self._name = options.name
-        self._membership = membership
-        self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, self._steady_ns)
+        self._is_majority = membership.contains_majority
+        tolerance_ns = int(options.clock_error_max_s / 2 * 1e9)
+        self.clocks = ClusterClock(options.name, tolerance_ns, wall_ns, self._monotonic_ns)
         self._has_heard = False
-        # The result of the last clock comparison: (its monotonic time, the cluster's time minus the monotonic time).
-        self._compared: tuple[int, int] | None = None
+        # When the clocks were last compared, by the monotonic clock, and the cluster's time at that moment.
+        self._compared_at_ns: int | None = None
+        self._compared_time_ns = 0
         self.divergence = DivergenceDetector(options.name, self._is_majority, now)
-        self._dispute = ""
+        self._logged_dispute = ""
 
-    def to_followers(self) -> LeaderCrossCheck:
-        if self.divergence.dispute != self._dispute:
-            self._dispute = self.divergence.dispute
-            logger.critical("all requests blocked: %s", self._dispute or "no longer; the ledgers agree again")
+    def make_leader_check(self) -> LeaderCrossCheck:
+        if self.divergence.dispute != self._logged_dispute:
+            self._logged_dispute = self.divergence.dispute
+            logger.critical("all requests blocked: %s", self._logged_dispute or "no longer; the ledgers agree again")
         try:
             time_ns = self.time_ns()
         except ClockError:
             time_ns = 0
-        return LeaderCrossCheck(time_ns, *self.divergence.to_followers())
+        index, digest, is_in_doubt = self.divergence.majority_report()
+        return LeaderCrossCheck(time_ns=time_ns, sample_index=index, sample_digest=digest, is_in_doubt=is_in_doubt)
 
-    def from_leader(self, note: LeaderCrossCheck) -> None:
-        if note.time_ns:
-            self.clocks.told(note.time_ns)
-        self.divergence.from_leader(note.sample_index, note.sample_digest, note.is_in_doubt)
+    def on_leader_check(self, check: LeaderCrossCheck) -> None:
+        if check.time_ns:
+            self.clocks.adopt_time(check.time_ns)
+        self.divergence.record_majority(check.sample_index, check.sample_digest, check.is_in_doubt)
 
-    def to_leader(self) -> FollowerCrossCheck:
-        return FollowerCrossCheck(self.clocks.wall_ns(), *self.divergence.to_leader())
+    def make_follower_check(self) -> FollowerCrossCheck:
+        index, digest = self.divergence.latest_sample()
+        return FollowerCrossCheck(clock_ns=self.clocks.wall_ns(), sample_index=index, sample_digest=digest)
 
-    def from_follower(self, peer: str, reply: HeartbeatReply) -> None:
-        self.clocks.answered(peer, reply.sent_us * 1000, reply.note.clock_ns)
-        self.divergence.from_follower(peer, reply.note.sample_index, reply.note.sample_digest)
+    def on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
+        check = reply.cross_check
+        self.clocks.record_reply(peer, sent_ns=reply.sent_us * 1000, clock_ns=check.clock_ns)
+        self.divergence.record_follower_sample(peer, check.sample_index, check.sample_digest)
 
     def time_ns(self) -> int:
         """Return the cluster's time, on a leader. Raises ClockError if no majority of clocks has agreed yet."""
-        steady_ns = self._steady_ns()
-        if self._compared is None or steady_ns - self._compared[0] > _COMPARE_EVERY_NS:
-            time_ns = self.clocks.time_ns(self._is_majority)
-            self._compared = steady_ns, time_ns - steady_ns
-            return time_ns
-        return steady_ns + self._compared[1]
+        monotonic_ns = self._monotonic_ns()
+        if self._compared_at_ns is None or monotonic_ns - self._compared_at_ns > _COMPARE_EVERY_NS:
+            self._compared_time_ns = self.clocks.time_ns(self._is_majority)
+            self._compared_at_ns = monotonic_ns
+        elapsed_ns = monotonic_ns - self._compared_at_ns
+        return self._compared_time_ns + elapsed_ns
 
     @property
     def has_heard(self) -> bool:
@@ -355,10 +394,5 @@ class CrossChecks:
         self._has_heard = self._has_heard or self._is_majority(self.clocks.known)
         return self._has_heard
 
-    def _is_majority(self, names: Iterable[str]) -> bool:
-        """Return whether the named members are a majority of the voters. This node counts only if it is named."""
-        reached = dict.fromkeys(names, 1)
-        return self._membership.reached_by_majority(reached.pop(self._name, 0), reached.items()) > 0
-
-    def _steady_ns(self) -> int:
+    def _monotonic_ns(self) -> int:
         return int(self._now() * 1e9)

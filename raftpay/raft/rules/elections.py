@@ -7,7 +7,8 @@ docs/internals/raft.md.
 
 import contextlib
 import random
-from collections.abc import Callable
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError
@@ -15,14 +16,23 @@ from raftpay.raft.configurations import regular_members, voters
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
+from raftpay.raft.role import CANDIDATE, FOLLOWER, LEADER
 from raftpay.raft.rules.forks import Forks
 from raftpay.raft.rules.membership import Membership
-from raftpay.raft.rules.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.raft.rules.read_index import PendingReads
 
 # A learner campaigns only after it has refused this many pre-votes, so that the voters can try to get elected first.
 REFUSALS_MIN: Final = 4
 _TIMED_OUT: Final = "its election timeout ran out"
+
+
+@dataclass(slots=True)
+class _PreVoteTally:
+    """A running pre-vote: the term in which this node would campaign, and the voters that have granted it."""
+
+    term: int
+    voters: set[str] = field(default_factory=set)
 
 
 class Elections:
@@ -52,22 +62,21 @@ class Elections:
         self._events = events
         self._forks = forks
         # Why this node will campaign next. This is only logged.
-        self._reason = _TIMED_OUT
+        self._campaign_reason = _TIMED_OUT
         # The event loop has read the messages that arrived before this time. The driver advances it at each tick.
-        self.read_until_s = float("inf")
+        self.read_until_s: float | None = None
         # This node campaigns at this time unless it hears from a leader first. A node that has just started also waits
         # a whole election timeout, which gives an existing leader time to reach it.
         self.deadline_s = 0.0
         self._restart_timer()
-        # When this node last heard from the leader, or minus infinity if the leader is gone. It starts at `now()`, so
-        # that a restarted node grants no pre-vote before peers could tell it that its disk was rolled back.
-        self._leader_contact_s = self._now()
-        # The term of the running pre-vote and the peers that granted it, or None.
-        self._pre_vote: tuple[int, set[str]] | None = None
+        # When this node last heard from the leader, or None if the leader is gone. It starts at `now()`, so that a
+        # restarted node grants no pre-vote before peers could tell it that its disk was rolled back.
+        self._leader_contact_s: float | None = self._now()
+        self._pre_vote: _PreVoteTally | None = None
         # The peers that voted for this candidate. A set cannot count a voter twice (PySyncObj defect S17).
         self._votes: set[str] = set()
         # How many pre-votes this node has refused to candidates with an older log, since it last heard a leader.
-        self._refusals = 0
+        self._refusal_count = 0
         # The leader that asked for this node's latest campaign, or None if it followed a timeout.
         self.asked_by: str | None = None
 
@@ -85,16 +94,23 @@ class Elections:
         A peer's messages may then be waiting unread, so its silence proves nothing.
         """
         now_s = self._now()
-        return self.read_until_s if now_s - self.read_until_s > self._timeouts.heartbeat_s else now_s
+        if self.read_until_s is None:
+            return now_s
+        was_blocked = now_s - self.read_until_s > self._timeouts.heartbeat_s
+        return self.read_until_s if was_blocked else now_s
 
-    def working(self) -> Outgoing:
+    def overdue_keep_alives(self) -> Outgoing:
         """Return a keep-alive for the leader if this follower is too busy applying entries to answer heartbeats."""
         leader = self._state.leader
-        is_late = self._now() - self._leader_contact_s > 2 * self._timeouts.heartbeat_s
-        return [(leader, self._sign_of_life())] if leader is not None and is_late else []
+        now_s = self._now()
+        contact_s = self._leader_contact_s
+        is_late = contact_s is None or now_s - contact_s > 2 * self._timeouts.heartbeat_s
+        if leader is not None and is_late:
+            return [(leader, self._keep_alive())]
+        return []
 
-    def _sign_of_life(self) -> HeartbeatReply:
-        return HeartbeatReply(self._state.term, 0, 0, is_full=self._log.journal.is_full)
+    def _keep_alive(self) -> HeartbeatReply:
+        return HeartbeatReply(term=self._state.term, round=0, sent_us=0, is_full=self._log.journal.is_full)
 
     # ---- who leads --------------------------------------------------------------------------------------------------
 
@@ -103,65 +119,69 @@ class Elections:
         state = self._state
         if term < state.term:
             return False
-        if term > state.term and not self.adopt_term(term):
+        if term > state.term and not self.try_adopt_term(term):
             # The peer leads, but our disk is too full to save its term. Record the contact anyway, so that this node
             # neither campaigns nor supports another candidate.
             self._leader_contact_s = self._now()
             self._restart_timer()
             return False
-        if state.role == LEADER:
+        if state.role is LEADER:
             raise EngineStoppedError(f"{peer} also leads in term {term}: two nodes were elected in one term")
         if state.leader != peer:
             self._reads.abandon(peer)
             self._membership.watermarks.note(peer, term=term)
             state.follow(peer)
-            self._reason = _TIMED_OUT
+            self._campaign_reason = _TIMED_OUT
             self._events.note("follows", f"follows {peer}")
         self._leader_contact_s = self._now()
         self._pre_vote = None
-        self._refusals = 0
+        self._refusal_count = 0
         self._restart_timer()
         return True
 
-    def receiving(self, peer: str) -> Outgoing:
+    def on_partial_message(self, peer: str) -> Outgoing:
         """Treat a partly received message from the leader as a heartbeat, since heartbeats may be queued behind it.
 
         Return a keep-alive to send to the leader, which would otherwise get no reply until the message is complete.
         """
-        term = self._state.term
-        is_led = peer == self._state.leader and self._state.role == FOLLOWER
-        if not is_led or self._now() - self._leader_contact_s < self._timeouts.heartbeat_s:
+        is_our_leader = peer == self._state.leader and self._state.role is FOLLOWER
+        if not is_our_leader:
             return []
-        self.try_follow(peer, term)
-        return [(peer, self._sign_of_life())]
+        contact_s = self._leader_contact_s
+        was_just_heard = contact_s is not None and self._now() - contact_s < self._timeouts.heartbeat_s
+        if was_just_heard:
+            return []
+        self.try_follow(peer, self._state.term)
+        return [(peer, self._keep_alive())]
 
-    def leader_hung_up(self) -> None:
+    def on_leader_hang_up(self) -> None:
         """Forget the leader, which has closed its connection, and start a pre-vote soon.
 
         If the leader is still alive, the pre-vote does no harm: peers that still hear the leader refuse it.
         """
         self._reads.abandon(None)
-        self._leader_contact_s = float("-inf")
-        self._reason = f"the leader {self._state.leader} closed its connection"
+        self._leader_contact_s = None
+        self._campaign_reason = f"the leader {self._state.leader} closed its connection"
         self._state.forget_leader()  # Stop redirecting clients to that leader.
-        self.deadline_s = min(self.deadline_s, self._now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
+        delay_s = self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s
+        self.deadline_s = min(self.deadline_s, self._now() + delay_s)
 
     def try_count_reply(self, peer: str, term: int) -> bool:
-        """Record a reply to this leader in its term, and return whether it is one. A later term deposes the leader."""
+        """Record a follower's reply, and return True, if this node leads in `term`. A later term deposes it."""
         state = self._state
         membership = self._membership
         if not membership.is_member(peer):
             return False  # A removed node must not depose a leader (Raft thesis 4.2.3).
         if term > state.term:
-            self.adopt_term(term)
-        if state.role != LEADER or term != state.term:
+            self.try_adopt_term(term)
+        if state.role is not LEADER or term != state.term:
             return False  # A reply from another term must not count (PySyncObj defect S2).
         if membership.counts(peer):
-            state.heard(peer)  # Only a voter's replies count towards the majority that a leader needs.
+            state.record_reply(peer)  # Only a voter's replies count towards the majority that a leader needs.
         membership.watermarks.note(peer, term=term)
         return True
 
-    def adopt_term(self, term: int) -> bool:
+    def try_adopt_term(self, term: int) -> bool:
         """Save a higher term and step down (Raft paper 5.1).
 
         Return False if the disk is too full to save the term. Then nothing changes, as if the message had been lost.
@@ -170,7 +190,7 @@ class Elections:
             self._state.save_term(term)
         except DiskFullError:
             return False
-        if self._state.role == LEADER:
+        if self._state.role is LEADER:
             self._events.note("steps_down", f"steps down, because another node is in term {term}")
         self._state.step_down()
         self._pre_vote = None
@@ -184,24 +204,27 @@ class Elections:
         A node that has committed entries left to apply could not serve yet, so it gives the others one more timeout.
         That ends early once it has applied them, or has had to refuse a candidate with an older log.
         """
-        if self._state.role == LEADER or self.deadline_s >= self.listened_until_s():
+        if self._state.role is LEADER or self.deadline_s >= self.listened_until_s():
             return []
         # Clients must not be redirected to a leader that may be gone.
         self._state.forget_leader()
         self._reads.abandon(None)
-        if has_backlog and not self._refusals and self._now() < self.deadline_s + self._timeouts.election_timeout_max_s:
+        lets_others_go_first = has_backlog and self._refusal_count == 0
+        if lets_others_go_first and self._now() < self.deadline_s + self._timeouts.election_timeout_max_s:
             return []
         self._restart_timer()
-        # The only voter leads unasked only in a cluster of one. In a larger one, it could commit nothing alone.
-        if self._membership.is_majority(()) and len(regular_members(self._membership.members)) == 1:
-            self._lead_alone("member")
+        # In a larger cluster even the only voter starts a pre-vote, because it could commit nothing by itself.
+        is_cluster_of_one = self._membership.is_only_voter and len(regular_members(self._membership.members)) == 1
+        if is_cluster_of_one:
+            self._lead_alone(described_as="the only member")
             return []
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
-    def _lead_alone(self, what: str) -> None:
-        self._unless_full(self._state.lead_alone)
-        if self._state.role == LEADER:
-            self._events.note("elected", f"is elected in term {self._state.term} as the only {what}")
+    def _lead_alone(self, *, described_as: str) -> None:
+        with self._stepping_down_if_full():
+            self._state.lead_alone()
+        if self._state.role is LEADER:
+            self._events.note("elected", f"is elected in term {self._state.term} as {described_as}")
 
     @property
     def lacks_committed_entry(self) -> bool:
@@ -234,50 +257,60 @@ class Elections:
         """
         if self.lacks_committed_entry:
             return False
-        return self._membership.counts_self or (self._refusals >= REFUSALS_MIN and self._membership.is_learner)
+        if self._membership.counts_self:
+            return True
+        return self._membership.is_learner and self._refusal_count >= REFUSALS_MIN
 
     def _ask_for_pre_votes(self) -> Outgoing:
         """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear."""
         term = self._state.term + 1
         journal = self._log.journal
-        self._pre_vote = (term, set())
+        self._pre_vote = _PreVoteTally(term=term)
         self.asked_by = None
-        request = PreVote(term, journal.last_index, journal.last_term)
-        # The only voter asks the learners. They would object if its disk were an old copy from before they got votes.
-        asked = self._membership.other_voters or self._membership.others
-        peers = [peer for peer in asked if peer in self._state.reached]
-        asks = f"asks {', '.join(peers)} for pre-votes" if peers else "reaches no voter to ask for a pre-vote"
-        self._events.note_once("pre_vote", f"{asks}: {self._reason}")
+        request = PreVote(term=term, last_log_index=journal.last_index, last_log_term=journal.last_term)
+        # If there is no other voter, ask the learners. This node's disk may be an old copy, from before they became
+        # voters, and then they refuse.
+        electors = self._membership.other_voters or self._membership.others
+        peers = [peer for peer in electors if peer in self._state.connected_peers]
+        action = f"asks {', '.join(peers)} for pre-votes" if peers else "reaches no voter to ask for a pre-vote"
+        self._events.note_once("pre_vote", f"{action}: {self._campaign_reason}")
         return [(peer, request) for peer in peers]
 
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
+        """Grant a pre-vote if the candidate's log is up to date, and this node has no leader."""
         term = self._state.term
+        # A cluster's only voter has every committed entry. Its log may still be behind a learner's, if it had sent
+        # entries that it then lost in a power failure.
+        is_from_only_voter = len(voters(self._membership.members)) == 1 and not self._membership.counts_self
+        is_up_to_date = is_from_only_voter or not self._has_newer_log_than(message)
+        if not is_up_to_date:
+            self._refusal_count += 1
+        has_all_committed = not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index)
+        if message.term > term and is_up_to_date and has_all_committed and not self._has_leader():
+            return PreVoteReply(term=message.term, granted=True)
+        return PreVoteReply(term=term, granted=False)
+
+    def _has_newer_log_than(self, candidate: PreVote | RequestVote) -> bool:
+        """Compare the last entries of the two logs, first by term and then by index (Raft paper 5.4.1)."""
         journal = self._log.journal
-        is_up_to_date = (message.last_log_term, message.last_log_index) >= (journal.last_term, journal.last_index)
-        # The only voter has every committed entry, even if a power cut has taken later ones that it had sent.
-        is_up_to_date |= len(voters(self._membership.members)) == 1 and not self._membership.counts_self
-        self._refusals += not is_up_to_date
-        is_complete = not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index)
-        granted = message.term > term and is_up_to_date and is_complete and not self._has_leader()
-        return PreVoteReply(message.term if granted else term, granted)
+        return (journal.last_term, journal.last_index) > (candidate.last_log_term, candidate.last_log_index)
 
     def note_granted_pre_vote(self, peer: str) -> None:
-        """Abandon this node's own pre-vote if it has crossed that of a peer with a lower name.
+        """Abandon this node's own pre-vote if a peer whose name sorts first runs one at the same time.
 
-        Otherwise both would campaign, and split the vote. Between distant sites, pre-votes often cross.
+        Otherwise both would campaign, and split the vote. That often happens between distant sites.
         """
         if peer < self._membership.name:
             self._pre_vote = None
 
     def note_refused_pre_vote(self, peer: str, message: PreVote) -> None:
-        why = "there is still a leader" if self._has_leader() else self._objection(peer, message)
+        why = "there is still a leader" if self._has_leader() else self._refusal_reason(peer, message)
         self._events.note_once("refusal", f"refuses {peer} a pre-vote: {why}")
 
-    def _objection(self, peer: str, message: PreVote | RequestVote) -> str:
+    def _refusal_reason(self, peer: str, message: PreVote | RequestVote) -> str:
         """Return the reason for refusing a candidate's vote or pre-vote request, as text for a log line."""
-        journal = self._log.journal
         voted_for = self._log.hard_state.voted_for
-        if (message.last_log_term, message.last_log_index) < (journal.last_term, journal.last_index):
+        if self._has_newer_log_than(message):
             return f"the log of {peer} is behind"
         if self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index):
             return f"the log of {peer} lacks an entry that another node has committed"
@@ -289,22 +322,28 @@ class Elections:
 
     def _has_leader(self) -> bool:
         """Return whether this node has recently heard a leader, or leads itself and is answered by a majority."""
-        horizon_s = self.listened_until_s() - self._timeouts.election_timeout_min_s
-        is_leading = self._state.role == LEADER and self._membership.is_majority(self._state.heard_since(horizon_s))
-        return is_leading or self._leader_contact_s > horizon_s
+        cutoff_s = self.listened_until_s() - self._timeouts.election_timeout_min_s
+        if self._state.role is LEADER and self._membership.is_majority(self._state.heard_since(cutoff_s)):
+            return True
+        return self._leader_contact_s is not None and self._leader_contact_s > cutoff_s
 
     def on_pre_vote_reply(self, peer: str, reply: PreVoteReply) -> Outgoing:
         if not reply.granted:
             if reply.term > self._state.term and self._membership.is_member(peer):
-                self.adopt_term(reply.term)
+                self.try_adopt_term(reply.term)
             return []
-        if self._pre_vote is None or not reply.term == self._pre_vote[0] == self._state.term + 1:
-            return []
-        self._count(peer, self._pre_vote[1])
-        return self._campaign() if self._membership.is_majority(self._pre_vote[1]) else []
+        tally = self._pre_vote
+        next_term = self._state.term + 1
+        if tally is None or tally.term != next_term or reply.term != next_term:
+            return []  # The reply belongs to a pre-vote that is over.
+        self._count_vote(peer, tally.voters)
+        return self._campaign() if self._membership.is_majority(tally.voters) else []
 
-    def _count(self, peer: str, votes: set[str]) -> None:
-        """A vote belongs to the disk that cast it. It must not begin to count when the peer returns with another."""
+    def _count_vote(self, peer: str, votes: set[str]) -> None:
+        """Add the peer to `votes` if its vote counts now.
+
+        Checking that later would be wrong: the peer may return with another disk, which has not cast this vote.
+        """
         if self._membership.counts(peer):
             votes.add(peer)
 
@@ -315,20 +354,22 @@ class Elections:
         self._pre_vote = None
         self._votes = set()
         requests: Outgoing = []
-        if self._membership.is_majority(()):
-            self._lead_alone("voter")
+        if self._membership.is_only_voter:
+            self._lead_alone(described_as="the only voter")
         elif self._state.hasQuorum and self._may_campaign():
             self._restart_timer()
-            self._unless_full(lambda: requests.extend(self._state.campaign()))
+            with self._stepping_down_if_full():
+                requests = self._state.campaign()
         if requests:
-            self._events.note("campaign", f"campaigns in term {self._state.term}: {self._reason}")
-            self._reason = _TIMED_OUT
+            self._events.note("campaign", f"campaigns in term {self._state.term}: {self._campaign_reason}")
+            self._campaign_reason = _TIMED_OUT
         return requests
 
-    def _unless_full(self, act: Callable[[], None]) -> None:
-        """Call `act`. If the disk is too full for the new term or the leader's no-op, step down and campaign later."""
+    @contextlib.contextmanager
+    def _stepping_down_if_full(self) -> Iterator[None]:
+        """If the disk is too full for the new term or the leader's no-op, step down and campaign later."""
         try:
-            act()
+            yield
         except DiskFullError:
             self._state.step_down()
             self.deadline_s = self._now() + 2 * self._timeouts.election_timeout_max_s
@@ -338,25 +379,26 @@ class Elections:
 
         If this node cannot campaign now, it drops the request. PySyncObj would act on it later, and depose a leader.
         """
-        is_asked = peer == self._state.leader and message.term >= self._state.term
-        if not is_asked:
+        is_from_leader = peer == self._state.leader and message.term >= self._state.term
+        if not is_from_leader:
             return []
-        self._reason = f"{peer} is handing over"
+        self._campaign_reason = f"{peer} is handing over"
         self.asked_by = peer
         return self._campaign()
 
     def vote(self, peer: str, message: RequestVote) -> Outgoing:
+        """Handle a candidate's request. Return the vote to send, or [] if it is refused."""
         self._membership.watermarks.note(peer, term=message.term)
         votes: Outgoing = []
-        has_term = message.term <= self._state.term or self.adopt_term(message.term)
-        if has_term and not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index):
+        is_term_saved = message.term <= self._state.term or self.try_adopt_term(message.term)
+        if is_term_saved and not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index):
             with contextlib.suppress(DiskFullError):  # A vote that cannot be saved is not granted.
                 votes = self._state.vote(peer, message)
         if votes:
             self._restart_timer()
             self._events.note("vote", f"votes for {peer}")
         else:
-            self._events.note("refusal", f"refuses {peer} its vote: {self._objection(peer, message)}")
+            self._events.note("refusal", f"refuses {peer} its vote: {self._refusal_reason(peer, message)}")
         return votes
 
     def on_vote(self, peer: str, message: Vote) -> bool:
@@ -365,13 +407,14 @@ class Elections:
         PySyncObj's own count is not used: it would count learners and nodes whose disk was replaced (defect S17).
         """
         state = self._state
-        if message.term != state.term or state.role != CANDIDATE:
+        if message.term != state.term or state.role is not CANDIDATE:
             return False
-        self._count(peer, self._votes)
+        self._count_vote(peer, self._votes)
         self._membership.watermarks.note(peer, term=message.term)
         if self._membership.is_majority(self._votes):
             self._pre_vote = None
-            self._unless_full(state.lead)
-        if state.role == LEADER:
+            with self._stepping_down_if_full():
+                state.lead()
+        if state.role is LEADER:
             self._events.note("elected", f"is elected in term {state.term} by {', '.join(sorted(self._votes))}")
-        return state.role == LEADER
+        return state.role is LEADER

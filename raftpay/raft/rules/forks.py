@@ -8,7 +8,7 @@ Say n1 and n2 commit entries 4 to 200 while n3 is down. Then n2 is restored from
    So each side keeps its payments until an operator decides. Neither takes payments or answers current reads.
 3. If the outlines share no index, only one side may see the fork. Its next hello tells the other.
 
-A record ends when the peer comes with a new data directory, or with a log that agrees.
+A fork is forgotten when the peer returns with a new data directory, or with a log that agrees.
 """
 
 import logging
@@ -34,27 +34,33 @@ class Forks:
         # For each forked peer, an index from which its log differs.
         self.peers = self._watermarks.forks()
 
-    def met(self, hello: Hello, *, is_leader: bool) -> None:
-        """Judge a peer's hello, which `Membership.met` has recorded."""
-        if hello.sender in self.peers and not self._watermarks.of(hello.sender).fork_index:
-            self._store(hello.sender, 0)
+    def on_hello(self, hello: Hello, *, is_leader: bool) -> None:
+        """Look for a fork in a peer's hello. Call this after `Membership.record_hello`."""
+        peer = hello.sender
+        if peer in self.peers and not self._watermarks.of(peer).fork_index:
+            self._forget(peer)  # The peer has a new data directory, which has reset its watermark.
         if hello.outline is None:
             return
-        self.compare(hello.sender, hello.outline)
+        self.compare(peer, hello.outline)
         own = self._log.outline()
         if shared_indexes(own, hello.outline):
             return
-        if hello.known.fork_index and hello.known.incarnation == self._log.hard_state.incarnation:
-            self.record(hello.sender, hello.known.fork_index)
-        elif is_leader and hello.outline.starts[-1].term == own.term and hello.last_index > own.last_index:
-            self.record(hello.sender, own.starts[-1].first_index)  # This term has had another leader.
+        # The outlines do not overlap, so comparing them may have missed a fork.
+        watermark = hello.watermark
+        has_peer_seen_fork = watermark.fork_index > 0 and watermark.incarnation == self._log.hard_state.incarnation
+        is_peer_ahead_in_our_term = hello.outline.starts[-1].term == own.term and hello.last_index > own.last_index
+        if has_peer_seen_fork:
+            self.record(peer, watermark.fork_index)
+        elif is_leader and is_peer_ahead_in_our_term:
+            self.record(peer, own.starts[-1].first_index)  # This term has had another leader.
 
     def compare(self, peer: str, outline: LogOutline) -> None:
+        """Record a fork if the peer's outline shows one, and forget a recorded fork if the logs now agree."""
         own = self._log.timed_outline() if outline.committed_ns else self._log.outline()
         if (index := try_find_fork(own, outline)) is not None:
             self.record(peer, index)
         elif peer in self.peers and shared_indexes(own, outline):
-            self._store(peer, 0)
+            self._forget(peer)
 
     def record(self, peer: str, index: int) -> None:
         if peer not in self.peers:
@@ -62,6 +68,9 @@ class Forks:
             log_line(logger, logging.CRITICAL, message, peer=peer, index=index)
             self._store(peer, index)
             self._on_hello_changed()
+
+    def _forget(self, peer: str) -> None:
+        self._store(peer, index=0)
 
     def _store(self, peer: str, index: int) -> None:
         self._watermarks.save_fork(peer, index)
@@ -72,13 +81,16 @@ class Forks:
         return bool(self.peers_ahead_of(last_term, last_index))
 
     def peers_ahead_of(self, last_term: int, last_index: int) -> list[str]:
-        return sorted(
-            peer
-            for peer, hello in self._membership.hellos.items()
-            if (outline := hello.outline) is not None
-            and peer not in self.peers
-            and (last_term, last_index) < (term_in(outline, outline.committed_index), outline.committed_index)
-        )
+        """Return the peers that have committed an entry beyond this one. Forked peers are left out."""
+        ahead = []
+        for peer, hello in self._membership.hellos.items():
+            if hello.outline is None or peer in self.peers:
+                continue
+            committed_index = hello.outline.committed_index
+            committed_term = term_in(hello.outline, committed_index)
+            if (committed_term, committed_index) > (last_term, last_index):
+                ahead.append(peer)
+        return sorted(ahead)
 
     @property
     def evidence(self) -> str:

@@ -15,11 +15,12 @@ Nothing here changes what is stored, acknowledged or committed, or who is electe
 from typing import Final
 
 from raftpay.raft.log import NO_OP
+from raftpay.raft.role import LEADER
 from raftpay.raft.rules.membership import Membership
-from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.storage.journal import Journal
 
-_LOOK_EVERY_S: Final = 0.25
+_RECHECK_EVERY_S: Final = 0.25
 
 
 class FullDisks:
@@ -33,11 +34,11 @@ class FullDisks:
         self._now = state.now
         # The followers whose latest reply in this term said that their disk is full.
         self.followers: set[str] = set()
-        self._look_due_s = 0.0
+        self._recheck_due_s = 0.0
 
     def tick(self) -> None:
-        if self._now() >= self._look_due_s:
-            self._look_due_s = self._now() + _LOOK_EVERY_S
+        if self._now() >= self._recheck_due_s:
+            self._recheck_due_s = self._now() + _RECHECK_EVERY_S
             self._journal.recheck_space()
 
     def on_report(self, peer: str, *, is_full: bool) -> None:
@@ -49,17 +50,24 @@ class FullDisks:
     @property
     def blocking(self) -> list[str]:
         """Return the nodes whose full disks force this leader to refuse writes. Empty if it may accept writes."""
-        own = [self._name] if self._journal.is_full else []
-        if not own and (not self.followers or self.has_majority_with_space):
-            return []
-        return sorted([*own, *filter(self._membership.counts, self.followers)])
+        is_own_disk_full = self._journal.is_full
+        if not is_own_disk_full:
+            may_accept_writes = not self.followers or self.has_majority_with_space
+            if may_accept_writes:
+                return []
+        full = [peer for peer in self.followers if self._membership.counts(peer)]
+        if is_own_disk_full:
+            full.append(self._name)
+        return sorted(full)
 
     @property
     def has_majority_with_space(self) -> bool:
         """Return whether a majority of the voters is responsive and has free disk space."""
-        heard = self._state.heard_since(self._now() - 2 * self._membership.timeouts.election_timeout_max_s)
-        able = [(peer, 1) for peer in heard if peer in self._state.reached and peer not in self.followers]
-        return self._membership.reached_by_majority(not self._journal.is_full, able) > 0
+        responsive = self._state.heard_since(self._now() - 2 * self._membership.timeouts.election_timeout_max_s)
+        with_space = [peer for peer in responsive if peer in self._state.connected_peers and peer not in self.followers]
+        if not self._journal.is_full:
+            with_space.append(self._name)
+        return self._membership.contains_majority(with_space)
 
     @property
     def needs_no_commit(self) -> bool:
@@ -67,7 +75,7 @@ class FullDisks:
 
         It can if every unapplied entry in its log is a no-op, because its state is then current.
         """
-        if self._state.role != LEADER or not self.blocking:
+        if self._state.role is not LEADER or not self.blocking:
             return False
         unapplied = range(self._state.applied_index + 1, self._journal.last_index + 1)
         return all(self._journal.payload_in_memory(index) == NO_OP for index in unapplied)

@@ -1,34 +1,43 @@
-"""Knows which members have all of the sealed history. A node votes before it has, so a vote says nothing about that.
+"""Tracks which members have all of the sealed history. Being a voter does not show that: a node may vote sooner.
 
 Each ping reports the last entry that its sender has applied, or 0 while the sender lacks history. A member counts as a
-copy only on such a recent report. An empty node lacks nothing of what it has applied, so the report must also reach the
-entry whose history is in question.
+copy of the history up to some entry only if it has recently reported at least that entry. The index matters, because a
+new node that has applied almost nothing lacks no history either.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.raft.rules.timing import Clock
 
 # From this command version on, snapshots name summaries of their history, and so nodes may run without all of it.
 PARTIAL_HISTORY_VERSION: Final = 6
+# A report expires after this long.
 _FRESH_S: Final = 2.5
+
+
+class _HistoryReport(NamedTuple):
+    received_s: float
+    # The peer has all history up to this entry. It is 0 if the peer lacks some.
+    history_index: int
 
 
 class HistoryCopies:
     """Holds whether this node lacks history, and what its peers have reported about theirs."""
 
+    # Returns the last entry that this node has applied. `RaftNode` sets it.
     applied_index: Callable[[], int]
 
     def __init__(self, now: Clock) -> None:
         self._now = now
+        # True while this node lacks some of its history.
         self.is_partial = False
         # True while this node applies nothing, because the next committed entry needs history that it lacks.
         self.is_holding_up_log = False
         # The entry of the snapshot that this node last started from. Its history covers all that the node can lack.
         self.needed_index = 0
-        # For each peer, the time of its last report, and the entry up to which it has all history.
-        self._reports: dict[str, tuple[float, int]] = {}
+        # The latest report of each peer.
+        self._reports: dict[str, _HistoryReport] = {}
 
     @property
     def own_index(self) -> int:
@@ -37,7 +46,7 @@ class HistoryCopies:
     def note(self, peer: str, index: int | None) -> None:
         """Record a peer's report. `index` is None if its release makes none."""
         if index is not None:
-            self._reports[peer] = self._now(), index
+            self._reports[peer] = _HistoryReport(received_s=self._now(), history_index=index)
 
     def forget(self, peer: str) -> None:
         """Discard a peer's report because it has connected again, perhaps with an empty disk."""
@@ -45,16 +54,20 @@ class HistoryCopies:
 
     def has_up_to(self, peer: str, index: int) -> bool:
         """Return whether the peer has recently reported all history up to the entry `index`."""
-        return self.reported_index(peer) >= max(index, 1)
+        reported_index = self.reported_index(peer)
+        return reported_index > 0 and reported_index >= index
 
     def reported_index(self, peer: str) -> int:
         """Return the entry up to which the peer has recently reported all history, or 0."""
-        at_s, reported = self._reports.get(peer, (0.0, 0))
-        return reported if self._now() - at_s < _FRESH_S else 0
+        now_s = self._now()
+        report = self._reports.get(peer)
+        if report is None or now_s - report.received_s >= _FRESH_S:
+            return 0
+        return report.history_index
 
     def complete_among(self, names: Iterable[str]) -> list[str]:
         """Return those of the named peers that have all the history which this node may lack."""
         return [name for name in names if self.has_up_to(name, self.needed_index)]
 
     def is_known_partial(self, peer: str) -> bool:
-        return peer in self._reports and self._reports[peer][1] == 0
+        return peer in self._reports and self._reports[peer].history_index == 0

@@ -7,7 +7,8 @@ concern several nodes (raftpay_lab/sim/checks/invariants.py).
 
 from raftpay.raft.log import MEMBERS, RaftLog
 from raftpay.raft.messages import AppendReply, Message, RequestVote, Vote
-from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.role import LEADER
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.raft.rules.replication import Replication
 
 
@@ -45,12 +46,13 @@ class NodeInvariants:
         state = self._state
         journal = self._journal
         term = state.term
-        (saved_term, voted_for) = self._hard_state.term_and_vote
+        saved_term, voted_for = self._hard_state.term_and_vote
         assert term >= self._term, f"the term went back from {self._term} to {term}"
         assert term == saved_term, f"the term is {term}, but {saved_term} is saved"
-        assert voted_for == self._voted_for or term > self._term or self._voted_for is None, (
-            f"the vote in term {term} changed from {self._voted_for} to {voted_for}"
-        )
+        if term == self._term and self._voted_for is not None:
+            assert voted_for == self._voted_for, (
+                f"the vote in term {term} changed from {self._voted_for} to {voted_for}"
+            )
         self._term = term
         self._voted_for = voted_for
 
@@ -70,7 +72,7 @@ class NodeInvariants:
             self._commit_index = commit
             self._commit_term = journal.term_at(commit) if commit >= journal.first_index else None
         self._applied_index = applied
-        if state.role == LEADER:
+        if state.role is LEADER:
             self._check_leader(term, last)
 
     def _check_committed_entry(self) -> None:
@@ -79,16 +81,16 @@ class NodeInvariants:
         index = self._commit_index
         term = self._commit_term
         # Nothing can be checked if a snapshot has replaced that entry.
-        assert term is None or index < journal.first_index or journal.term_at(index) == term, (
-            f"the committed entry {index} of term {term} was replaced"
-        )
+        if term is not None and index >= journal.first_index:
+            assert journal.term_at(index) == term, f"the committed entry {index} of term {term} was replaced"
         self._cut_count = journal.cut_count
 
     def _check_leader(self, term: int, last: int) -> None:
         last_term = self._journal.last_term
-        assert last >= self._led_last_index or term > self._led_term, (
-            f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
-        )
+        if term <= self._led_term:
+            assert last >= self._led_last_index, (
+                f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
+            )
         assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"
         self._led_term = term
         self._led_last_index = last
@@ -103,9 +105,9 @@ class NodeInvariants:
 
     def check_message(self, peer: str, message: Message) -> None:
         """Check that a vote or an acknowledgement is on disk before it is sent (Raft paper, figure 2)."""
-        if isinstance(message, AppendReply):
+        if isinstance(message, AppendReply) and message.matched:
             # Entry 1 can always be acknowledged without an fsync, because every log starts with it.
-            assert not message.matched or message.match_index <= max(1, self._journal.synced_index), (
+            assert message.match_index <= max(1, self._journal.synced_index), (
                 f"entry {message.match_index} is acknowledged, but only {self._journal.synced_index} is fsynced"
             )
         elif isinstance(message, (Vote, RequestVote)):
@@ -127,18 +129,20 @@ class NodeInvariants:
         journal = self._journal
         state = self._state
         assert index <= journal.last_index, f"entry {index} is committed, but the log ends at {journal.last_index}"
-        assert state.role != LEADER or journal.term_at(index) == state.term, (
-            f"the leader of term {state.term} commits entry {index} of term {journal.term_at(index)}"
-        )
+        if state.role is LEADER:
+            assert journal.term_at(index) == state.term, (
+                f"the leader of term {state.term} commits entry {index} of term {journal.term_at(index)}"
+            )
 
     def check_proposal(self, entry: bytes) -> None:
         """Check that only a leader creates entries, and that members change one at a time (Raft thesis 4.1)."""
         state = self._state
         members_index = self._log.configurations.index
-        assert state.role == LEADER, "a node that does not lead creates an entry"
-        assert entry[:1] != MEMBERS or members_index <= state.commit_index, (
-            f"the members change again before the change in entry {members_index} is committed"
-        )
+        assert state.role is LEADER, "a node that does not lead creates an entry"
+        if entry[:1] == MEMBERS:
+            assert members_index <= state.commit_index, (
+                f"the members change again before the change in entry {members_index} is committed"
+            )
 
     def check_reset(self, index: int) -> None:
         """Check that a snapshot of entry `index` includes all committed entries, before it replaces the whole log."""

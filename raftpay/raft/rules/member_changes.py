@@ -89,21 +89,21 @@ class MemberChanges:
 
         Raises NotLeaderError, MembershipError or DiskFullError with nothing written.
         """
-        self._change(lambda members: self._with(members, name, new), done)
+        self._change(lambda members: self._with_added(members, name, new), done)
 
     def remove(self, name: str, done: ProposalDone) -> None:
         """Propose removing a node other than this leader. `done` and the exceptions are the same as for `add`."""
 
         def change(members: Members) -> Members:
-            left = self._without(members, name)
+            remaining = self._with_removed(members, name)
             check_no_idle_spare(members, name)
-            return left
+            return remaining
 
         self._change(change, done)
 
     def finish_upgrade(self, version: int, done: ProposalDone) -> None:
         """Propose raising all members to this command version. `done` and the exceptions are the same as for `add`."""
-        self._change(lambda members: with_upgrade_finished(members, self._membership.in_touch(), version), done)
+        self._change(lambda members: with_upgrade_finished(members, self._membership.connected_hellos(), version), done)
 
     def _change(self, change: Callable[[Members], Members], done: ProposalDone) -> None:
         if not self._state.is_ready:
@@ -112,7 +112,7 @@ class MemberChanges:
             raise MembershipError("another membership change is in progress; try again soon", is_transient=True)
         self._append(MEMBERS + encode_members(change(self._membership.members)), done)
 
-    def _with(self, members: Members, name: str, new: Member) -> Members:
+    def _with_added(self, members: Members, name: str, new: Member) -> Members:
         membership = self._membership
         if (new.is_spare or new.zone) and membership.command_version < SPARES_VERSION:
             raise MembershipError(
@@ -120,46 +120,49 @@ class MemberChanges:
                 f"cluster has {membership.command_version}. Upgrade all nodes (and `raftpay upgrade finish` if that "
                 "is held), or use `member add` and `member remove`"
             )
-        if new.is_spare and not new.zone and all(map(membership.zone_of, members)):
+        all_have_zones = all(membership.zone_of(other) for other in members)
+        if new.is_spare and not new.zone and all_have_zones:
             raise MembershipError(f"all members have a zone, so {name} needs one too: add --zone")
         return with_member(members, name, new)
 
-    def _without(self, members: Members, name: str) -> Members:
+    def _with_removed(self, members: Members, name: str) -> Members:
         """Return the configuration without `name`. Raises MembershipError if a majority or history would be lost."""
         if name == self._state.leader:
             raise MembershipError(f"{name} leads: hand over leadership before removing it")
-        left = without_member(members, name)
-        reached = self._reached_voters(left)
-        count = len(voters(left))
-        if reached <= count // 2:
+        remaining = without_member(members, name)
+        connected_count = self._count_connected_voters(remaining)
+        voter_count = len(voters(remaining))
+        if connected_count <= voter_count // 2:
             raise MembershipError(
-                f"without {name}, {count} voters are left, of which only {reached} can be reached and have their "
-                "data: the cluster would lose its majority. Bring one of the others back first"
+                f"without {name}, {voter_count} voters are left, of which only {connected_count} can be reached and "
+                "have their data: the cluster would lose its majority. Bring one of the others back first"
             )
-        copies_min = len(regular_members(left)) // 2 + 1
-        unable = self._replication.unable_followers()
-        able = [other for other in left if other not in unable]
-        if copies_min > max(count // 2 + 1, len(able)):
+        copies_min = len(regular_members(remaining)) // 2 + 1
+        unavailable = self._replication.unavailable_followers()
+        available = [other for other in remaining if other not in unavailable]
+        needs_learners = copies_min > voter_count // 2 + 1
+        if needs_learners and len(available) < copies_min:
             raise MembershipError(
-                f"without {name}, a payment needs {copies_min} disks, and only {', '.join(able)} can store it now. "
-                "First bring back the members that are down or being refilled, or remove those"
+                f"without {name}, a payment needs {copies_min} disks, and only {', '.join(available)} can store it "
+                "now. First bring back the members that are down or being refilled, or remove those"
             )
-        if self._membership.history.is_partial and not self._membership.history.complete_among(left):
+        if self._membership.history.is_partial and not self._membership.history.complete_among(remaining):
             raise MembershipError(
                 f"{name} may have the last copy of some history: none of the other members that can be reached has "
                 "all of it yet. Wait until `raftpay status` shows that one has"
             )
-        return left
+        return remaining
 
-    def _reached_voters(self, members: Members) -> int:
+    def _count_connected_voters(self, members: Members) -> int:
         """Count the voters of a configuration that are connected and still have the data directory that it names."""
-        met = self._membership.in_touch()
-        return len(
-            [name for name in voters(members) if name in met and met[name].incarnation == members[name].incarnation]
-        )
+        hellos = self._membership.connected_hellos()
+        connected = [name for name in voters(members) if name in hellos]
+        return sum(hellos[name].incarnation == members[name].incarnation for name in connected)
 
     def _if_committable(self, members: Members) -> Members | None:
-        return members if self._reached_voters(members) > len(voters(members)) // 2 else None
+        """Return the configuration if a majority of its voters is connected, and None otherwise."""
+        has_majority = self._count_connected_voters(members) > len(voters(members)) // 2
+        return members if has_majority else None
 
     # ---- by the leader itself
 
@@ -167,94 +170,107 @@ class MemberChanges:
         """Propose an automatic membership change if one is due."""
         if not self._state.is_ready or self.is_under_way:
             return
-        members = self._next()
+        members = self._plan_next_change()
         if members is not None:
             with contextlib.suppress(DiskFullError):  # The next tick tries again.
                 self._append(MEMBERS + encode_members(members), lambda _result, _error: None)
 
-    def _next(self) -> Members | None:
+    def _plan_next_change(self) -> Members | None:
         """Return the configuration to propose now, which differs in at most one voter, or None if none is due."""
         if self._membership.is_settled:
             self._rounds.clear()
-            return self._spares.look(self._replication.followers, self._state.commit_index, self._now())
+            return self._plan_automatic_replacement()
         members = self._membership.members
-        met = self._membership.in_touch()
+        hellos = self._membership.connected_hellos()
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
-        joined = {name: hello for name, hello in met.items() if name in members and self._has_joined(name)}
-        changed = updated_from_hellos(members, joined)
+        joined_hellos = {name: hello for name, hello in hellos.items() if name in members and self._has_joined(name)}
+        changed = updated_from_hellos(members, joined_hellos)
         if changed is not None:
-            # Propose a member's new disk or version only if it can commit. Stuck, it would bar the old disk's vote.
+            # Propose a member's new disk or version only if that can commit. Even uncommitted, the change takes effect,
+            # so the member's vote would not count if it came back with its old disk.
             return self._if_committable(changed)
         for name, member in members.items():
-            if member.is_voter or name not in self._membership.heard:
+            if member.is_voter or name not in self._membership.incoming_peers:
                 self._rounds.pop(name, None)
             elif member.incarnation and not member.is_spare and self._is_fit_to_vote(name):
                 return with_voter(members, name)
         if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
             # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
-            return self._demoted(members, replaced[0]) or self._as_asked(members)
-        return self._as_asked(members) or self._spares.look(
-            self._replication.followers, self._state.commit_index, self._now()
-        )
+            return self._demoted(members, replaced[0]) or self._plan_requested_replacement(members)
+        return self._plan_requested_replacement(members) or self._plan_automatic_replacement()
+
+    def _plan_automatic_replacement(self) -> Members | None:
+        return self._spares.plan_replacement(self._replication.followers, self._state.commit_index, self._now())
 
     def _has_joined(self, name: str) -> bool:
-        """Return whether a connected member may be recorded with its disk. That makes a new node count for the size."""
-        is_new = is_joining(self._membership.members[name])
-        return not is_new or self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
+        """Return whether a connected member's data directory may be recorded in the configuration.
+
+        A new node must catch up first, because from then on it counts for the cluster's size.
+        """
+        if not is_joining(self._membership.members[name]):
+            return True
+        return self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
 
     def _demoted(self, members: Members, name: str) -> Members | None:
         """Return the configuration in which the replaced member `name` no longer votes, or None if that must wait.
 
         It must wait while that member is the leader, and while another member is catching up to get its vote back.
         """
-        if name == self._state.leader or not all(members[other].is_voter for other in intended_voters(members)):
+        is_any_catching_up = any(not members[other].is_voter for other in intended_voters(members))
+        if name == self._state.leader or is_any_catching_up:
             return None
         return self._if_committable(without_vote(members, name))
 
-    def _as_asked(self, members: Members) -> Members | None:
+    def _plan_requested_replacement(self, members: Members) -> Members | None:
         """Return the next configuration in a replacement that an operator requested, or None if none is due."""
         for name, member in members.items():
-            if not member.replaces or (member.is_spare and not self._is_fit_to_vote(name)):
+            if not member.replaces:
                 continue
-            if member.is_spare and not members[member.replaces].is_spare:
+            if member.is_spare and not self._is_fit_to_vote(name):
+                continue  # The new member is still catching up.
+            old_member = members[member.replaces]
+            if member.is_spare and not old_member.is_spare:
                 return with_replacement_begun(members, old=member.replaces, new=name)
-            # The old member is a copy of the history until the new one has fetched all of it.
-            if not members[member.replaces].is_voter and self._has_history(name):
+            # Keep the old member and its copy of the history until the new member has fetched all of that.
+            if not old_member.is_voter and self._has_history(name):
                 with contextlib.suppress(MembershipError):  # If too few voters are reachable, a later tick tries again.
-                    return self._without(members, member.replaces)
+                    return self._with_removed(members, member.replaces)
         return None
 
     def _has_history(self, name: str) -> bool:
         membership = self._membership
         if name == self._state.leader:
             return not membership.history.is_partial
-        return membership.command_version < PARTIAL_HISTORY_VERSION or membership.history.has_up_to(
-            name, membership.index
-        )
+        if membership.command_version < PARTIAL_HISTORY_VERSION:
+            return True  # Before that version, no node runs without all history.
+        return membership.history.has_up_to(name, membership.index)
 
     def _is_fit_to_vote(self, name: str) -> bool:
         membership = self._membership
         is_too_old = membership.members[name].command_version < membership.command_version
         return (
-            name in membership.heard
+            name in membership.incoming_peers
             and not is_too_old
             and not self._would_hide_last_copy(name)
             and self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
         )
 
     def _would_hide_last_copy(self, name: str) -> bool:
-        """Return whether this learner and some voter lack history, and only one voter has all of it.
+        """Return whether promoting this learner would hide from the operator that only one voter has all history.
 
-        Up to 0.4.0, a vote meant a full copy. So a script may wait for this vote, and then replace the next disk.
+        Up to 0.4.0, every voter had all history. So a script may wait for the promotion, and then replace the next
+        disk, which could be that last copy.
         """
         history = self._membership.history
         all_voters = voters(self._membership.members)
-        lacking = sum(
-            history.is_partial if other == self._state.leader else history.is_known_partial(other)
-            for other in all_voters
-        )
-        return 0 < lacking == len(all_voters) - 1 and not history.has_up_to(name, history.needed_index)
+        complete_voters = [voter for voter in all_voters if not self._is_known_partial(voter)]
+        has_one_copy_left = len(all_voters) > 1 and len(complete_voters) == 1
+        return has_one_copy_left and not history.has_up_to(name, history.needed_index)
+
+    def _is_known_partial(self, name: str) -> bool:
+        history = self._membership.history
+        return history.is_partial if name == self._state.leader else history.is_known_partial(name)
 
     def _try_finish_catch_up(self, name: str, last_index: int, now_s: float) -> bool:
         """Return whether a learner can catch up with the log within an election timeout plus two round trips.
@@ -262,11 +278,11 @@ class MemberChanges:
         A slower learner begins another round. It is not promoted, because commits would have to wait for it.
         """
         timeouts = self._membership.timeouts
-        round_ = self._rounds.setdefault(name, CatchUpRound(last_index, now_s))
+        round_ = self._rounds.setdefault(name, CatchUpRound(target_index=last_index, began_s=now_s))
         if self._replication.followers[name].match_index < round_.target_index:
             return False
-        distance_s = 2 * timeouts.round_trips_us.get(name, 0) / 1e6
-        if now_s - round_.began_s < timeouts.election_timeout_min_s + distance_s:
+        two_round_trips_s = 2 * timeouts.round_trips_us.get(name, 0) / 1e6
+        if now_s - round_.began_s < timeouts.election_timeout_min_s + two_round_trips_s:
             return True
-        self._rounds[name] = CatchUpRound(last_index, now_s)
+        self._rounds[name] = CatchUpRound(target_index=last_index, began_s=now_s)
         return False

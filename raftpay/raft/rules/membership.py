@@ -19,7 +19,7 @@ from raftpay.errors import DiskFullError
 from raftpay.raft import configurations
 from raftpay.raft.configurations import SPARES_VERSION, Members, regular_members, voters
 from raftpay.raft.log import RaftLog, saved_watermarks
-from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
+from raftpay.raft.messages import NO_WATERMARK, PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.history_copies import HistoryCopies
 from raftpay.raft.rules.timing import AdaptiveTimeouts, Clock
@@ -30,35 +30,37 @@ class PeerWatermarks:
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
-        self._known = saved_watermarks(log.hard_state)
+        self._by_peer = saved_watermarks(log.hard_state)
         # The last term in which this process was the leader.
         self.led_term: int | None = None
 
     def of(self, peer: str) -> Watermark:
         """Return the highest term and index known of a peer's disk. All fields are 0 if it has never connected."""
-        return self._known.get(peer, Watermark(0, 0, 0))
+        return self._by_peer.get(peer, NO_WATERMARK)
 
-    def met(self, hello: Hello) -> None:
+    def record_hello(self, hello: Hello) -> None:
         """Record the term in a peer's hello. If the peer has a new data directory, forget the old one first."""
         if self.of(hello.sender).incarnation != hello.incarnation:
-            self._known[hello.sender] = Watermark(hello.incarnation, 0, 0)
+            self._by_peer[hello.sender] = Watermark(incarnation=hello.incarnation, term=0, index=0)
         self.note(hello.sender, term=hello.term)
         hard_state = self._log.hard_state
         if not hard_state.watermarks and not hard_state.bootstrap_config:
-            self.save()  # From now on, this directory does not pass for a new one if it loses its journal.
+            # Leave a trace of this first contact. If the journal is lost later, the directory then does not look new.
+            self.save()
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
         """Record that a peer has reached this term, or has acknowledged this committed index."""
-        known = self._known.get(peer)
-        if known is not None and (term > known.term or index > known.index):
-            self._known[peer] = replace(known, term=max(term, known.term), index=max(index, known.index))
+        watermark = self._by_peer.get(peer)
+        if watermark is not None and (term > watermark.term or index > watermark.index):
+            self._by_peer[peer] = replace(watermark, term=max(term, watermark.term), index=max(index, watermark.index))
 
     def forks(self) -> dict[str, int]:
-        return {peer: known.fork_index for peer, known in self._known.items() if known.fork_index}
+        """Return the peers whose logs have forked from this node's, each with an index from which they differ."""
+        return {peer: watermark.fork_index for peer, watermark in self._by_peer.items() if watermark.fork_index}
 
     def save_fork(self, peer: str, index: int) -> None:
         """Save from which index the log on a peer's disk has forked from this node's. 0 says that it has not."""
-        self._known[peer] = replace(self.of(peer), fork_index=index)
+        self._by_peer[peer] = replace(self.of(peer), fork_index=index)
         self.save()
 
     def shows_rollback(self, watermark: Watermark) -> bool:
@@ -69,19 +71,23 @@ class PeerWatermarks:
         return is_of_this_disk and (has_less or self._has_forgotten_commit(watermark.index))
 
     def _has_forgotten_commit(self, index: int) -> bool:
-        """Return whether only this node can have told a peer that the entry is committed, but does not know that.
+        """Return whether this node, as leader, has told a peer that entry `index` is committed, and has forgotten that.
 
-        A leader that wakes from a snapshot of its memory appends other entries, so its log need not be shorter.
+        That happens if a leader's virtual machine is rolled back with its memory. The leader then appends other
+        entries, so its log need not be shorter than the peer remembers.
         """
         journal = self._log.journal
-        return index > journal.committed_index and journal.term_at(index) == self.led_term == self._log.getCurrentTerm()
+        if index <= journal.committed_index:
+            return False
+        current_term = self._log.getCurrentTerm()
+        return self.led_term == current_term and journal.term_at(index) == current_term
 
     def save(self) -> None:
         """Save the watermarks in the hard state. If the disk is full, they are kept only in memory."""
-        known = msgspec.msgpack.encode(self._known)
-        if known != self._log.hard_state.watermarks:
+        encoded = msgspec.msgpack.encode(self._by_peer)
+        if encoded != self._log.hard_state.watermarks:
             with contextlib.suppress(DiskFullError):
-                self._log.hard_state.save_watermarks(known)
+                self._log.hard_state.save_watermarks(encoded)
 
 
 class Membership:
@@ -96,22 +102,24 @@ class Membership:
         self.history = HistoryCopies(now)
         self.hellos: dict[str, Hello] = {}
         # The peers that have an open connection to this node.
-        self.heard: set[str] = set()
-        self._seen = log.configurations.generation
+        self.incoming_peers: set[str] = set()
+        self._adopted_generation = log.configurations.generation
         # The other voters whose hello shows the data directory that the configuration names. Only they are counted.
-        self._counted: frozenset[str] = frozenset()
+        self._counted_peers: frozenset[str] = frozenset()
         self._counts_self = False
         self._voters_count = 0
         # An entry must be on this many disks before it commits: a majority of the cluster's size.
         self.copies_min = 1
-        # True if so many members have lost their votes that a majority of the voters has too few disks.
+        # True if so many members are learners that a majority of the voters is less than `copies_min`.
         self.needs_learners = False
         # How many other voters make a majority with this node.
         self.others_needed = 0
         # True if all members vote, each with the data directory and command version of its last hello.
         self.is_settled = False
-        # The newest command version that every member can apply now, and the highest in any configuration in the log.
-        self.command_version = self._reached_version = 0
+        # The newest command version that every member can apply now.
+        self.command_version = 0
+        # The highest command version of any configuration in the log.
+        self._highest_version = 0
         self.recount()
 
     # ---- the configuration
@@ -127,12 +135,14 @@ class Membership:
     @property
     def others(self) -> list[str]:
         """Return all other members, including learners. Without a configuration, use those in the cluster file."""
-        known = self.members or self._options.peers
-        return sorted(name for name in known if name != self.name)
+        names = self.members or self._options.peers
+        return sorted(name for name in names if name != self.name)
 
     @property
     def other_voters(self) -> list[str]:
-        return [name for name in voters(self.members) if name != self.name] if self.members else self.others
+        if not self.members:
+            return self.others
+        return [name for name in voters(self.members) if name != self.name]
 
     def zone_of(self, name: str) -> str:
         """Return a member's zone from the cluster file, or else from the configuration. "" means no zone."""
@@ -140,9 +150,9 @@ class Membership:
 
     @property
     def preferred_leaders(self) -> tuple[str, ...]:
-        named = self._options.preferred_leaders
-        zone = self._options.leader_zone
-        return tuple(name for name in self.members if self.zone_of(name) == zone) if zone else named
+        if zone := self._options.leader_zone:
+            return tuple(name for name in self.members if self.zone_of(name) == zone)
+        return self._options.preferred_leaders
 
     def addresses(self, commit_index: int) -> dict[str, str]:
         """Return the addresses of the other members of the committed configuration and of all later ones.
@@ -150,16 +160,19 @@ class Membership:
         A removed node stays connected until its removal commits, because it can still become the leader until then
         (Raft thesis 4.1). Addresses in the cluster file take precedence over those in the log.
         """
-        possible = self._log.configurations.since(commit_index)
-        found = {name: member.peer for members in possible for name, member in members.items()}
-        known = {name: self._options.peers.get(name, peer) for name, peer in found.items()} or self._options.peers
-        return {name: address for name, address in known.items() if name != self.name}
+        addresses: dict[str, str] = {}
+        for members in self._log.configurations.since(commit_index):
+            for name, member in members.items():
+                addresses[name] = self._options.peers.get(name, member.peer)
+        if not addresses:  # This node has no configuration yet.
+            addresses = self._options.peers
+        return {name: address for name, address in addresses.items() if name != self.name}
 
     def adopt_change(self) -> bool:
         """Recount the voters if the configuration has changed since the last call, and return whether it has."""
-        if self._seen == self._log.configurations.generation:
+        if self._adopted_generation == self._log.configurations.generation:
             return False
-        self._seen = self._log.configurations.generation
+        self._adopted_generation = self._log.configurations.generation
         self.recount()
         return True
 
@@ -167,53 +180,61 @@ class Membership:
         options = self._options
         log = self._log
         return Hello(
-            PROTOCOL_VERSION,
-            options.cluster_id,
-            self.name,
-            receiver,
-            options.peers[self.name],
-            log.hard_state.incarnation,
-            log.is_fresh,
-            self.index,
-            min(options.held_version, self.command_version or options.held_version) or options.command_version,
-            log.bootstrap_id,
-            log.getCurrentTerm(),
-            log.journal.last_index,
-            self.watermarks.of(receiver),
+            version=PROTOCOL_VERSION,
+            cluster_id=options.cluster_id,
+            sender=self.name,
+            receiver=receiver,
+            address=options.peers[self.name],
+            incarnation=log.hard_state.incarnation,
+            is_fresh=log.is_fresh,
+            members_index=self.index,
+            command_version=self._announced_version(),
+            bootstrap_id=log.bootstrap_id,
+            term=log.getCurrentTerm(),
+            last_index=log.journal.last_index,
+            watermark=self.watermarks.of(receiver),
             knows_pings=True,
             known_version=options.command_version,
             knows_confirm=True,
             knows_lead_requests=True,
         )
 
-    def met(self, hello: Hello) -> bool:
-        """Record a peer's hello, and return whether the peer has a different data directory than before."""
-        before = self.hellos.get(hello.sender)
-        self.hellos[hello.sender] = hello
-        self.heard.add(hello.sender)
-        self.history.forget(hello.sender)
-        self.watermarks.met(hello)
-        self.recount()
-        return before is not None and before.incarnation != hello.incarnation
+    def _announced_version(self) -> int:
+        """Return this release's command version, or an older one while an operator holds back the upgrade."""
+        held_version = self._options.held_version
+        if not held_version:
+            return self._options.command_version
+        if not self.command_version:  # This node has no configuration yet.
+            return held_version
+        return min(held_version, self.command_version)
 
-    def in_touch(self) -> dict[str, Hello]:
+    def record_hello(self, hello: Hello) -> bool:
+        """Record a peer's hello, and return whether the peer has a different data directory than before."""
+        previous = self.hellos.get(hello.sender)
+        self.hellos[hello.sender] = hello
+        self.incoming_peers.add(hello.sender)
+        self.history.forget(hello.sender)
+        self.watermarks.record_hello(hello)
+        self.recount()
+        return previous is not None and previous.incarnation != hello.incarnation
+
+    def connected_hellos(self) -> dict[str, Hello]:
         """Return the latest hello of this node and of every peer that is connected to it."""
-        met = {name: self.hellos[name] for name in sorted(self.heard) if name in self.hellos}
-        met[self.name] = self.hello(self.name)
+        hellos = {name: self.hellos[name] for name in sorted(self.incoming_peers) if name in self.hellos}
+        hellos[self.name] = self.hello(self.name)
         return {
-            name: configurations.with_effective_version(hello, self._reached_version) for name, hello in met.items()
+            name: configurations.with_effective_version(hello, self._highest_version) for name, hello in hellos.items()
         }
 
     @property
-    def holders(self) -> list[str]:
+    def upgrade_holders(self) -> list[str]:
         """Return the members that keep the cluster at an older command version although their release is newer.
 
         Members that have not connected since this node started are not known.
         """
         hellos = self.hellos | {self.name: self.hello(self.name)}
-        return configurations.upgrade_holders(
-            (hellos[name] for name in self.members if name in hellos), self._reached_version
-        )
+        members_hellos = [hellos[name] for name in self.members if name in hellos]
+        return configurations.upgrade_holders(members_hellos, self._highest_version)
 
     def renew(self) -> None:
         """Give this node's data directory a new random id, so that the node rejoins as a learner."""
@@ -227,24 +248,36 @@ class Membership:
         voting = voters(self.members)
         self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
-            # With spares, raise the command version, so that an older release stops and cannot take one for a learner.
+            # An older release would mistake a spare for a learner. The higher version makes it stop instead.
             self.command_version = max(self.command_version, SPARES_VERSION)
-        earlier = map(configurations.version_of, self._log.configurations.since(0))
-        self._reached_version = max([self.command_version, *earlier])
+        logged_versions = map(configurations.version_of, self._log.configurations.since(0))
+        self._highest_version = max([self.command_version, *logged_versions])
         self._voters_count = len(voting)
         self.copies_min = len(regular_members(self.members)) // 2 + 1
         self._counts_self = (
             self.name in voting and self.members[self.name].incarnation == self._log.hard_state.incarnation
         )
-        self._counted = frozenset(
+        self._counted_peers = frozenset(
             name
             for name in voting
             if name in self.hellos and self.hellos[name].incarnation == self.members[name].incarnation
         )
-        self.needs_learners = self.copies_min > len(voting) // 2 + 1
-        self.others_needed = len(voting) // 2 + 1 - self._counts_self
-        are_plain_voters = all(one.is_voter and not one.is_spare and not one.replaces for one in self.members.values())
-        self.is_settled = are_plain_voters and configurations.updated_from_hellos(self.members, self.in_touch()) is None
+        majority = len(voting) // 2 + 1
+        self.needs_learners = self.copies_min > majority
+        self.others_needed = majority - 1 if self._counts_self else majority
+        self.is_settled = self._are_all_plain_voters() and not self._has_outdated_member()
+
+    def _are_all_plain_voters(self) -> bool:
+        return all(member.is_voter and not member.is_spare and not member.replaces for member in self.members.values())
+
+    def _has_outdated_member(self) -> bool:
+        """Return whether a member's hello shows another data directory or command version than the configuration."""
+        return configurations.updated_from_hellos(self.members, self.connected_hellos()) is not None
+
+    @property
+    def is_only_voter(self) -> bool:
+        """Return whether this node is a majority by itself."""
+        return self._counts_self and self._voters_count == 1
 
     @property
     def counts_self(self) -> bool:
@@ -274,7 +307,7 @@ class Membership:
 
     def counts(self, peer: str) -> bool:
         """Return whether the peer is a voter and still has the data directory that the configuration names."""
-        return peer in self._counted
+        return peer in self._counted_peers
 
     def is_member(self, peer: str) -> bool:
         members = self._log.configurations.members
@@ -282,29 +315,48 @@ class Membership:
 
     def is_majority(self, names: Iterable[str]) -> bool:
         """Return whether the named peers, plus this node if it is a voter, are a majority of the voters."""
-        count = len(self._counted.intersection(names)) + self._counts_self
+        count = len(self._counted_peers.intersection(names))
+        if self._counts_self:
+            count += 1
+        return count > self._voters_count // 2
+
+    def contains_majority(self, names: Iterable[str]) -> bool:
+        """Return whether the named members are a majority of the voters. This node counts only if it is named."""
+        members = set(names)
+        count = len(self._counted_peers & members)
+        if self._counts_self and self.name in members:
+            count += 1
         return count > self._voters_count // 2
 
     def reached_by_majority(self, own: int, others: Iterable[tuple[str, int]]) -> int:
-        """Return the highest number, such as a log index, that a majority has reached. `others` has the peers'."""
+        """Return the highest number, such as a log index, that a majority of the voters has reached, or 0.
+
+        `own` is this node's number, and `others` has each peer's. With three voters at 9, 7 and 4, the result is 7.
+        """
         reached = [own] if self._counts_self else []
         for name, number in others:
-            if name in self._counted:
+            if name in self._counted_peers:
                 reached.append(number)
-        needed = self._voters_count // 2 + 1
+        majority = self._voters_count // 2 + 1
         reached.sort()
-        return reached[-needed] if len(reached) >= needed else 0
+        return reached[-majority] if len(reached) >= majority else 0
 
     def stored_by_majority(self, own: int, others: Sequence[tuple[str, int]]) -> int:
         """Return the highest log index that a majority of the voters has, and that is on `copies_min` disks."""
         index = self.reached_by_majority(own, others)
         if not self.needs_learners:
             return index
-        stored = sorted([own, *(number for _, number in others)])
-        return min(index, stored[-self.copies_min])
+        peer_indexes = [peer_index for _, peer_index in others]
+        highest_first = sorted([own, *peer_indexes], reverse=True)
+        return min(index, highest_first[self.copies_min - 1])
 
-    def measured(self, peer: str, round_trip_us: int) -> None:
+    def record_round_trip(self, peer: str, round_trip_us: int) -> None:
         """Record a heartbeat's round trip to a peer, and scale the timeouts to the time in which a majority answers."""
-        self.timeouts.measured(peer, round_trip_us)
-        nearest = ((name, -round_trip_us) for name, round_trip_us in self.timeouts.round_trips_us.items())
-        self.timeouts.follow(-self.reached_by_majority(0, nearest))
+        self.timeouts.record_round_trip(peer, round_trip_us)
+        round_trips_us = [trip_us for name, trip_us in self.timeouts.round_trips_us.items() if self.counts(name)]
+        if self._counts_self:
+            round_trips_us.append(0)
+        round_trips_us.sort()
+        majority = self._voters_count // 2 + 1
+        if len(round_trips_us) >= majority:
+            self.timeouts.scale_to(round_trips_us[majority - 1])

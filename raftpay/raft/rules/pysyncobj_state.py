@@ -11,7 +11,7 @@ PySyncObj 0.3.17.
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from pysyncobj import SyncObj, SyncObjConf, syncobj
@@ -22,11 +22,16 @@ from raftpay.errors import EngineStoppedError
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import Outgoing, RequestVote, Vote
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.role import CANDIDATE, FOLLOWER, LEADER, RaftRole
 from raftpay.raft.rules.timing import Clock
 
-FOLLOWER: Final = 0
-CANDIDATE: Final = 1
-LEADER: Final = 2
+# PySyncObj represents a role as a number.
+_NUMBER_OF_ROLE: Final[dict[RaftRole, int]] = {
+    FOLLOWER: syncobj._RAFT_STATE.FOLLOWER,
+    CANDIDATE: syncobj._RAFT_STATE.CANDIDATE,
+    LEADER: syncobj._RAFT_STATE.LEADER,
+}
+_ROLE_OF_NUMBER: Final = {number: role for role, number in _NUMBER_OF_ROLE.items()}
 
 
 # ---- replacements for parts of PySyncObj
@@ -49,7 +54,7 @@ syncobj.createJournal = _journal_as_given
 syncobj.pickle = _PickleRefused()
 
 
-def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[int], None]) -> SyncObjConf:
+def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[RaftRole], None]) -> SyncObjConf:
     """Return PySyncObj settings that turn off everything that it would do by itself."""
     return SyncObjConf(
         autoTick=False,
@@ -67,7 +72,7 @@ def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[int], 
         useFork=False,
         logCompactionMinEntries=2**62,
         logCompactionMinTime=2**62,
-        onStateChanged=lambda _before, role: on_role(role),
+        onStateChanged=lambda _old_number, new_number: on_role(_ROLE_OF_NUMBER[new_number]),
     )
 
 
@@ -79,12 +84,12 @@ class _NoPoller:
 
 
 class _Node(Node):  # type: ignore[misc]  # PySyncObj ships no types
-    """A node that is hashed without a Python call. That is right because `RaftState` makes only one for each name."""
+    """A node that is hashed by identity, which is faster. `RaftState` makes only one such object for each name."""
 
     __hash__ = object.__hash__
 
 
-class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
+class _CollectingTransport(Transport):  # type: ignore[misc]  # PySyncObj ships no types
     """Replaces PySyncObj's transport, and collects the messages that it sends until the engine takes them."""
 
     def __init__(self, engine: SyncObj) -> None:
@@ -95,16 +100,18 @@ class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
         """Return and clear the collected messages, sorted by peer, because PySyncObj's order varies between runs."""
         messages = self._messages
         self._messages = []
-        return sorted(messages, key=lambda message: message[0])
+        return sorted(messages, key=itemgetter(0))
 
     # The type is Any because PySyncObj's messages are untyped dicts.
     def send(self, node: Node, message: dict[str, Any]) -> bool:
         kind = message["type"]
         if kind == "request_vote":
-            request = RequestVote(message["term"], message["last_log_index"], message["last_log_term"])
+            request = RequestVote(
+                term=message["term"], last_log_index=message["last_log_index"], last_log_term=message["last_log_term"]
+            )
             self._messages.append((node.id, request))
         elif kind == "response_vote":
-            self._messages.append((node.id, Vote(message["term"])))
+            self._messages.append((node.id, Vote(term=message["term"])))
         else:
             # Only votes go through PySyncObj, which could lose a forwarded command (defects S12, S13).
             raise EngineStoppedError(f"the engine tried to send a {kind}, which raftpay replaces")
@@ -125,31 +132,45 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     `on_role` is called during every change of role, before PySyncObj acts in the new role.
     """
 
-    def __init__(self, options: RaftOptions, log: RaftLog, now: Clock, on_role: Callable[[int], None]) -> None:
+    def __init__(self, options: RaftOptions, log: RaftLog, now: Clock, on_role: Callable[[RaftRole], None]) -> None:
         self.now = now
         self._log = log
-        self._nodes = dict[str, Node]()
+        self._nodes: dict[str, Node] = {}
         # The peers to which this node has an open connection.
-        self.reached: set[str] = set()
+        self.connected_peers: set[str] = set()
         self._may_campaign = False
-        self._sent = _Sent(self)
-        conf = _configuration(options, log, on_role)
-        self._call(partial(super().__init__, nodeClass=Node, transport=self._sent), self._node(options.name), [], conf)
+        self._outgoing = _CollectingTransport(self)
+        initialize = partial(
+            super().__init__,
+            selfNode=self._node(options.name),
+            otherNodes=[],
+            conf=_configuration(options, log, on_role),
+            nodeClass=Node,
+            transport=self._outgoing,
+        )
+        self._call(initialize)
         # Turn off socket polling. PySyncObj owns no sockets here, and the system call would be a third of each tick.
         self._poller = _NoPoller()
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
     # These are plain attributes, because they are read very often. PySyncObj's private names are aliases of them.
-    role: int
+    role: RaftRole
     term: int
     commit_index: int
     applied_index: int
     leader: str | None
-    _SyncObj__raftState = _alias("role")
     _SyncObj__raftCurrentTerm = _alias("term")
     _SyncObj__raftCommitIndex = _alias("commit_index")
     _SyncObj__raftLastApplied = _alias("applied_index")
+
+    @property
+    def _SyncObj__raftState(self) -> int:
+        return _NUMBER_OF_ROLE[self.role]
+
+    @_SyncObj__raftState.setter
+    def _SyncObj__raftState(self, number: int) -> None:
+        self.role = _ROLE_OF_NUMBER[number]
 
     @property
     def _SyncObj__raftLeader(self) -> Node | None:
@@ -162,7 +183,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     @property
     def is_ready(self) -> bool:
         """Return whether this node leads and has applied its no-op, and so all earlier entries (Raft paper 8)."""
-        return self.role == LEADER and self.applied_index >= self._SyncObj__noopIDx
+        return self.role is LEADER and self.applied_index >= self._SyncObj__noopIDx
 
     # ---- elections --------------------------------------------------------------------------------------------------
 
@@ -176,7 +197,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
             self._call(self.doTick, 0.0)
         finally:
             self._may_campaign = False
-        return self._sent.take()
+        return self._outgoing.take()
 
     def lead(self) -> None:
         """Become the leader after winning the election. Raises DiskFullError if the no-op cannot be appended."""
@@ -192,14 +213,14 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
         Return the vote message, or an empty list. Raises DiskFullError if the vote cannot be saved.
         """
-        self._tell(
+        self._deliver(
             peer,
             type="request_vote",
             term=message.term,
             last_log_index=message.last_log_index,
             last_log_term=message.last_log_term,
         )
-        return self._sent.take()
+        return self._outgoing.take()
 
     def save_term(self, term: int) -> None:
         """Move to a higher term, in which this node has not voted. Raises DiskFullError with nothing changed."""
@@ -210,26 +231,27 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
         PySyncObj changes its role on an append message, so it is given an empty one that commits nothing.
         """
-        self._tell(leader, type="append_entries", term=self.term, commit_index=self.commit_index, serialized=None)
+        self._deliver(leader, type="append_entries", term=self.term, commit_index=self.commit_index, serialized=None)
 
     def forget_leader(self) -> None:
         self.leader = None
 
     def step_down(self) -> None:
-        self._SyncObj__setState(FOLLOWER)
+        self._SyncObj__setState(_NUMBER_OF_ROLE[FOLLOWER])
         self.forget_leader()
 
-    def _tell(self, peer: str, **message: object) -> None:
+    def _deliver(self, peer: str, **message: object) -> None:
+        """Pass a message to PySyncObj as if it had come from the peer."""
         self._call(self._SyncObj__onMessageReceived, self._node(peer), message)
 
     def _call(self, method: Callable[..., object], *args: object) -> None:
         """Call a method of PySyncObj with this node's clock, in place of the global one that it reads."""
-        other = syncobj.monotonicTime
+        global_clock = syncobj.monotonicTime
         syncobj.monotonicTime = self.now
         try:
             method(*args)
         finally:
-            syncobj.monotonicTime = other
+            syncobj.monotonicTime = global_clock
 
     # ---- leadership -------------------------------------------------------------------------------------------------
 
@@ -243,29 +265,29 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def set_other_voters(self, names: Iterable[str]) -> None:
         """Set the peers that PySyncObj asks for votes, and whose silence makes a leader step down."""
         nodes = {self._node(name) for name in names}
-        heard: dict[Node, float] = self._SyncObj__lastResponseTime
-        for node in nodes - heard.keys():
-            heard[node] = self.now()
+        last_reply_s: dict[Node, float] = self._SyncObj__lastResponseTime
+        for node in nodes - last_reply_s.keys():
+            last_reply_s[node] = self.now()
         # Keep PySyncObj from committing, by setting every voter's match index to 0. The engine commits instead.
         self._SyncObj__raftMatchIndex = dict.fromkeys(nodes, 0)
         self._SyncObj__otherNodes = nodes
 
-    def heard(self, peer: str) -> None:
+    def record_reply(self, peer: str) -> None:
         """Record that a follower has just replied to this leader."""
         self._SyncObj__lastResponseTime[self._node(peer)] = self.now()
 
-    def heard_since(self, horizon_s: float) -> list[str]:
-        """Return the peers that have replied to this leader after the time `horizon_s`."""
-        return [node.id for node, at_s in self._SyncObj__lastResponseTime.items() if at_s > horizon_s]
+    def heard_since(self, cutoff_s: float) -> list[str]:
+        """Return the peers that have replied to this leader after the time `cutoff_s`."""
+        return [node.id for node, at_s in self._SyncObj__lastResponseTime.items() if at_s > cutoff_s]
 
     # ---- connections ------------------------------------------------------------------------------------------------
 
-    def connected(self, peer: str) -> None:
-        self.reached.add(peer)
+    def record_connected(self, peer: str) -> None:
+        self.connected_peers.add(peer)
         self._SyncObj__onNodeConnected(self._node(peer))
 
-    def disconnected(self, peer: str) -> None:
-        self.reached.discard(peer)
+    def record_disconnected(self, peer: str) -> None:
+        self.connected_peers.discard(peer)
         self._SyncObj__onNodeDisconnected(self._node(peer))
 
     def _node(self, name: str) -> Node:
@@ -314,6 +336,3 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     def _SyncObj__tryLogCompaction(self) -> None:
         """Skip PySyncObj's check for log compaction, because snapshots.py compacts the log."""
-
-
-assert (syncobj._RAFT_STATE.FOLLOWER, syncobj._RAFT_STATE.CANDIDATE, syncobj._RAFT_STATE.LEADER) == (0, 1, 2)

@@ -4,21 +4,39 @@ A leader notes its commit index, and confirms with a new *round* that a majority
 leader for that index. Either node answers the read once it has applied that far.
 
 The leader asks only as many followers as a majority needs, and chooses those that answered its last heartbeat first.
-Every heartbeat carries the round too. So if one of them falls silent, the next heartbeat confirms the read, and leads
-to another choice.
+Every heartbeat carries the round too. So if a chosen follower falls silent, the next heartbeat confirms the read, and
+the leader chooses again.
 
-A follower's request names its term. If that is the leader's, and the two are a majority, no round is needed. Both
-were in that term after the read had arrived, so no later leader can have been elected before it.
+A follower's request names its term. If that is the leader's term, and the two nodes are a majority, no round is needed:
+a majority was still in that term after the read had arrived, so no later leader existed at its arrival.
 """
 
 from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct
 
 from raftpay.errors import NotLeaderError
 
+# A node gives this in place of a read index if it may no longer be the leader. Peers receive this value too.
+NO_READ_INDEX: Final = 0
+
 # A callback that gets None once the local state is new enough for a read, or an error if no leader could be asked.
 ReadDone = Callable[[NotLeaderError | None], None]
-# A callback that gets the index that must be applied before a read, or 0 if this node may no longer be the leader.
-Confirmed = Callable[[int], None]
+# A callback that gets the index that must be applied before a read, or NO_READ_INDEX.
+ReadConfirmed = Callable[[int], None]
+
+
+class _UnconfirmedRead(Struct, frozen=True):
+    round: int
+    # The leader's commit index when the read arrived.
+    read_index: int
+    on_confirmed: ReadConfirmed
+
+
+class _UnappliedRead(Struct, frozen=True):
+    read_index: int
+    done: ReadDone
 
 
 class PendingReads:
@@ -29,13 +47,13 @@ class PendingReads:
     """
 
     def __init__(self, *, first_number: int) -> None:
-        # A leader's unconfirmed reads, as (heartbeat round, commit index on arrival, callback), by ascending round.
-        self._unconfirmed: list[tuple[int, int, Confirmed]] = []
+        # A leader's unconfirmed reads, by ascending round.
+        self._unconfirmed: list[_UnconfirmedRead] = []
         # A follower's read index requests that the leader has not answered yet, by request number.
         self._asked: dict[int, ReadDone] = {}
         self._number = first_number
         # The confirmed reads whose read index this node has not applied yet.
-        self._unapplied: list[tuple[int, ReadDone]] = []
+        self._unapplied: list[_UnappliedRead] = []
         # True if, at the latest read, the leader reported that a standby cluster may have taken over from this cluster.
         self.was_fenced = False
 
@@ -50,19 +68,19 @@ class PendingReads:
         self._asked[self._number] = done
         return self._number
 
-    def answered(self, number: int, read_index: int, applied_index: int, *, is_fenced: bool) -> None:
+    def on_reply(self, number: int, read_index: int, applied_index: int, *, is_fenced: bool) -> None:
         """Handle the leader's reply to a read index request."""
         done = self._asked.pop(number, None)
         if done is None:
             return
-        if read_index == 0:
+        if read_index == NO_READ_INDEX:
             done(NotLeaderError(None))
         else:
             self.wait_applied(read_index, applied_index, done, is_fenced=is_fenced)
 
-    def confirm(self, round_: int, read_index: int, confirmed: Confirmed) -> None:
+    def wait_confirmed(self, round_: int, read_index: int, on_confirmed: ReadConfirmed) -> None:
         """Queue a read until a majority has answered the heartbeat round `round_`."""
-        self._unconfirmed.append((round_, read_index, confirmed))
+        self._unconfirmed.append(_UnconfirmedRead(round=round_, read_index=read_index, on_confirmed=on_confirmed))
 
     def wait_applied(self, read_index: int, applied_index: int, done: ReadDone, *, is_fenced: bool) -> None:
         """Complete a read once `read_index` is applied. A majority has already confirmed the leader for the read."""
@@ -70,20 +88,20 @@ class PendingReads:
         if applied_index >= read_index:
             done(None)
         else:
-            self._unapplied.append((read_index, done))
+            self._unapplied.append(_UnappliedRead(read_index=read_index, done=done))
 
     def advance(self, confirmed_round: int, applied_index: int) -> None:
         """Complete the reads whose heartbeat round is confirmed, and then those whose read index is applied."""
         count = 0
-        while count < len(self._unconfirmed) and self._unconfirmed[count][0] <= confirmed_round:
+        while count < len(self._unconfirmed) and self._unconfirmed[count].round <= confirmed_round:
             count += 1
-        ready = self._unconfirmed[:count]
+        confirmed = self._unconfirmed[:count]
         self._unconfirmed = self._unconfirmed[count:]
-        for _, read_index, confirmed in ready:
-            confirmed(read_index)
+        for read in confirmed:
+            read.on_confirmed(read.read_index)
         if self._unapplied:
-            due = [done for read_index, done in self._unapplied if read_index <= applied_index]
-            self._unapplied = [read for read in self._unapplied if read[0] > applied_index]
+            due = [read.done for read in self._unapplied if read.read_index <= applied_index]
+            self._unapplied = [read for read in self._unapplied if read.read_index > applied_index]
             for done in due:
                 done(None)
 
@@ -96,7 +114,7 @@ class PendingReads:
         self._unconfirmed = []
         asked = self._asked
         self._asked = {}
-        for _, _, confirmed in unconfirmed:
-            confirmed(0)
+        for read in unconfirmed:
+            read.on_confirmed(NO_READ_INDEX)
         for done in asked.values():
             done(NotLeaderError(leader))

@@ -1,8 +1,8 @@
 """Holds committed entries back from the state machine until they are released, which the synchronous backup needs.
 
-Raft commits as always. But while the state machine says so, a node applies the next entry only if
+Raft commits as always. But while the backup is synchronous, a node applies the next entry only if
 
-1. this node leads, and its host has released the entry, or
+1. this node leads, and its server has *released* the entry, because the backup has it; or
 2. another node has applied the entry, or begun to.
 
 Whether an entry needs a release follows from the entries before it, so all nodes agree, also after a restart. Replies,
@@ -24,7 +24,7 @@ class ReleaseGate:
         # Since this node became leader, the synchronous backup has confirmed the entries up to this index.
         self.released_index = 0
         # Some node is known to have applied the entries up to this index.
-        self._applied_elsewhere = 0
+        self._applied_elsewhere_index = 0
         # The last entry that was let through under a synchronous backup, or 0 if none was since this node started.
         self.passed_index = 0
         # The index of the latest entry that had to wait for the synchronous backup, and when its wait began.
@@ -34,13 +34,13 @@ class ReleaseGate:
     def start(self, host: BackupHost) -> None:
         self._host = host
 
-    def admits(self, index: int) -> bool:
+    def try_admit(self, index: int) -> bool:
         """Return whether the next entry, `index`, may be applied now. If not, ask the server to back it up."""
         if not self._host.needs_release():
             # The backup is not synchronous. Forget what it confirmed, as it may resume with another backup target.
             self.released_index = 0
             return True
-        if index <= self._open_index:
+        if index <= self._allowed_index:
             self.passed_index = index
             return True
         if index != self._held_index:
@@ -50,18 +50,19 @@ class ReleaseGate:
         return False
 
     def note_applied_elsewhere(self, index: int) -> None:
-        self._applied_elsewhere = max(self._applied_elsewhere, index)
+        self._applied_elsewhere_index = max(self._applied_elsewhere_index, index)
 
     @property
-    def _open_index(self) -> int:
-        return max(self.released_index, self._applied_elsewhere)
+    def _allowed_index(self) -> int:
+        """Return the index up to which entries may be applied under a synchronous backup."""
+        return max(self.released_index, self._applied_elsewhere_index)
 
     @property
     def is_holding(self) -> bool:
         """Return whether the next entry is committed, but must wait for the synchronous backup to be applied."""
         state = self._state
-        is_due = state.applied_index < state.commit_index
-        return is_due and self._host.needs_release() and state.applied_index >= self._open_index
+        has_unapplied = state.applied_index < state.commit_index
+        return has_unapplied and self._host.needs_release() and state.applied_index >= self._allowed_index
 
     @property
     def read_index(self) -> int:
@@ -69,7 +70,7 @@ class ReleaseGate:
         state = self._state
         if not self._host.needs_release():
             return state.commit_index
-        return min(state.commit_index, max(state.applied_index, self._open_index))
+        return min(state.commit_index, max(state.applied_index, self._allowed_index))
 
     @property
     def held_s(self) -> float:
@@ -80,7 +81,7 @@ class ReleaseGate:
     @property
     def was_used(self) -> bool:
         """Return whether a synchronous backup has been in use, so that followers must be told what is applied."""
-        return bool(self.passed_index or self._applied_elsewhere)
+        return bool(self.passed_index or self._applied_elsewhere_index)
 
     @property
     def has_ended(self) -> bool:

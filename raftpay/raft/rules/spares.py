@@ -43,8 +43,9 @@ class SparePolicy:
     def __init__(self, options: RaftOptions, membership: Membership, clocks: ClusterClock) -> None:
         self._membership = membership
         self._clocks = clocks
-        self._after_s = options.replace_after_s
-        self._current_min_s, self._lag_s = (min(time_s, self._after_s / 2) for time_s in (_CURRENT_S, _LAG_S))
+        self._replace_after_s = options.replace_after_s
+        self._current_min_s = min(_CURRENT_S, self._replace_after_s / 2)
+        self._lag_s = min(_LAG_S, self._replace_after_s / 2)
         self.begin_term()
 
     def start(self, host: RaftHost) -> None:
@@ -52,11 +53,15 @@ class SparePolicy:
 
     def begin_term(self) -> None:
         self.outlook = ""
-        self._checked_s = float("-inf")
+        # When the followers were last checked. It means nothing while `_commit_indexes` is empty.
+        self._checked_s = 0.0
         # The leader's commit index at each of the recent checks, oldest first.
         self._commit_indexes: deque[int] = deque(maxlen=_CHECKS_PER_LAG)
+        # Since when each follower has kept up with the log. Those that lag are left out.
         self._current_since_s: dict[str, float] = {}
+        # For how long each follower had been silent at the last check.
         self._silent_s: dict[str, float] = {}
+        # The spares that could not take over, and since when.
         self._unusable_since_s: dict[str, float] = {}
 
     @property
@@ -64,26 +69,42 @@ class SparePolicy:
         """Tell the operator which spares could not take over, and why. Return "" if all of them could."""
         members = self._membership.members
         problems = []
-        for name, since_s in self._unusable_since_s.items():
-            member = members.get(name)
-            is_silent = self._silent_s[name] >= self._lag_s
-            if member is None:
+        for name in self._unusable_since_s:
+            if name not in members:
                 continue
-            if member.replaced is not None and (is_silent or name not in self._membership.heard):
-                problems.append(f"{name} was replaced by {member.replaced.by}, and does not answer")
-            elif self._checked_s - since_s >= min(_REPORT_AFTER_S, self._after_s):
-                why = "has not seen the backup target" if name in self._current_since_s else "lags behind the log"
-                why = "is still fetching history" if self._membership.history.is_known_partial(name) else why
-                problems.append(f"{name} {'does not answer' if is_silent else why}")
-            else:
+            problem = self._describe_unusable(name)
+            if problem is None:
                 continue
-            if 0 < member.command_version < min(members[other].command_version for other in intended_voters(members)):
-                problems[-1] += f". It holds the cluster at command version {member.command_version}"
+            problems.append(problem)
+            version = members[name].command_version
+            if version and version < min(members[voter].command_version for voter in intended_voters(members)):
+                problems.append(f"It holds the cluster at command version {version}")
         return ". ".join(problems)
 
-    def look(self, followers: Mapping[str, FollowerProgress], commit_index: int, now_s: float) -> Members | None:
+    def _describe_unusable(self, spare: str) -> str | None:
+        """Say why a spare could not take over. Return None if it is too early to report that."""
+        membership = self._membership
+        replaced = membership.members[spare].replaced
+        is_silent = self._silent_s[spare] >= self._lag_s
+        if replaced is not None and (is_silent or spare not in membership.incoming_peers):
+            return f"{spare} was replaced by {replaced.by}, and does not answer"
+        unusable_s = self._checked_s - self._unusable_since_s[spare]
+        if unusable_s < min(_REPORT_AFTER_S, self._replace_after_s):
+            return None
+        if is_silent:
+            return f"{spare} does not answer"
+        if membership.history.is_known_partial(spare):
+            return f"{spare} is still fetching history"
+        if spare in self._current_since_s:
+            return f"{spare} has not seen the backup target"
+        return f"{spare} lags behind the log"
+
+    def plan_replacement(
+        self, followers: Mapping[str, FollowerProgress], commit_index: int, now_s: float
+    ) -> Members | None:
         """Check the followers, and return the configuration that starts a replacement if one is due."""
-        if now_s < self._checked_s + self._lag_s / _CHECKS_PER_LAG:
+        is_first_check = not self._commit_indexes
+        if not is_first_check and now_s < self._checked_s + self._lag_s / _CHECKS_PER_LAG:
             return None
         if now_s > self._checked_s + self._lag_s:
             # The last check was long ago, so this process may have been frozen. Start timing the spares again.
@@ -103,77 +124,91 @@ class SparePolicy:
             or not self._host.has_peer_seen_target(name)
             or self._membership.history.is_known_partial(name)
         }
-        decided = self._decide(self._membership.members)
-        self.outlook = decided if isinstance(decided, str) else ""
-        return None if isinstance(decided, str) else decided
+        decision = self._decide(self._membership.members)
+        if isinstance(decision, str):
+            self.outlook = decision
+            return None
+        self.outlook = ""
+        return decision
 
     def _spares(self) -> list[str]:
-        """Return the usable spares. Neither member of a replacement that an operator has requested is one."""
+        """Return the spares, except those that take part in a replacement which an operator has requested."""
         members = self._membership.members
         leaving = {member.replaces for member in members.values()}
-        return [name for name, one in members.items() if one.is_spare and not one.replaces and name not in leaving]
+        return [
+            name for name, member in members.items() if member.is_spare and not member.replaces and name not in leaving
+        ]
 
     def _decide(self, members: Members) -> Members | str:
+        """Return the configuration that starts a replacement now, or else the text for `outlook`."""
         spares = self._spares()
         silent = [name for name in intended_voters(members) if self._silent_s.get(name, 0.0) >= self._lag_s]
         if not spares or not silent:
             return ""
-        gone = max(silent, key=self._silent_s.__getitem__)
-        others = [name for name in intended_voters(members) if name != gone]
-        if missing := self._missing(others):
-            return f"No spare replaces {gone} until {', '.join(missing)} is back as a voter"
+        failed = max(silent, key=lambda name: self._silent_s[name])
+        others = [name for name in intended_voters(members) if name != failed]
+        if missing := self._missing_voters(others):
+            return f"No spare replaces {failed} until {', '.join(missing)} is back as a voter"
         if self._host.is_automation_paused():
-            return f"No spare replaces {gone} during maintenance"
-        flaws = {spare: self._flaw(spare, gone, others) for spare in spares}
-        if all(flaws.values()):
-            return f"No spare can replace {gone}: " + "; ".join(f"{name} {flaw}" for name, flaw in flaws.items())
-        spare = min((name for name in spares if not flaws[name]), key=lambda name: self._neighbours(name, others))
-        if not self._is_gone(gone):
-            return f"The spare {spare} replaces {gone} in {self._after_s - self._silent_s[gone]:.0f} s"
+            return f"No spare replaces {failed} during maintenance"
+        unfit_reasons = {spare: self._unfit_reason(spare, failed, others) for spare in spares}
+        fit_spares = [spare for spare in spares if unfit_reasons[spare] is None]
+        if not fit_spares:
+            reasons = "; ".join(f"{name} {reason}" for name, reason in unfit_reasons.items())
+            return f"No spare can replace {failed}: {reasons}"
+        # Prefer the spare whose zone has the fewest voters.
+        spare = min(fit_spares, key=lambda name: self._count_in_zone_of(name, others))
+        if not self._is_gone(failed):
+            return f"The spare {spare} replaces {failed} in {self._replace_after_s - self._silent_s[failed]:.0f} s"
         if not all(map(self._has_just_answered, [spare, *others])):
-            return f"The spare {spare} replaces {gone} as soon as it and all other voters answer"
+            return f"The spare {spare} replaces {failed} as soon as it and all other voters answer"
         evidence = (
-            f"{gone} silent for {self._silent_s[gone]:.0f} s; {', '.join(others)} in touch; "
+            f"{failed} silent for {self._silent_s[failed]:.0f} s; {', '.join(others)} in touch; "
             f"{spare} current for {self._current_s(spare):.0f} s"
         )
-        why = Replaced(spare, self._clocks.agreed_ns or self._clocks.wall_ns(), evidence)
-        return with_replacement_begun(members, old=gone, new=spare, why=why)
+        why = Replaced(by=spare, time_ns=self._clocks.agreed_ns or self._clocks.wall_ns(), evidence=evidence)
+        return with_replacement_begun(members, old=failed, new=spare, why=why)
 
     def _is_gone(self, name: str) -> bool:
-        return self._silent_s[name] >= self._after_s
+        return self._silent_s[name] >= self._replace_after_s
 
     def _has_just_answered(self, name: str) -> bool:
         membership = self._membership
-        return (
-            name in membership.in_touch() and self._silent_s.get(name, 0.0) < membership.timeouts.election_timeout_min_s
-        )
+        silent_s = self._silent_s.get(name, 0.0)
+        return name in membership.connected_hellos() and silent_s < membership.timeouts.election_timeout_min_s
 
-    def _missing(self, others: list[str]) -> list[str]:
+    def _missing_voters(self, others: list[str]) -> list[str]:
         followers = (name for name in others if name in self._silent_s)
         return [name for name in followers if self._silent_s[name] >= self._lag_s or not self._membership.counts(name)]
 
-    def _flaw(self, spare: str, gone: str, others: list[str]) -> str:
+    def _unfit_reason(self, spare: str, failed: str, others: list[str]) -> str | None:
         if not self._is_current(spare):
             return f"has not kept up with the log for the last {self._current_min_s:g} s"
         if not self._host.has_peer_seen_target(spare):
             return "has not seen the backup target"
         if self._membership.history.is_known_partial(spare):
             return "is still fetching history"
-        if self._gives_majority(spare, gone, others):
+        if self._gives_majority(spare, failed, others):
             return f"would give the zone {self._membership.zone_of(spare)} a majority"
-        return ""
+        return None
 
     def _current_s(self, name: str) -> float:
+        """Return for how long a follower has kept up with the log."""
         return self._checked_s - self._current_since_s.get(name, self._checked_s)
 
     def _is_current(self, spare: str) -> bool:
         return self._current_s(spare) >= self._current_min_s
 
-    def _gives_majority(self, spare: str, gone: str, others: list[str]) -> bool:
-        half = (len(others) + 1) // 2
-        return self._neighbours(spare, [*others, gone]) <= half < self._neighbours(spare, [*others, spare])
+    def _gives_majority(self, spare: str, failed: str, others: list[str]) -> bool:
+        """Return whether the spare's zone would gain a majority of the voters by the replacement."""
+        voter_count = len(others) + 1
+        has_majority = self._count_in_zone_of(spare, [*others, failed]) > voter_count // 2
+        would_have_majority = self._count_in_zone_of(spare, [*others, spare]) > voter_count // 2
+        return would_have_majority and not has_majority
 
-    def _neighbours(self, spare: str, names: list[str]) -> int:
+    def _count_in_zone_of(self, spare: str, names: list[str]) -> int:
         """Count how many of the named members are in the same zone as the spare."""
-        zone_of = self._membership.zone_of
-        return sum(zone_of(name) == zone_of(spare) != "" for name in names)
+        zone = self._membership.zone_of(spare)
+        if not zone:
+            return 0
+        return sum(self._membership.zone_of(name) == zone for name in names)

@@ -16,7 +16,7 @@ Clock = Callable[[], float]
 
 # A round trip estimate drops at once, but rises by at most this factor per heartbeat, since a slow reply may only have
 # been queued. At twenty heartbeats a second, the estimate can double in 17 seconds.
-RISE: Final = 1.002
+RISE_FACTOR_MAX: Final = 1.002
 # The timeouts never grow by more than this factor, whatever round trip is measured.
 FACTOR_MAX: Final = 10.0
 
@@ -26,10 +26,11 @@ class AdaptiveTimeouts:
 
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
-        # Two estimates of the round trip to a majority, both 0 until measured. `round_trip_us` comes from heartbeats,
-        # rises slowly, and scales the timeouts. `distance_us` comes from pings and can rise at once, so that a leader
-        # soon keeps more commands in flight on a link that has become slow.
-        self.round_trip_us = self.distance_us = 0
+        # The round trip to a majority by heartbeats, or 0 until measured. It rises slowly, and scales the timeouts.
+        self.round_trip_us = 0
+        # The same by pings. It can rise at once, so that a leader soon keeps more commands in flight on a slow link.
+        self.distance_us = 0
+        # The round trip to each peer, by heartbeats.
         self.round_trips_us: dict[str, int] = {}
         self._scale(1.0)
 
@@ -38,20 +39,23 @@ class AdaptiveTimeouts:
         self.election_timeout_min_s = self._options.election_timeout_min_s * factor
         self.election_timeout_max_s = self._options.election_timeout_max_s * factor
 
-    def measured(self, peer: str, round_trip_us: int) -> None:
+    def record_round_trip(self, peer: str, round_trip_us: int) -> None:
         """Update a peer's round trip estimate from a heartbeat and its reply."""
-        known = self.round_trips_us.get(peer, round_trip_us)
-        self.round_trips_us[peer] = max(1, min(round_trip_us, int(known * RISE) + 1))
+        previous_us = self.round_trips_us.get(peer, round_trip_us)
+        ceiling_us = int(previous_us * RISE_FACTOR_MAX) + 1
+        self.round_trips_us[peer] = max(1, min(round_trip_us, ceiling_us))
 
-    def pinged(self, round_trip_s: float, *, is_quiet: bool) -> None:
+    def record_ping(self, round_trip_s: float, *, is_quiet: bool) -> None:
         """Record the ping time to a majority. Ignore an increase unless `is_quiet`, as heavy traffic could cause it."""
         round_trip_us = int(min(round_trip_s, 1.0) * 1e6)
-        self.distance_us = round_trip_us if is_quiet else min(self.distance_us, round_trip_us)
+        if is_quiet or round_trip_us < self.distance_us:
+            self.distance_us = round_trip_us
 
-    def follow(self, round_trip_us: int) -> None:
+    def scale_to(self, round_trip_us: int) -> None:
         """Scale the timeouts to this round trip. A value of 0 changes nothing."""
         if round_trip_us in (0, self.round_trip_us):
             return
         self.round_trip_us = round_trip_us
         needed_s = self._options.election_round_trips_min * round_trip_us / 1e6
-        self._scale(min(FACTOR_MAX, max(1.0, needed_s / self._options.election_timeout_min_s)))
+        factor = max(1.0, needed_s / self._options.election_timeout_min_s)
+        self._scale(min(factor, FACTOR_MAX))

@@ -43,6 +43,7 @@ from raftpay.protocol import (
 )
 from raftpay.protocol.status import AutomaticStep
 from raftpay.raft.configurations import new_member
+from raftpay.raft.role import LEADER
 from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event
 from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.operations.epoch_changer import EpochChanger
@@ -251,7 +252,7 @@ class AdminOperations:
     def hand_over(self, call: Call, request: MemberName) -> None:
         if complaint := name_complaint(request.name):
             raise ProtocolError(f"name: {complaint}")
-        if self._raft.role != "leader":
+        if self._raft.role != LEADER:
             self._start(call, self._pass_to_leader(call.caller, request.name))
             return
         try:

@@ -26,6 +26,7 @@ from raftpay.protocol.recovery import ANNOUNCED_METHODS
 from raftpay.raft.configurations import voters
 from raftpay.raft.leadership.node_health import HealthSurvey
 from raftpay.raft.node import PeerStatus
+from raftpay.raft.role import LEADER
 from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay.replica.losses import losses_of
 from raftpay.replica.replica import Replica
@@ -116,6 +117,7 @@ class StatusReporter:
         history = self._raft.history
         for name, member in sorted(self._raft.members.items()):
             peer = peers.get(name)
+            slowness = survey.slowness(name) if member.is_voter else None
             found.append(
                 MemberInfo(
                     name=name,
@@ -129,7 +131,7 @@ class StatusReporter:
                     replaces=member.replaces,
                     replaced_by="" if member.replaced is None else member.replaced.by,
                     command_version=member.command_version,
-                    sickness=survey.sickness(name) if member.is_voter else "",
+                    sickness="" if slowness is None else slowness.value,
                     lacks_history=history.is_partial if peer is None else history.is_known_partial(name),
                 )
             )
@@ -152,7 +154,7 @@ class StatusReporter:
 
     def _is_shown_ready(self, refusal: str) -> bool:
         """A leader that only waits for the synchronous backup is shown as ready, so that its refusal is seen."""
-        is_held = self._raft.role == "leader" and self._raft.gate.is_holding
+        is_held = self._raft.role == LEADER and self._raft.gate.is_holding
         return self._raft.is_ready or (is_held and (bool(refusal) or self._lifecycle.state is LedgerState.CLOSED))
 
     def status(self, refusal: str = "") -> NodeStatus:
@@ -168,7 +170,7 @@ class StatusReporter:
             name=self._name,
             cluster_id=self._config.cluster_id,
             version=raftpay.__version__,
-            role=raft.role,
+            role=raft.role.value,
             is_ready=self._is_shown_ready(refusal),
             is_voter=raft.is_voter,
             is_spare=raft.is_spare,

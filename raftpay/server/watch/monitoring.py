@@ -38,6 +38,7 @@ from raftpay.ledger import CreateTransferResult
 from raftpay.log import log_line
 from raftpay.protocol import NodeStatus
 from raftpay.raft.leadership.node_health import HealthMonitor
+from raftpay.raft.role import LEADER
 from raftpay.server.node import Node
 from raftpay.server.rpc import calls
 from raftpay.wire.names import family_of
@@ -252,7 +253,7 @@ class HealthPort:
         has_all_due = self._due_index is not None and raft.applied_index >= self._due_index
         unready = why_not_ready(
             status,
-            is_current=raft.is_ready if raft.role == "leader" else has_all_due,
+            is_current=raft.is_ready if raft.role == LEADER else has_all_due,
             is_leader_refusing=bool(status.refusal or raft.dispute or (leader and leader.is_refusing)),
         )
         self._due_index = raft.leader_commit_index

@@ -7,6 +7,7 @@ their ledger digests after commands, so an idle leader sweeps every few seconds 
 import asyncio
 from typing import Final
 
+from raftpay.raft.role import LEADER
 from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.writes.proposer import CommandProposer
@@ -57,7 +58,7 @@ class ExpirySweeper:
         if self._timer is not None and self._due_ns <= due_ns:
             # Keep the timer, although it will fire too early. That is cheaper than setting it again after each command.
             return
-        if self._raft.role != "leader" or not self._machine.epoch.is_open:
+        if self._raft.role != LEADER or not self._machine.epoch.is_open:
             return
         if not self._raft.is_ready and not is_disputed:
             self._set_timer(_READY_S, due_ns=0)

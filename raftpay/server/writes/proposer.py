@@ -108,7 +108,7 @@ class CommandProposer:
     def full_disk_reason(self) -> str:
         """Return a phrase that names the full disks, or "". If another node could take writes, ask it to lead."""
         if reason := self._raft.full_disk_reason:
-            self._raft.cannot_serve(reason)
+            self._raft.request_handover(reason)
             if not self._is_disk_full:
                 log_line(logger, logging.WARNING, "disk full, writes are refused until there is room", error=reason)
         elif self._is_disk_full:

@@ -25,6 +25,7 @@ from raftpay.raft.messages import (
     Vote,
 )
 from raftpay.raft.node import RaftNode
+from raftpay.raft.role import LEADER, RaftRole
 from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile
 from raftpay.storage.snapshots import FOLDER, SnapshotStore
 from raftpay_lab.sim.checks.synchronous_checks import SynchronousChecker
@@ -42,7 +43,7 @@ class CheckedProcess(Protocol):
     raft: RaftNode
     commit_seen: int
     role_seen: str
-    standing_seen: tuple[int, int, int, int] | None
+    standing_seen: tuple[RaftRole, int, int, int] | None
     applied_index: int
 
 
@@ -342,7 +343,7 @@ class RaftInvariants:
             if member.is_voter and name not in unsound and self.incarnations.get(name) == member.incarnation
         ]
 
-    def check_iteration(self, process: CheckedProcess) -> tuple[int, int, int, int]:
+    def check_iteration(self, process: CheckedProcess) -> tuple[RaftRole, int, int, int]:
         """Check Raft's safety rules for any election, membership change or commit in a node's last loop iteration.
 
         Return the node's role, term, commit index and membership index. If none of them changed, nothing is checked.
@@ -366,7 +367,7 @@ class RaftInvariants:
         if role != process.role_seen:
             process.role_seen = role
             self.trace.note("role", process.name, role, raft.term)
-            if role == "leader":
+            if role is LEADER:
                 self._elected(process, raft.term)
         commit_index = raft.commit_index
         if commit_index > process.commit_seen:
@@ -379,7 +380,7 @@ class RaftInvariants:
                         "state machine safety",
                         f"{process.name} has entry {index} in a snapshot, and nobody committed it",
                     )
-            if role == "leader" and process.journal.term_at(commit_index) != raft.term:
+            if role is LEADER and process.journal.term_at(commit_index) != raft.term:
                 raise self.trace.violated(
                     "commit through the current term only",
                     f"{process.name} leads in term {raft.term} and commits up to entry {commit_index} of term "

@@ -30,6 +30,7 @@ from raftpay.raft.messages import (
 )
 from raftpay.raft.node import RaftNode
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.role import RaftRole
 from raftpay_lab.sim.checks.invariants import CheckedProcess
 from raftpay_lab.sim.trace import SimTrace
 
@@ -87,7 +88,7 @@ class TimingChecker:
                     f"{self._options.name} grants {message}, {heard_for_s:.3f} s after hearing the leader",
                 )
 
-    def check_iteration(self, raft: RaftNode, standing: tuple[int, int, int, int]) -> None:
+    def check_iteration(self, raft: RaftNode, standing: tuple[RaftRole, int, int, int]) -> None:
         """Check that a leader steps down in time if no majority answers. `standing` is from `RaftNode.standing`."""
         now_s = self._clock()
         if standing[1] != self._term or standing[3] != self._members_index:

@@ -38,6 +38,7 @@ from raftpay.ledger.types import Account
 from raftpay.protocol import EpochInfo
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
+from raftpay.raft.role import LEADER
 from raftpay.replica.epochs import Epoch
 from raftpay.storage.marker_files import has_history_source
 from raftpay_lab.sim.checks.linearizability import BOOTSTRAPPED
@@ -411,7 +412,7 @@ class SimStandby:
         processes = [member.process for member in self._first.present()]
         running = [process for process in processes if process is not None and process.is_open]
         if self.freezes_first:
-            leaders = [one.node.service.lifecycle for one in running if one.raft.role == "leader"]
+            leaders = [one.node.service.lifecycle for one in running if one.raft.role == LEADER]
             is_open = any(one.state is not LedgerState.CLOSED and not one.is_empty for one in leaders)
         else:
             is_open = any(process.replica.machine.epoch.is_open for process in running)

@@ -13,6 +13,7 @@ from raftpay.errors import DamagedFileError, DiskFullError, MembershipError
 from raftpay.failover.host_restore import with_one_voter
 from raftpay.failover.restore import fill_disks
 from raftpay.raft.configurations import Member, Members
+from raftpay.raft.role import LEADER
 from raftpay.server.operations.admin_operations import unlogged_steps
 from raftpay_lab.sim.checks.client_history import ClientHistory
 from raftpay_lab.sim.checks.invariants import RaftInvariants
@@ -119,7 +120,7 @@ class SimCluster:
 
     def _check_change(self, leader: str, members: Members) -> None:
         process = next(member.process for member in self.members if member.name == leader)
-        if process is not None and process.is_open and process.raft.role == "leader":
+        if process is not None and process.is_open and process.raft.role == LEADER:
             check_change(self.world.invariants, self.world.layout, process, members, self._voters_count)
 
     def _ended(self, member: SimNode, may_start: bool) -> None:

@@ -139,7 +139,7 @@ class WatchedRaft(RaftNode):
         """
         promise = self._engine.membership.watermarks.of(peer)
         match_index = self._engine.match_index(peer) or 0
-        if promise.incarnation != incarnation or peer not in self._engine.state.reached:
+        if promise.incarnation != incarnation or peer not in self._engine.state.connected_peers:
             return 0
         return max(promise.index, min(match_index, self.commit_index))
 
@@ -148,7 +148,7 @@ class WatchedRaft(RaftNode):
 
     def keep_leading_without_history(self) -> None:
         """Never hand over to a node with complete history, as if none could be reached."""
-        self._handover._next_s[lacks_history] = float("inf")
+        self._handover._cooldown_end_s[lacks_history] = float("inf")
 
     async def start(self, host: RaftHost) -> None:
         view = self._handover.view

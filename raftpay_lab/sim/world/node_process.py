@@ -7,6 +7,7 @@ from raftpay.history.archive import Archive
 from raftpay.ledger import Command, Ledger, Results
 from raftpay.raft.io.transport import PeerEvents
 from raftpay.raft.node import RaftNode
+from raftpay.raft.role import RaftRole
 from raftpay.replica.replica import Replica
 from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine, ReplicaSnapshot
 from raftpay.replica.stored import StoredReplica
@@ -117,7 +118,7 @@ class SimProcess:
         self.commit_seen = 1
         self.role_seen = "follower"
         # The node's role, term, commit index and membership index at the last check of the invariants.
-        self.standing_seen: tuple[int, int, int, int] | None = None
+        self.standing_seen: tuple[RaftRole, int, int, int] | None = None
         self.applied_index = 1
         # The incarnation (random id) that the data directory had when this process started.
         self.first_incarnation = 0

@@ -12,9 +12,10 @@ from raftpay.protocol import LookupRequest, Operations, Read
 from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import FileFetch, PreVoteReply
+from raftpay.raft.role import LEADER
 from raftpay.raft.rules.cross_checks import DivergenceDetector
 from raftpay.raft.rules.elections import Elections
-from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.raft.rules.read_index import PendingReads
 from raftpay.raft.rules.replication import FollowerLog, Replication
 from raftpay.server.queries.reads import LinearizableReads
@@ -104,9 +105,11 @@ def test_a_node_may_truncate_only_what_was_committed_after_its_term(simulator) -
 
 @pytest.mark.long
 def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    confirm = PendingReads.confirm
+    confirm = PendingReads.wait_confirmed
     monkeypatch.setattr(
-        PendingReads, "confirm", lambda reads, round_, read_index, confirmed: confirm(reads, 0, read_index, confirmed)
+        PendingReads,
+        "wait_confirmed",
+        lambda reads, round_, read_index, confirmed: confirm(reads, 0, read_index, confirmed),
     )
 
     outcome = first_failure(range(17, 60), SimPlan(0, kinds=("partition", "oneway", "pause")))
@@ -186,13 +189,13 @@ def test_an_entry_that_is_repaired_with_other_bytes_is_found(simulator, monkeypa
 
 
 def test_a_peer_that_gives_another_entry_and_is_believed_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    right = FileTransfers._entry
+    right = FileTransfers._read_entry
 
     def entry(files: FileTransfers, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
         data, size = right(files, message, index, term)
         return data[::-1], size
 
-    monkeypatch.setattr(FileTransfers, "_entry", entry)
+    monkeypatch.setattr(FileTransfers, "_read_entry", entry)
     # So that it has to be asked for.
     monkeypatch.setattr(Journal, "payload_in_memory", lambda journal, index: None)
 

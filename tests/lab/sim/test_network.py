@@ -38,7 +38,7 @@ def test_an_entry_that_is_longer_on_its_way_than_an_election_timeout_deposes_nob
 def test_a_leader_whose_heartbeats_wait_in_the_network_needs_another_sign_of_life(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Elections, "receiving", lambda elections, peer: [])
+    monkeypatch.setattr(Elections, "on_partial_message", lambda elections, peer: [])
 
     assert any(map(is_deposed, DEEP))
 
@@ -47,7 +47,7 @@ def test_heartbeats_that_do_not_overtake_entries_are_missed(monkeypatch: pytest.
     def one_lane(message: Message) -> FramePriority:
         return FramePriority.ENTRIES
 
-    monkeypatch.setattr(Elections, "receiving", lambda elections, peer: [])
+    monkeypatch.setattr(Elections, "on_partial_message", lambda elections, peer: [])
     monkeypatch.setattr(network, "priority_of", one_lane)
 
     assert any(is_deposed(seed) for seed in SEEDS if seed not in DEEP)

@@ -91,7 +91,9 @@ def test_a_pause_counts_from_now_also_before_a_heartbeat_has_compared_the_clocks
         process, pauses = leader_of(run.members).process, []
 
         def pause_as_a_new_leader():
-            process.raft._engine.cross_checks._compared = process.raft._engine.cross_checks.clocks._agreed = None
+            process.raft._engine.cross_checks._compared_at_ns = (
+                process.raft._engine.cross_checks.clocks._agreed_offset_ns
+            ) = None
             process.node.service.group_commit.record(pause_event(process.replica, 1.0, by="a", reason=""))
 
         process.loop.deliver(pause_as_a_new_leader)

@@ -29,7 +29,7 @@ class BusyLeader:
             now=lab.clock,
             cpu_s=lambda: 0.0,
             sent_bytes=lambda: 0,
-            pinged=lambda: self.engine.membership.others,
+            connected_peers=lambda: self.engine.membership.others,
             send=lambda _peer, _message: None,
             step_aside=StepAsidePolicy("n1", 2.0),
             history=history,
@@ -81,7 +81,7 @@ class BusyLeader:
             self.engine.propose(b"payment", nothing)
             self.handover.view.complaint = self._complaint
         for name in sorted(self.lab.members.keys() - {"n1"}):
-            self.health.received(name, self._ping_of(name))
+            self.health.receive(name, self._ping_of(name))
         self.health.fsyncs.add(self._fsync_s)
         self.health.clients.has_served = self._is_reached
         self.handover.tick()
@@ -123,7 +123,7 @@ class BusyLeader:
     def lacks_history(self) -> None:
         self.engine.membership.history.is_partial = True
 
-    def sick(self) -> None:
+    def unhealthy(self) -> None:
         self._fsync_s = 0.1
 
     def unreached(self) -> None:

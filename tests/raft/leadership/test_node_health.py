@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from raftpay.raft.leadership.node_health import SLOW_DISK, SLOW_LINKS, STARVED, HealthSurvey, StepAsidePolicy
+from raftpay.raft.leadership.node_health import HealthSurvey, Slowness, StepAsidePolicy
 from raftpay.raft.messages import HealthStats, LinkStats
 
 WELL = HealthStats(late_s=0.0005, busy=0.1, fsync_s=0.001)
@@ -26,28 +26,32 @@ def survey(links=None, size=3, **figures) -> HealthSurvey:
 
 
 CASES = {
-    "starved": (survey(n1=HUNGRY), STARVED, ["n2", "n3"]),
-    "slow links": (survey({"12": SLOW, "13": SLOW}), SLOW_LINKS, ["n2", "n3"]),
-    "lossy links": (survey({"12": LOSSY, "13": LOSSY}), SLOW_LINKS, ["n2", "n3"]),
-    "slow disk": (survey(n1={"fsync_s": 0.02}), SLOW_DISK, ["n2", "n3"]),
-    "a peer is sick in another way": (survey(n1=HUNGRY, n2={"fsync_s": 0.05}), STARVED, ["n3"]),
-    "two of three disks": (survey(n1={"fsync_s": 0.05}, n2={"fsync_s": 0.05}), "", []),
-    "three of four links": (survey({"12": SLOW, "13": SLOW, "14": SLOW}, size=5), SLOW_LINKS, ["n2", "n3", "n4", "n5"]),
-    "two of four links": (survey({"12": SLOW, "13": SLOW}, size=5), "", []),
-    "one of two links": (survey({"12": SLOW}), "", []),
-    "far": (survey({"12": FAR, "13": FAR}), "", []),
-    "the whole network": (survey({"12": SLOW, "13": SLOW, "23": SLOW}), SLOW_LINKS, []),
-    "the whole machine": (survey(n1=HUNGRY, n2={"stalled": 0.4}, n3={"stalled": 0.3}), "", []),
-    "all disks": (survey(n1={"fsync_s": 0.06}, n2={"fsync_s": 0.03}, n3={"fsync_s": 0.02}), "", []),
-    "busy": (survey({"12": WAITING, "13": WAITING}, n1={"late_s": 0.04, "busy": 0.6, "stalled": 0.3}), "", []),
-    "writing bulk": (survey(n1={"fsync_s": 0.02, "sent_bytes_s": 10**7}), "", []),
-    "peers of an older release": (HealthSurvey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), "", []),
+    "starved": (survey(n1=HUNGRY), Slowness.CPU, ["n2", "n3"]),
+    "slow links": (survey({"12": SLOW, "13": SLOW}), Slowness.LINKS, ["n2", "n3"]),
+    "lossy links": (survey({"12": LOSSY, "13": LOSSY}), Slowness.LINKS, ["n2", "n3"]),
+    "slow disk": (survey(n1={"fsync_s": 0.02}), Slowness.DISK, ["n2", "n3"]),
+    "a peer is sick in another way": (survey(n1=HUNGRY, n2={"fsync_s": 0.05}), Slowness.CPU, ["n3"]),
+    "two of three disks": (survey(n1={"fsync_s": 0.05}, n2={"fsync_s": 0.05}), None, []),
+    "three of four links": (
+        survey({"12": SLOW, "13": SLOW, "14": SLOW}, size=5),
+        Slowness.LINKS,
+        ["n2", "n3", "n4", "n5"],
+    ),
+    "two of four links": (survey({"12": SLOW, "13": SLOW}, size=5), None, []),
+    "one of two links": (survey({"12": SLOW}), None, []),
+    "far": (survey({"12": FAR, "13": FAR}), None, []),
+    "the whole network": (survey({"12": SLOW, "13": SLOW, "23": SLOW}), Slowness.LINKS, []),
+    "the whole machine": (survey(n1=HUNGRY, n2={"stalled": 0.4}, n3={"stalled": 0.3}), None, []),
+    "all disks": (survey(n1={"fsync_s": 0.06}, n2={"fsync_s": 0.03}, n3={"fsync_s": 0.02}), None, []),
+    "busy": (survey({"12": WAITING, "13": WAITING}, n1={"late_s": 0.04, "busy": 0.6, "stalled": 0.3}), None, []),
+    "writing bulk": (survey(n1={"fsync_s": 0.02, "sent_bytes_s": 10**7}), None, []),
+    "peers of an older release": (HealthSurvey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), None, []),
 }
 
 
 @pytest.mark.parametrize(("seen", "sickness", "better"), CASES.values(), ids=CASES)
 def test_a_node_is_judged_against_its_peers_and_its_past(seen: HealthSurvey, sickness: str, better: list[str]) -> None:
-    assert (seen.sickness("n1"), seen.better_than("n1")) == (sickness, better)
+    assert (seen.slowness("n1"), seen.better_than("n1")) == (sickness, better)
 
 
 def asides(is_starved, seconds: int) -> list[int]:
@@ -56,10 +60,10 @@ def asides(is_starved, seconds: int) -> list[int]:
     leader, moves = "n1", []
     nodes[leader].begin_term(0)
     for now_s in range(1, seconds):
-        figures = {name: dict(zip(("aside_s", "is_resting"), nodes[name].told(now_s), strict=True)) for name in nodes}
+        figures = {name: dict(zip(("aside_s", "is_resting"), nodes[name].report(now_s), strict=True)) for name in nodes}
         figures[leader] |= HUNGRY if is_starved(now_s, now_s - max([0, *moves])) else {}
-        if successors := nodes[leader].successors(survey(**figures), now_s):
-            nodes[leader].stepped_aside(now_s)
+        if successors := nodes[leader].choose_successors(survey(**figures), now_s):
+            nodes[leader].record_step_aside(now_s)
             leader = successors[0]
             nodes[leader].begin_term(now_s)
             moves.append(now_s)
@@ -82,7 +86,7 @@ def test_a_node_rests_for_longer_each_time_that_it_steps_aside() -> None:
     node, rests_s = StepAsidePolicy("n1", 8.0), []
 
     for at_s in (0, 1000, 2000, 20_000):
-        node.stepped_aside(at_s)
-        rests_s.append(next(rest_s for rest_s in count() if not node.told(at_s + rest_s)[1]))
+        node.record_step_aside(at_s)
+        rests_s.append(next(rest_s for rest_s in count() if not node.report(at_s + rest_s)[1]))
 
     assert rests_s == [32, 128, 512, 32]

@@ -18,7 +18,7 @@ TAKES_S = {
     "disputed": (RETRY_S + 1, RETRY_S + 3),
     "replaced": (0, 0.5),
     "lacks_history": (0, 0.5),
-    "sick": (2, 6),
+    "unhealthy": (2, 6),
     "unreached": (10, 13),
     "wrong_clock": (0.5, 1),
     "not_preferred": (10, 11),
@@ -28,8 +28,8 @@ OVERRULED = {
     ("disputed", "lacks_history"),
     ("disputed", "unreached"),
     ("disputed", "not_preferred"),
-    ("sick", "unreached"),
-    ("unreached", "sick"),
+    ("unhealthy", "unreached"),
+    ("unreached", "unhealthy"),
 }
 # Only a leader that has just been elected hands over for its backlog (test_backlog.py).
 NAMES = [reason.__name__ for reason in REASONS if reason is not reasons.backlog]

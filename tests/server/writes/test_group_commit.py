@@ -295,7 +295,7 @@ async def cut_off_leader(cluster: Cluster) -> Node:
     for node in await cluster.followers():
         await cluster.close_node(node)
     # As on a short link, however busy this machine is.
-    leader.raft._engine.timeouts.follow(1)
+    leader.raft._engine.timeouts.scale_to(1)
     return leader
 
 
@@ -303,7 +303,7 @@ async def test_on_a_long_link_the_next_command_does_not_wait_for_the_one_before(
     async with run_cluster(SLOW) as cluster:
         leader = await cut_off_leader(cluster)
         client = await cluster.client(leader)
-        leader.raft._engine.timeouts.follow(2 * ROUND_TRIP_STEP_US)
+        leader.raft._engine.timeouts.scale_to(2 * ROUND_TRIP_STEP_US)
 
         for number in range(3):
             client.send_transfers(payment(f"t{number}"))

@@ -9,10 +9,11 @@ from pysyncobj import SyncObj
 from raftpay.errors import NotLeaderError
 from raftpay.raft.engine import Engine
 from raftpay.raft.log import RaftLog
+from raftpay.raft.role import LEADER
 from raftpay.raft.rules.applier import Applier, ProposalDone
 from raftpay.raft.rules.cross_checks import DivergenceDetector, agreed_time
 from raftpay.raft.rules.elections import Elections
-from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.raft.rules.read_index import PendingReads
 from raftpay.raft.rules.replication import Replication
 from raftpay.server.load.query_scheduler import PendingQuery
@@ -101,7 +102,7 @@ MUTANTS: Final = (
         "sign-of-life",
         "9.6",
         "entries and files that come from the leader, with its heartbeats behind them, do not show that it lives",
-        (Returns(Elections.receiving, ()),),
+        (Returns(Elections.on_partial_message, ()),),
         first=13,
     ),
     Mutant(
@@ -136,7 +137,7 @@ MUTANTS: Final = (
         "no-stock-queue",
         "seed 53",
         "proposals pass stock's queue",
-        (Around(Engine._add, add_through_stock),),
+        (Around(Engine._append_entry, add_through_stock),),
         scenario_test="tests/lab/sim/test_engine_regressions.py::"
         "test_a_process_held_up_while_it_proposes_appends_the_command_once",
     ),
@@ -144,7 +145,7 @@ MUTANTS: Final = (
         "read-round",
         "S15",
         "a leader answers reads without asking a majority whether it still leads",
-        (Given(PendingReads.confirm, {"round_": 0}),),
+        (Given(PendingReads.wait_confirmed, {"round_": 0}),),
         first=46,
     ),
     Mutant(
@@ -174,7 +175,7 @@ MUTANTS: Final = (
         "follower-waits",
         "S15",
         "a follower answers a read once the leader has told the index, applied or not",
-        (Given(PendingReads.answered, {"applied_index": inf}),),
+        (Given(PendingReads.on_reply, {"applied_index": inf}),),
     ),
     Mutant(
         "query-numbers",

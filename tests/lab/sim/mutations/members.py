@@ -69,7 +69,10 @@ MUTANTS: Final = (
         "progress-of-a-disk",
         "S1, rebuild",
         "what a disk had acknowledged stays counted after it was replaced, and when the new one says that it has less",
-        (Skipped(Replication.met), Unwritten(FollowerProgress, "match_index", within=FollowerProgress.answered)),
+        (
+            Skipped(Replication.on_hello),
+            Unwritten(FollowerProgress, "match_index", within=FollowerProgress.record_reply),
+        ),
         faults=("exile", "wipe"),
         first=30,
     ),

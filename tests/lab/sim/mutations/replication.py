@@ -6,8 +6,8 @@ from typing import Final
 
 from raftpay.errors import DiskFullError
 from raftpay.raft.log import RaftLog
+from raftpay.raft.role import LEADER
 from raftpay.raft.rules.elections import Elections
-from raftpay.raft.rules.pysyncobj_state import LEADER
 from raftpay.raft.rules.replication import (
     FollowerLog,
     FollowerProgress,
@@ -44,7 +44,7 @@ MUTANTS: Final = (
         "follower-fsync",
         "D1",
         "a follower acknowledges what it has written and not yet fsynced",
-        (Instead(FollowerLog.durable_index, lambda follower_log: follower_log.index),),
+        (Instead(FollowerLog.durable_index, lambda follower_log: follower_log.match_index),),
     ),
     Mutant(
         "leader-fsync",
@@ -77,14 +77,19 @@ MUTANTS: Final = (
         "commit-verified",
         "S3",
         "a follower commits what the leader has committed, as far as its own log goes, verified or not",
-        (Instead(FollowerLog.committed, lambda follower_log, index: min(index, follower_log._log.journal.last_index)),),
+        (
+            Instead(
+                FollowerLog.committable_index,
+                lambda follower_log, index: min(index, follower_log._log.journal.last_index),
+            ),
+        ),
         first=3,
     ),
     Mutant(
         "verify-anew",
         "S3",
         "what one leader's messages have verified counts as verified for the next leader",
-        (Instead(FollowerLog._is_of, lambda follower_log, _leader, _term: bool(follower_log.leader)),),
+        (Instead(FollowerLog._has_matched, lambda follower_log, _leader, _term: bool(follower_log.leader)),),
         nodes=5,
         faults=("exile", "partition"),
         first=5,

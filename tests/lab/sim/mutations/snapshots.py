@@ -7,11 +7,12 @@ from unittest.mock import ANY
 
 from crc32c import crc32c
 
-from raftpay.raft.engine import LEADER, Engine
+from raftpay.raft.engine import Engine
 from raftpay.raft.io.snapshot_fetcher import SnapshotFetcher
 from raftpay.raft.io.snapshots import Compaction, Snapshotter
 from raftpay.raft.log import RaftLog, align_journal
 from raftpay.raft.messages import AppendReply, Outgoing
+from raftpay.raft.role import LEADER
 from raftpay.raft.rules.replication import Replication
 from raftpay.storage.journal import Journal
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, _read_block
@@ -75,7 +76,7 @@ MUTANTS: Final = (
         "doubt-what-is-begun-anew",
         "D8",
         "a leader goes on giving a snapshot that is damaged on its disk",
-        (Skipped(Snapshotter.doubt),),
+        (Skipped(Snapshotter.recheck),),
         faults=("rot", "wipe"),
         first=8,
     ),
@@ -112,7 +113,7 @@ MUTANTS: Final = (
         "compact-behind-verified",
         "D5, D6",
         "the log is compacted as soon as a snapshot is begun",
-        (Around(Snapshotter._make, compact_at_once),),
+        (Around(Snapshotter._take_snapshot, compact_at_once),),
     ),
     Mutant(
         "compact-behind-synced",

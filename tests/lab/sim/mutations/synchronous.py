@@ -9,7 +9,7 @@ from raftpay.backup.stores.bucket import BucketStore
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
-from raftpay.raft.rules.pysyncobj_state import LEADER
+from raftpay.raft.role import LEADER
 from raftpay.raft.rules.release_gate import ReleaseGate
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.world.object_store import StoreCondition
@@ -37,7 +37,7 @@ MUTANTS: Final = (
         "synchronous-gate",
         "synchronous",
         "entries are applied without waiting for the target",
-        (Returns(ReleaseGate.admits, True),),
+        (Returns(ReleaseGate.try_admit, True),),
         faults=("none",),
         scenario=scenario(ScenarioEnding.PROMOTION),
         violation=_LOST,
@@ -46,7 +46,7 @@ MUTANTS: Final = (
         "synchronous-followers",
         "synchronous",
         "only the leader waits for the target, so a follower's local reads show more",
-        (Around(ReleaseGate.admits, admit_on_followers),),
+        (Around(ReleaseGate.try_admit, admit_on_followers),),
         faults=("none",),
         scenario=scenario(ScenarioEnding.PROMOTION),
         violation=_LOST,
