@@ -103,7 +103,10 @@ class ScriptedRaft:
     def __init__(self, node):
         self._node = node
         self.time_ns = node.clock_ns
-        self.members = {f"n{n}": Member(f"new{n}:1", "", True, n, COMMAND_VERSION) for n in (1, 2, 3)}
+        self.members = {
+            f"n{n}": Member(f"new{n}:1", "", is_voter=True, incarnation=n, command_version=COMMAND_VERSION)
+            for n in (1, 2, 3)
+        }
         self.others = {name: SimpleNamespace(name=name, is_voter=True, is_connected=True) for name in ("n2", "n3")}
         self.peers = self.others.values
         self.options = SimpleNamespace(name="n1", tls=None, entry_bytes_max=1 << 16, command_version=COMMAND_VERSION)

@@ -489,8 +489,9 @@ class BackupHistory:
 
     def reach(self, snapshot: SnapshotObject | None) -> RestoreRecipe:
         """Return a recipe that replays the log from `snapshot` (None for an empty ledger) until the first gap."""
-        chain = contiguous_blocks(self.blocks, 0 if snapshot is None else snapshot.index)
-        index = chain[-1].last if chain else 0 if snapshot is None else snapshot.index
+        start = 0 if snapshot is None else snapshot.index
+        chain = contiguous_blocks(self.blocks, start)
+        index = chain[-1].last if chain else start
         states = {state.index: state for state in self.states}
         return RestoreRecipe(self.cluster_id, self.bootstrap_id, index, snapshot, chain, states, spares=self.blocks)
 

@@ -183,7 +183,9 @@ def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFi
     may_lack_segments = is_partial(disk)
     segments = [name for name in names if may_lack_segments and is_segment_file(files[name].name)]
     absent = {name: files[name].name for name in segments if not disk.exists(files[name].name)}
-    for name in [name for name in segments if name not in absent] if absent else names:
+    if absent:
+        names = [name for name in segments if name not in absent]
+    for name in names:
         try:
             backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
         except CorruptionError as error:

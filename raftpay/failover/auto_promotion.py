@@ -253,16 +253,23 @@ class AutoPromoter:
         arming = self._arming
         if not self._raft.is_ready or not self._is_named(arming):
             return None
-        is_paused = not arming.evidence and not self._blocker() and bool(self._pause())
+        if arming.evidence:
+            state = "promoting"
+            held_back = self._waits_for
+        elif held_back := self._blocker():
+            state = "armed"
+        elif held_back := self._pause():
+            state = "paused"
+        else:
+            state = "armed"
+            held_back = self._target_problem()
         return ArmingInfo(
-            state="promoting" if arming.evidence else "paused" if is_paused else "armed",
+            state=state,
             by=arming.by,
             admits=arming.admits,
             silence_s=self._silence_s(),
             silent_s=round(self._silent_s(), 1),
-            held_back=self._waits_for
-            if arming.evidence
-            else self._blocker() or self._pause() or self._target_problem(),
+            held_back=held_back,
         )
 
     # ---- arming

@@ -52,7 +52,10 @@ class ComparedLoss:
 
     def postponed(self, skipped: Collection[str], *, remembers: bool) -> set[str]:
         """Return the --skip names that will not be remembered, so that a later reconcile would replay them."""
-        return set() if remembers else {*skipped} - {*(self.loss.skipped if self.loss else ())}
+        if remembers:
+            return set()
+        remembered = self.loss.skipped if self.loss else ()
+        return set(skipped) - set(remembered)
 
     def record(self, client: Client, skipped: Collection[str], *, remembers: bool, is_reconciled: bool) -> bool:
         """Remember the skipped ids if asked to, close the loss if it is reconciled, and return whether it was closed.

@@ -72,7 +72,7 @@ def _notify_systemd(path: str, message: str) -> None:
     """Send a message to systemd's socket. A path that begins with @ is in Linux's abstract socket namespace."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out:
         # The socket is non-blocking, so that a stuck systemd cannot stall the node.
-        out.setblocking(False)
+        out.settimeout(0)
         try:
             out.connect(path.replace("@", "\0", 1) if path.startswith("@") else path)
             out.send(message.encode())
@@ -139,7 +139,7 @@ def run_node_process(
     config: ClusterConfig, name: str, *, on_start: OnStart = None, metrics: str = "", logs_json: bool = False
 ) -> None:
     """Run a node as this process's only work, on uvloop if installed. Raises the same as `run_node`."""
-    logging.captureWarnings(True)
+    logging.captureWarnings(capture=True)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             runner.run(run_node(config, name, on_start=on_start, metrics=metrics, logs_json=logs_json))

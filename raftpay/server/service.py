@@ -326,10 +326,13 @@ class Service:
             why = self.lifecycle.read_refusal(has_passed_barrier=False) or self._fetcher.read_refusal()
             if not why:
                 self._are_reads_admitted = True
-                asyncio.get_running_loop().call_soon(setattr, self, "_are_reads_admitted", False)
+                asyncio.get_running_loop().call_soon(self._end_read_admission)
         if why:
             call.refuse(UNAVAILABLE, why)
         return bool(why)
+
+    def _end_read_admission(self) -> None:
+        self._are_reads_admitted = False
 
     def _answer(
         self, call: Call, answer: QueryFunction, request: Request, admitted: Caller, read: Read

@@ -97,7 +97,7 @@ def replica(index: int, bootstrap: int, epoch: Epoch) -> SimpleNamespace:
     machine = SimpleNamespace(epoch=epoch, samples=[], origin_synchronous_term=0)
 
     def propose(_payload: bytes) -> asyncio.Future[None]:
-        machine.epoch = Epoch(2, False, origin=Epoch(), index=machine.epoch.index + 1, origin_id=BOOTSTRAP_ID)
+        machine.epoch = Epoch(2, is_open=False, origin=Epoch(), index=machine.epoch.index + 1, origin_id=BOOTSTRAP_ID)
         (done := asyncio.Future()).set_result(None)
         return done
 
@@ -142,7 +142,7 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
     async with step("checking the log"):
         await shipping._snapshot_shipper._repair_log(count - RECENT * is_chained)
 
-    closed = Epoch(2, False, origin=Epoch(), index=count, origin_id=BOOTSTRAP_ID)
+    closed = Epoch(2, is_open=False, origin=Epoch(), index=count, origin_id=BOOTSTRAP_ID)
     standby = replica(0, 8, closed)
     follower = StandbyFollower(standby, CLUSTER, StandbyConfig("file:///"), environment)
     async with step("following"):

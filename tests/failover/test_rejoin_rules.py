@@ -31,7 +31,7 @@ from tests.unsynced import without_fsync
 
 __all__ = ["node", "without_fsync"]
 
-NEW_MEMBERS = encode_members({"n1": Member("127.0.0.1:1", "", True, 1, 1)})
+NEW_MEMBERS = encode_members({"n1": Member("127.0.0.1:1", "", is_voter=True, incarnation=1, command_version=1)})
 NEW = bootstrap_id(NEW_MEMBERS)
 LIVE = Rejected("has the live ledger")
 
@@ -57,7 +57,13 @@ class Host:
         return (self.folder / "identity").read_bytes()
 
     def back_up_rival(self, **fields):
-        self.node.put_log(RIVAL, 1, 3, payload=MEMBERS + encode_members({"w1": Member("west:1", "", True, 1, 1)}))
+        self.node.put_log(
+            RIVAL,
+            1,
+            3,
+            payload=MEMBERS
+            + encode_members({"w1": Member("west:1", "", is_voter=True, incarnation=1, command_version=1)}),
+        )
         self.node.put_state(RIVAL, index=3, digest=self.node.ledger.state_digest(), **fields)
 
     def ask(self, step, **fields):

@@ -165,7 +165,8 @@ async def test_a_promotion_without_accepting_a_loss_keeps_the_lineage(
             await close_all(old)
             refuse(None)
 
-            await opened(new, "take_over", False)
+            accepts_loss = False
+            await opened(new, "take_over", accepts_loss)
 
             leader = await live_leader(new)
             assert (has(leader, "only-in-the-tail"), leader.replica.machine.epoch.lineage) == (True, 0)

@@ -25,7 +25,7 @@ def start(node, *, lease_s=30, is_awaited=True, **trouble):
 
 def follow(node, is_awaited):
     node.raft.step_down()
-    node.raft.health.peers["n2"] = SimpleNamespace(target=TargetAccess(is_awaited, False, 0))
+    node.raft.health.peers["n2"] = SimpleNamespace(target=TargetAccess(is_awaited))
 
 
 def synchronous(node, url=URL):
@@ -37,8 +37,8 @@ def synchronous(node, url=URL):
     "options, change, passed_count, is_in_doubt, stored",
     {
         "payments wait here": ({}, nothing, 3, False, 3),
-        "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, True), 3, False, 3),
-        "none wait": ({"is_awaited": False}, lambda node: follow(node, False), 0, False, 0),
+        "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, False, 3),
+        "none wait": ({"is_awaited": False}, lambda node: follow(node, is_awaited=False), 0, False, 0),
         "a test copy": ({}, lambda node: node.change_epoch(is_copy=True), 0, False, 0),
         "a closed ledger": ({}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, False, 0),
         "a successor": ({}, lambda node: node.record(OWN).claim(RIVAL), 0, True, 0),
@@ -65,17 +65,17 @@ def test_only_a_node_that_could_pay_shows_a_sign_of_life(node, options, change, 
 
 def test_after_a_failure_a_node_probes_until_it_is_fit_again(node):
     probe = start(node, is_awaited=False)
-    follow(node, True)
+    follow(node, is_awaited=True)
     node.run_s(1.5)
     node.before[""] = unavailable
     node.run_s(1)
-    follow(node, False)
+    follow(node, is_awaited=False)
     node.run_s(2)
-    assert probe.access == TargetAccess(False, True, 0)
+    assert probe.access == TargetAccess(is_in_doubt=True)
 
     node.before.clear()
     node.run_s(2)
-    assert probe.access == TargetAccess(False, False, 0)
+    assert probe.access == TargetAccess()
 
 
 @pytest.mark.parametrize("trouble", [{}, {"failed_upload": True}], ids=str)
@@ -92,4 +92,4 @@ def test_no_probe_passes_while_a_real_call_hangs(node):
 
     with node.target.payment_calls.timed():
         node.run_s(11.7)
-        assert probe.access == TargetAccess(True, True, 0)
+        assert probe.access == TargetAccess(is_awaited=True, is_in_doubt=True)

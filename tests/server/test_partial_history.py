@@ -241,7 +241,7 @@ async def test_the_last_copy_of_history_is_neither_removed_nor_rebuilt(run_clust
         await cluster.close_node(refill.other)
         shutil.rmtree(refill.other.node_config.data)
         # Both get a vote at once, as they would if all three had been restored lazily and one had finished first.
-        with taken_out([Returns(MemberChanges._would_hide_last_copy, False)]):
+        with taken_out([Returns(MemberChanges._would_hide_last_copy, value=False)]):
             await cluster.start(refill.other.name, sizes=SIZES)
             await until(lambda: cluster.nodes[refill.other.name].raft.is_voter)
         await refill.let_wiped_lead()

@@ -41,7 +41,8 @@ class FileFetcher:
 
     async def try_fetch(self, file: StateFile) -> bool:
         part = part_name(file.digest)
-        for peer in () if self._is_stopping() else self._peers.reached:
+        peers = () if self._is_stopping() else self._peers.reached
+        for peer in peers:
             if await self._try_download(peer, file.name, file.size_bytes, part):
                 with suppress(CorruptionError):
                     run_steps(self._store.receive_file(part, file))

@@ -240,8 +240,11 @@ class AdminOperations:
         new = new_member(
             request.peer, request.client, is_spare=request.is_spare, zone=request.zone, replaces=request.replaces
         )
-        role = f" in place of {request.replaces}" if request.replaces else " as a spare" if request.is_spare else ""
-        description = f"add_member {request.name} {request.peer} {request.client}{role}"
+        description = f"add_member {request.name} {request.peer} {request.client}"
+        if request.replaces:
+            description += f" in place of {request.replaces}"
+        elif request.is_spare:
+            description += " as a spare"
         self._change(call, description, lambda: self._raft.add_member(request.name, new))
 
     def remove_member(self, call: Call, request: MemberName) -> None:

@@ -222,7 +222,7 @@ class EpochOperations:
         if self._refuse_without_majority(call):
             return
         if (takeover := self._pending_takeover()) is None:
-            self._open(call, False)
+            self._open(call, is_complete=False)
         else:
             self._start_task(call, takeover.claim_ledger(request.replaces), partial(self._open, call))
 

@@ -54,6 +54,16 @@ def _id(key: str) -> str:
     return f"{key.split('/')[-2]}@{blake2b(key.encode(), digest_size=4).hexdigest()}"
 
 
+def _state_of(record: RelayRecord, *, may_send: bool) -> str:
+    if record.progress.is_stopped:
+        return "stopped"
+    if not record.is_held:
+        return "absent"
+    if record.progress.event:
+        return "failing"
+    return "ok" if may_send else "blocked"
+
+
 class RelayTable:
     """Reads the stored state of relay endpoints. It works on any node."""
 
@@ -110,13 +120,12 @@ class RelayTable:
         lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
         may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
         since = progress.waiting_since or (record.time if lag_events and not may_send else now)
-        running = "failing" if progress.event else "ok" if may_send else "blocked"
         return EndpointInfo(
             id=_id(key),
             name=record.name,
             owner=record.owner,
             host=record.holder.partition("/")[0],
-            state="stopped" if progress.is_stopped else running if record.is_held else "absent",
+            state=_state_of(record, may_send=may_send),
             cursor=progress.cursor,
             lag_events=lag_events,
             lag_s=round(max(0, now - since) / 1e9, 1),
@@ -165,7 +174,7 @@ class RelayOperations:
             own = self._unstored.setdefault(owner, {})
             if request.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
                 own[key] = RelayRecord(
-                    owner, request.name, request.target, "", 0, False, request.progress, RelayOrders()
+                    owner, request.name, request.target, holder="", time=0, is_held=False, progress=request.progress
                 )
             call.answer(reply(is_kept=False))
         elif request.progress is None or (found and not _may_write(request, found)):
@@ -178,12 +187,12 @@ class RelayOperations:
                 owner,
                 request.name,
                 request.target,
-                request.holder,
-                now,
-                not request.is_leaving,
-                request.progress,
-                orders,
-                request.sending_s,
+                holder=request.holder,
+                time=now,
+                is_held=not request.is_leaving,
+                progress=request.progress,
+                orders=orders,
+                sending_s=request.sending_s,
             )
 
             def finish(result: int) -> None:

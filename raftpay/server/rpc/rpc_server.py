@@ -9,7 +9,8 @@ import asyncio
 import logging
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import Final, cast
+from functools import partial
+from typing import Any, Final, cast
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import ProtocolError
@@ -33,7 +34,7 @@ from raftpay.wire.fair_share import LoopTimeBudget
 from raftpay.wire.limits import LogThrottle, ThrottledLog, unauthenticated_max
 from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
 from raftpay.wire.sockets import Listener, listen
-from raftpay.wire.tls import NodeTls, client_in
+from raftpay.wire.tls import NodeTls, TlsContext, client_in
 
 logger = logging.getLogger("raftpay.node")
 
@@ -140,15 +141,23 @@ class _Connection(asyncio.Protocol):
         self._transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(high=_UNCOUNTED_BYTES_MAX)
         if (certificate := transport.get_extra_info("peercert")) is not None:
-            client = client_in(certificate)
-            self.caller = UNAUTHENTICATED if not certificate else NODE if client is None else known_client(*client)
-            if client is not None and self._server.tls is not None:
-                self._server.tls.note_client(client[0], certificate["notAfter"])
+            self.caller = self._caller_with(certificate)
         if self.caller is UNAUTHENTICATED:
             self._decoder.message_bytes_max = LOG_IN_BYTES_MAX
             self._server.await_log_in(self)
         else:
             self._enter()
+
+    def _caller_with(self, certificate: dict[str, Any]) -> Caller:
+        """Return the holder of a verified certificate, which is empty if the client has shown none."""
+        if not certificate:
+            return UNAUTHENTICATED
+        if (client := client_in(certificate)) is None:
+            return NODE
+        name, role = client
+        if self._server.tls is not None:
+            self._server.tls.note_client(name, certificate["notAfter"])
+        return known_client(name, role)
 
     def _enter(self) -> None:
         limit = self._server.limits.connections_max
@@ -350,7 +359,10 @@ class _Connection(asyncio.Protocol):
         if may_read is self._is_reading or self._is_closing:
             return
         self._is_reading = may_read
-        self._transport.resume_reading() if may_read else self._transport.pause_reading()
+        if may_read:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
 
     # ---- the end ----------------------------------------------------------------------------------------------------
 
@@ -419,11 +431,14 @@ class RpcServer:
     async def start(self, address: str, tls: NodeTls | None) -> None:
         """Listen on "host:port". Raises ConfigError if the port is not available."""
         self.tls = tls
-        context = None if tls is None else lambda: tls.accepting_tokens if self._access() else tls.accepting_clients
+        context = None if tls is None else partial(self._tls_context, tls)
         self._listener = await listen(
             self.connect, address, key="client", tls=context, accepts_per_turn=_ACCEPTS_PER_TURN
         )
         self._check_clients()
+
+    def _tls_context(self, tls: NodeTls) -> TlsContext:
+        return tls.accepting_tokens if self._access() else tls.accepting_clients
 
     def _check_clients(self) -> None:
         """Disconnect stalled and revoked clients, log how many were disconnected, and schedule the next check."""

@@ -132,7 +132,9 @@ class DataWatch:
         first = self._next_segment if self._next_segment < len(headers) else 0
         self._next_segment = first + _SEGMENTS_PER_CHECK
         for header in headers[first : self._next_segment]:
-            for file in () if header.manifest.number in sealed.missing else header.files:
+            if header.manifest.number in sealed.missing:
+                continue
+            for file in header.files:
                 if self._is_here(file.name, file.size_bytes):
                     self._forget(file.name)
                 else:

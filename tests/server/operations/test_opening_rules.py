@@ -181,7 +181,7 @@ def test_a_late_automatic_promotion_changes_nothing(node, fields):
     service = standby(node, Claims())
     node.change_epoch(**fields)
 
-    service.epochs.open_automatically("it was silent", True, False)
+    service.epochs.open_automatically("it was silent", admits=True, is_complete=False)
 
     assert node.raft.last_index == 2
 

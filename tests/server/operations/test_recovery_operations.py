@@ -188,7 +188,8 @@ async def test_a_copy_leaves_the_original_alone_whatever_its_file_says(
     async with running(restored(target, tmp_path / "copy", both, is_copy=True)) as copy:
         client = await copy.client(await copy.leader())
 
-        assert (await client.refusal("take_over", True))[0] == "invalid"
+        accepts_loss = True
+        assert (await client.refusal("take_over", accepts_loss))[0] == "invalid"
         assert await opened(client) is None
         assert (await client.result(client.send_transfers(Transfer("t", "alice", "bob", 1))))[1] == b"\0"
         # A node with an empty disk does not know at first that it belongs to a copy.
