@@ -89,7 +89,8 @@ class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def sealed(self, keys: BackupKeys) -> "ArmingState":
         """Return a copy with an HMAC, made with the backup's decryption key, that proves that the standby wrote it.
 
-        Without that key, somebody with write access to the target can prevent a promotion but cannot arm a standby.
+        Without that key, somebody with write access to the target can prevent a promotion, but can make up neither an
+        arming nor a decision. The seal does not cover the record's number, so a copy of an earlier arming is valid.
         """
         if keys.identity is None:
             return self

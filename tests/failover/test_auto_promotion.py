@@ -60,6 +60,12 @@ class Standby:
         return bool(arming(self.node).evidence)
 
 
+def standby_with_key(node, tmp_path):
+    make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
+    node.backups.objects.keys = BackupKeys.load(tmp_path / "key")
+    return Standby(node, key=tmp_path / "identity")
+
+
 def record(node):
     return ArmingRecord(node.backups.store, CLUSTER)
 
@@ -318,9 +324,7 @@ def test_what_an_arming_replaces(node, before, silence_s, after, refusal):
     "edit", [{}, {"seal": ""}, {"silence_s": 5.0}, {"admits": True}, {"evidence": "silent"}], ids=str
 )
 def test_an_arming_that_was_edited_without_the_key_promotes_nothing(node, tmp_path, edit):
-    make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
-    node.backups.objects.keys = BackupKeys.load(tmp_path / "key")
-    standby = Standby(node, key=tmp_path / "identity")
+    standby = standby_with_key(node, tmp_path)
     standby.arm()
     record(node).change(lambda old: replace(old, **edit))
 
@@ -328,3 +332,25 @@ def test_an_arming_that_was_edited_without_the_key_promotes_nothing(node, tmp_pa
 
     assert bool(standby.openings) == (not edit)
     assert node.record(OLD).successor() == (0 if edit else OWN)
+
+
+@table(
+    "change, opens",
+    {
+        "the same standby": (nothing, True),
+        "a restored cluster has taken over": (lambda node: node.record(OLD).claim(RIVAL), False),
+        "the standby was restored anew": (lambda node: setattr(node.raft, "bootstrap_id", RIVAL), False),
+    },
+)
+def test_a_copy_of_an_earlier_arming_can_do_no_more_than_the_original(node, tmp_path, change, opens):
+    standby = standby_with_key(node, tmp_path)
+    standby.arm()
+    earlier = arming(node)
+    standby.arm(None)
+    change(node)
+
+    record(node).change(lambda _: replace(earlier, standby=node.raft.bootstrap_id))
+
+    assert not standby.decides_within(SILENCE_S)
+    node.run_s(15)
+    assert bool(standby.openings) == opens
