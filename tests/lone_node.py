@@ -24,6 +24,8 @@ from raftpay.backup.target import BackupTarget
 from raftpay.config import BackupConfig
 from raftpay.errors import NotLeaderError
 from raftpay.history.archive import Archive
+from raftpay.history.chain import DERIVED_FOLDER
+from raftpay.history.missing import mark_partial
 from raftpay.lease_clock import LeaseClock
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -37,7 +39,7 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import BackgroundWorker, pause
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import Entry, JournalOptions
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
+from raftpay.storage.snapshots import SUMMARY_SUFFIX, SnapshotHeader, SnapshotResult, is_segment_file
 from raftpay_lab.sim.world.disk import SimDisk
 from raftpay_lab.sim.world.object_store import SimRequests, StoreRoute
 from raftpay_lab.sim.world.plain_store import PlainStore
@@ -64,6 +66,20 @@ def unavailable():
 
 def not_found():
     raise S3ReplyError(404, "NoSuchKey")
+
+
+def copy_of(disk):
+    copy = SimDisk()
+    copy.put_files(disk.files())
+    return copy
+
+
+def lose_history(disk, snapshot):
+    """Leave only the summaries of the snapshot's history, as a lazy restore does."""
+    run_steps(mark_partial(disk, snapshot.header.files))
+    for name in disk.files():
+        if is_segment_file(name) or (name.startswith(DERIVED_FOLDER) and not name.endswith(SUMMARY_SUFFIX)):
+            disk.remove(name)
 
 
 class HookedRequests:
@@ -220,6 +236,12 @@ class LoneNode(StoredReplica):
     @cached_property
     def target(self):
         return BackupTarget(self, CLUSTER, self.backup_config, self.environment)
+
+    def restart(self):
+        """The ledger goes back to the last snapshot."""
+        self.hard_state.save(self.raft.term, None)
+        super().close()
+        super().__init__(self.disk, self.options, PARTS)
 
     def close(self):
         self.loop.die()

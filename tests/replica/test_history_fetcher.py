@@ -1,6 +1,7 @@
 """A node that lacks history takes only verified copies, and is no full copy of the ledger until it has them all."""
 
 from contextlib import closing
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from raftpay.backup.history_source import BackupSource
 from raftpay.backup.rebuild import fetch_state
 from raftpay.backup.upload import put_snapshot
-from raftpay.errors import HistoryMissingError
+from raftpay.errors import DiskFullError, HistoryMissingError, StorageError
 from raftpay.history.missing import is_partial, mark_partial
 from raftpay.ledger.slices import HistoryWait
 from raftpay.replica.history_fetcher import HistoryFetcher
@@ -18,7 +19,7 @@ from raftpay.storage.marker_files import has_history_source, save_history_source
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.lone_node import CLUSTER, OWN, PARTS, URL, node
 from tests.replica.peer_files import PeerFiles
-from tests.tables import table
+from tests.tables import nothing, says, table
 
 __all__ = ["node"]
 
@@ -90,3 +91,74 @@ def test_the_next_entry_waits_for_its_history_and_a_request_is_refused_at_once(n
     node.run_s(1)
 
     assert (ended, fetcher.applying_waits.is_over, fetcher.read_refusal()) == (["request", "entry"], True, "")
+
+
+def test_files_that_are_on_disk_already_need_no_source(node, partial):
+    node.objects.clear()
+    partial.disk.put_files({file.name: node.disk.files()[file.name] for file in node.archive.files})
+
+    partial.fetcher.look()
+    node.run_s(1)
+
+    assert partial.fetcher.info is None
+
+
+@table(
+    "error, problem",
+    {"a full disk is waited out": (DiskFullError("full"), "is full"), "a failed write": (StorageError("io"), "")},
+)
+def test_a_segment_that_was_not_stored_does_not_count(node, partial, error, problem):
+    partial.disk.interrupt(1, error)
+
+    partial.fetcher.look()
+    node.run_s(0.4)
+
+    assert says(partial.fetcher.info.problem, problem)
+    assert len(node.raft.failures) == (not problem)
+    node.raft.failures.clear()
+
+
+def test_a_segment_that_nobody_has_is_asked_for_less_and_less_often(node, partial):
+    node.objects.clear()
+    times_s = []
+    node.before["get history/"] = lambda: times_s.append(node.loop.time())
+
+    for _ in range(45):
+        partial.fetcher.look()
+        node.run_s(0.1)
+
+    assert [round(2 * (later - earlier) - 0.2) / 2 for earlier, later in pairwise(times_s)] == [0.5, 1, 2]
+
+
+def test_a_snapshot_ends_the_wait_of_the_entry_that_it_replaces(node, partial):
+    fetcher = partial.fetcher
+    node.objects.clear()
+    assert (node.raft.history.is_partial, node.raft.history.needed_index) == (True, node.raft.snapshot_index)
+    fetcher.applying_waits = HistoryWait([0])
+    fetcher.wait(fetcher.applying_waits, nothing)
+    node.raft.leader_commit_index = 99
+
+    fetcher.note_snapshot_loaded()
+    node.run_s(1)
+
+    assert (fetcher.applying_waits.is_over, node.raft.history.needed_index) == (True, 99)
+
+
+def test_a_stopped_fetcher_writes_nothing(node, partial):
+    files = partial.disk.files()
+    partial.fetcher.look()
+
+    partial.fetcher.stop()
+    for _ in range(2):
+        node.run_s(1)
+        partial.fetcher.look()
+
+    assert partial.disk.files() == files
+
+
+def test_probes_are_refused_only_while_a_leader_has_all_history(node, partial):
+    node.raft.history.has_up_to = lambda peer, _index: peer != "n2"
+
+    for leader in (None, "n2", "n3"):
+        node.raft.leader = leader
+        assert bool(partial.fetcher.probe_refusal()) == (leader == "n3")

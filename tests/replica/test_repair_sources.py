@@ -2,15 +2,21 @@
 
 from contextlib import closing
 
-from raftpay.errors import CorruptionError, DivergedLedgerError
+import pytest
+
+from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError
+from raftpay.history.chain import lookup_of
+from raftpay.history.missing import mark_partial
 from raftpay.raft.options import RaftOptions
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.start_repair import StartRepair
+from raftpay.replica.stored import StoredReplica
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import pause
 from raftpay.storage.journal_salvage import EntryId
 from raftpay.storage.marker_files import mark_if_diverged
-from raftpay_lab.sim.world.disk import SimDisk
-from tests.lone_node import CLUSTER, node
+from raftpay.storage.snapshots import SUMMARY_SUFFIX
+from tests.lone_node import CLUSTER, PARTS, copy_of, node
 from tests.tables import expecting, table
 
 __all__ = ["node"]
@@ -25,7 +31,7 @@ class Peer:
     reached = ever_reached = ("n2",)
     forked = ()
     are_all_running = has_log = True
-    is_old_copy = False
+    is_old_copy = is_listening = is_stopping = False
     term = PEERS_TERM
     # The beginnings of the names of the files that it lacks, and of those that it has with a wrong content.
     lacking = wrong = ()
@@ -33,22 +39,31 @@ class Peer:
     def __init__(self, node, **facts):
         self.node = node
         self.addresses = {"n2": "new2:1"}
+        self.files = node.disk.files()
+        self.snapshot = node.snapshots.newest
+        self.sent = []
         vars(self).update(facts)
 
     async def start(self):
-        """It needs no connection."""
+        self.is_listening = True
 
-    stop = start
+    async def stop(self):
+        self.is_listening = False
+
     wait_for_news = staticmethod(pause)
 
     def term_of(self, _peer):
         return self.term
 
     async def fetch(self, _peer, name, _size_max, take):
-        if name.startswith(self.lacking):
+        if not self.is_listening or name.startswith(self.lacking) or name not in self.files:
             return False
-        content = self.node.disk.files()[name]
-        take(content[:-1] + b"?" if name.startswith(self.wrong) else content, 0)
+        self.sent.append(name)
+        content = self.files[name]
+        try:
+            take(content[:-1] + b"?" if name.startswith(self.wrong) else content, 0)
+        except DiskFullError:
+            return False
         return True
 
     async def read_entries(self, _peer, first, _count):
@@ -57,7 +72,23 @@ class Peer:
         return [journal.entry(first.log_index).payload] if self.has_log and has_it else []
 
     async def list_snapshots(self, _peer):
-        return [EntryId(self.node.snapshots.newest.index, self.node.snapshots.newest.term)]
+        return [EntryId(self.snapshot.index, self.snapshot.term)]
+
+
+def copy_of_disk(node):
+    node.hard_state.save(node.raft.term, "n2")
+    return copy_of(node.disk)
+
+
+def repair_of(node, disk, peer, monkeypatch):
+    monkeypatch.setattr("raftpay.replica.start_repair.FilePeer", lambda *_: peer)
+    monkeypatch.setattr(StoredReplica, "open", lambda *arguments: StoredReplica(*arguments, PARTS))
+    options = RaftOptions("n1", CLUSTER, {"n1": "new1:1", "n2": "new2:1"})
+    return StartRepair(disk, node.options, options, lambda: peer.is_stopping, wait_s=2)
+
+
+def repaired(node, disk, peer, monkeypatch):
+    return closing(node.result_of(repair_of(node, disk, peer, monkeypatch).open_replica()))
 
 
 def entry(node, disk):
@@ -111,22 +142,144 @@ def ledger(_node, disk):
 def test_a_node_starts_only_with_all_that_it_had_and_in_the_term_of_a_fetched_snapshot(
     node, monkeypatch, harms, peer, outcome
 ):
-    node.hard_state.save(node.raft.term, "n2")
     node.pay(18)
     node.take_snapshot(compacts=True)
     for _ in range(3):
         node.pay()
-    disk = SimDisk()
-    disk.put_files(node.disk.files())
+    disk = copy_of_disk(node)
     for harm in harms:
         harm(node, disk)
-    monkeypatch.setattr("raftpay.replica.start_repair.FilePeer", lambda *_: Peer(node, **peer))
-    options = RaftOptions("n1", CLUSTER, {"n1": "new1:1", "n2": "new2:1"})
-    repair = StartRepair(disk, node.options, options, lambda: False, wait_s=2)
 
-    with expecting(outcome), closing(node.result_of(repair.open_replica())) as replica:
+    with expecting(outcome), repaired(node, disk, Peer(node, **peer), monkeypatch) as replica:
         for later in entries_between(replica.journal, replica.snapshots.newest.index + 1, replica.journal.last_index):
             apply_entry(later, replica.machine)
         assert replica.ledger.state_digest() == node.ledger.state_digest()
         assert replica.hard_state.term == outcome
         assert replica.hard_state.voted_for == (None if outcome == PEERS_TERM else "n2")
+    assert set(disk.list("snapshots")) <= set(node.disk.list("snapshots"))
+
+
+@pytest.fixture
+def disk(node):
+    """A copy of the node's disk, with one sealed segment that its snapshot names and one that came later."""
+    node.machine.names_summaries = True
+    node.pay(33)
+    node.take_snapshot(compacts=True)
+    for count in (32, 1, 1, 1):
+        node.pay(count)
+    run_steps(node.archive.seal(node.ledger.segments()[0].rows()))
+    return copy_of_disk(node)
+
+
+def history(number, *, has_lookup=False):
+    def harm(node, disk):
+        name = node.archive.sealed.headers[number].files[-1].name
+        disk.flip_bit(name, 20)
+        if not has_lookup:
+            disk.remove(lookup_of(name))
+
+    return harm
+
+
+def unfetched(node, disk):
+    run_steps(mark_partial(disk, node.snapshots.newest.header.files))
+    for file in node.archive.sealed.headers[0].files:
+        disk.remove(file.name)
+    disk.remove(lookup_of(file.name))
+
+
+def summary(_node, disk):
+    disk.remove(next(name for name in disk.files() if name.endswith(SUMMARY_SUFFIX)))
+
+
+def fill(_node, disk):
+    disk.capacity_bytes = 0
+
+
+@table(
+    "harms, outcome, segments",
+    {
+        "history that the snapshot names is fetched": ([history(0)], {"archive"}, 2),
+        "later history is sealed again": ([history(1)], set(), 1),
+        "history that no start reads is left to the scrubber": ([history(0, has_lookup=True), entry], set(), 2),
+        "history that was still to be fetched is left for later": ([unfetched, snapshot], {"snapshots"}, 2),
+        "but not its summary": ([unfetched, summary], {"archive"}, 2),
+        "there is no room": ([tables, fill], DiskFullError("no room to repair"), 0),
+    },
+)
+def test_a_start_fetches_only_the_files_that_it_needs(node, disk, monkeypatch, harms, outcome, segments):
+    for harm in harms:
+        harm(node, disk)
+    peer = Peer(node)
+
+    with expecting(outcome), repaired(node, disk, peer, monkeypatch) as replica:
+        assert ({name.partition("/")[0] for name in peer.sent}, len(peer.sent)) == (outcome, len(outcome))
+        assert (replica.archive.segments, replica.journal.last_index) == (segments, node.journal.last_index)
+
+
+@pytest.fixture
+def short_log(node):
+    node.pay(18)
+    node.take_snapshot(compacts=True)
+
+
+def test_the_term_of_a_fetched_snapshot_cannot_be_forgotten_unnoticed(node, short_log, monkeypatch):
+    disk = copy_of_disk(node)
+    old_votes = {name: content for name, content in disk.files().items() if name.startswith("hard")}
+    snapshot(node, disk)
+    node.result_of(repair_of(node, disk, Peer(node), monkeypatch).repair(CorruptionError("no snapshot")))
+
+    disk.put_files(old_votes)
+
+    with pytest.raises(CorruptionError, match=f"reached term {PEERS_TERM}"):
+        repaired(node, disk, Peer(node), monkeypatch)
+
+
+def test_newer_snapshots_without_their_tables_do_not_hide_the_one_that_was_fetched(node, short_log, monkeypatch):
+    peer = Peer(node)
+    older = node.snapshots.newest
+    for _ in range(2):
+        node.pay(33)
+        node.take_snapshot()
+    disk = copy_of_disk(node)
+    for name in disk.list("tables"):
+        disk.remove(f"tables/{name}")
+
+    with repaired(node, disk, peer, monkeypatch) as replica:
+        assert (replica.snapshots.newest.name, replica.journal.last_index) == (older.name, node.journal.last_index)
+
+
+@table(
+    "event, outcome",
+    {
+        "the peer starts": ({"reached": ["n2"]}, None),
+        "the node is told to stop": ({"is_stopping": True}, CorruptionError("was interrupted")),
+    },
+)
+def test_what_ends_the_wait_for_a_peer(node, short_log, monkeypatch, event, outcome):
+    disk = copy_of_disk(node)
+    tables(node, disk)
+    peer = Peer(node, reached=(), are_all_running=False)
+    node.loop.call_later(0.5, vars(peer).update, event)
+
+    with expecting(outcome), repaired(node, disk, peer, monkeypatch) as replica:
+        assert replica.ledger.state_digest() == node.ledger.state_digest()
+
+    assert node.schedule.now_s < 1.5
+    assert not peer.is_listening
+
+
+def test_a_disk_that_keeps_no_repair_does_not_keep_the_node_busy_for_ever(node, short_log, monkeypatch):
+    async def lose_again():
+        tables(node, disk)
+
+    disk = copy_of_disk(node)
+    tables(node, disk)
+
+    with pytest.raises(CorruptionError, match="tables/"):
+        repaired(node, disk, Peer(node, stop=lose_again), monkeypatch)
+
+
+def test_damage_that_no_peer_could_replace_is_refused(node, short_log, monkeypatch):
+    with pytest.raises(CorruptionError, match="`raftpay recover`"):
+        node.result_of(repair_of(node, copy_of_disk(node), None, monkeypatch).repair(CorruptionError("unknown")))

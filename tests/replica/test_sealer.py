@@ -1,13 +1,16 @@
-"""A large merge of the index leaves the disk to payments between its steps, but keeps up with new segments."""
+"""How the sealer paces a large merge of the index, and what it does when it is behind or the disk fails."""
 
 import asyncio
 from types import SimpleNamespace
 
 import pytest
 
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, StorageError
 from raftpay.history.index import key_index, runs
 from raftpay.history.index.key_index import KeyIndex
+from raftpay.replica import sealer
 from tests.server.sealed_history import LedgerFixture
+from tests.tables import expecting, table
 
 
 @pytest.fixture
@@ -67,3 +70,72 @@ def test_a_new_segment_hurries_a_merge_only_if_that_is_behind(rests, monkeypatch
     node.pay(20)
 
     assert node.archive.index.has_work != is_merged
+
+
+TABLE = "tables/0.details"
+
+
+@pytest.fixture
+def sealing():
+    """The ledger has a complete segment, whose sealing waits for the test."""
+    node = LedgerFixture()
+    node.is_put_off = True
+    node.pay(25)
+    return node
+
+
+@table(
+    "error, is_fatal, reported",
+    {
+        "a full disk": (DiskFullError("full"), False, []),
+        "a damaged table": (DamagedFileError(TABLE, "damaged"), False, [TABLE]),
+        "other damage": (DamagedFileError("other", "damaged"), True, []),
+        "a failed write": (StorageError("failed"), True, []),
+    },
+)
+def test_rows_stay_in_memory_until_they_are_sealed(sealing, error, is_fatal, reported):
+    names = []
+    sealing.sealer.on_damaged.append(names.append)
+    _, done = sealing.waiting.pop()
+
+    with expecting(error if is_fatal else None):
+        done(error)
+        sealing.pay(1)
+
+    assert (len(sealing.ledger.segments()), sealing.waiting, names) == (1, [], reported)
+    sealing.now_s += 5
+    sealing.pay(1)
+    sealing.go_on()
+    assert (sealing.ledger.segments(), sealing.archive.segments) == ([], 1)
+
+
+@pytest.mark.parametrize(("limit", "pauses"), [(None, False), ("_ROWS_MAX", True), ("_METADATA_BYTES_MAX", True)])
+def test_applying_pauses_beyond_a_limit_but_only_while_a_segment_is_being_sealed(sealing, monkeypatch, limit, pauses):
+    def pause():
+        return lambda: resumed.append(sealing.archive.segments)
+
+    resumed = []
+    if limit:
+        monkeypatch.setattr(sealer, limit, -1)
+    sealing.pay(20)
+
+    assert sealing.sealer.try_pause(pause) == pauses
+    while sealing.waiting:
+        sealing.go_on()
+
+    assert (resumed, sealing.archive.segments, sealing.sealer.try_pause(pause)) == ([1] * pauses, 2, False)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_fatal"), [(DiskFullError("full"), False), (CorruptionError("bad"), False), (StorageError("io"), True)]
+)
+def test_only_a_failed_write_of_the_index_stops_the_node(rests, error, is_fatal):
+    node = merging()
+    node.is_put_off = True
+    end_rest(rests)
+    _, done = node.waiting.pop()
+
+    with expecting(error if is_fatal else None):
+        done(error)
+
+    assert len(node.waiting) == (not is_fatal)

@@ -1,0 +1,158 @@
+"""When the state machine of a running node waits, what it reads ahead, and when it takes digests."""
+
+from contextlib import closing
+
+import pytest
+
+from raftpay.backup.catalog import SnapshotObject
+from raftpay.backup.rebuild import fetch_state
+from raftpay.errors import DamagedFileError
+from raftpay.ledger import CreateTransfers, Transfer
+from raftpay.ledger.slices import DiskJob, ReadWait
+from raftpay.replica.epochs import encode_followed
+from raftpay.replica.stored import StoredReplica
+from raftpay.storage.atomic_files import read_parts, run_steps
+from raftpay_lab.sim.world.disk import SimDisk
+from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, node
+from tests.tables import expecting, table
+
+__all__ = ["node"]
+
+SECOND = 10**9
+
+
+def payment(id_, time_ns=1):
+    return command(time_ns, ACCOUNTS, CreateTransfers([Transfer(id_, "alice", "bob", 1)]))[1:]
+
+
+class Host:
+    """`events` has what the machine has asked for."""
+
+    is_behind = False
+    backlog = ()
+
+    def __init__(self, machine):
+        self.events = []
+        machine.join(self)
+
+    def try_pause_for_sealing(self):
+        return self.is_behind
+
+    def backlog_from(self, index):
+        return enumerate(self.backlog, index)
+
+    def run_disk_job(self, job):
+        self.events.append(type(job))
+
+    def pause_for_repair(self, _name):
+        self.events.append("repair")
+
+    def record_digest(self, index, _digest, _turns):
+        self.events.append(index)
+
+    def note_snapshot_loaded(self):
+        self.events.append("loaded")
+
+
+def script_reads(monkeypatch, node, *steps):
+    def prepare(*_):
+        for step in steps:
+            if isinstance(step, Exception):
+                raise step.with_traceback(None)
+            yield step
+
+    monkeypatch.setattr(type(node.ledger), "prepare", prepare)
+
+
+@table(
+    "step, is_behind, is_ready, events",
+    {
+        "a slice": (None, False, True, []),
+        "a job": (DiskJob(iter(())), False, True, [DiskJob]),
+        "sealing is behind": (None, True, False, []),
+        "damaged history": (DamagedFileError("archive/00000000-transfers.parquet", ""), False, False, ["repair"] * 2),
+        "a damaged table": (DamagedFileError("tables/0.details", ""), False, False, ["repair"] * 2),
+        "other damage": (DamagedFileError("other", "bad"), False, DamagedFileError("other", "bad"), []),
+    },
+)
+def test_an_entry_is_ready_only_after_all_its_reads(node, monkeypatch, step, is_behind, is_ready, events):
+    host = Host(node.machine)
+    host.is_behind = is_behind
+    script_reads(monkeypatch, node, step)
+
+    with expecting(is_ready):
+        assert [node.machine.prepare(3, payment("t")) for _ in range(2)] == [False, is_ready]
+
+    assert host.events == events
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_an_entry_that_a_snapshot_has_overtaken_is_not_applied_in_place_of_the_next(node, monkeypatch, is_prepared):
+    script_reads(monkeypatch, node, None)
+    node.machine.prepare(3, payment("overtaken"))
+
+    if is_prepared:
+        assert not node.machine.prepare(9, payment("next"))
+    node.machine.apply(9, payment("next"))
+
+    assert list(map(bool, node.ledger.lookup_transfers(["overtaken", "next"]))) == [False, True]
+
+
+@table(
+    "job, second, times",
+    {
+        "all": (ReadWait, payment("t", 2), [1, 2, 3]),
+        "not an unknown version": (ReadWait, b"\x63" + payment("t", 2)[1:], [1, 3]),
+        "not an ignored entry": (ReadWait, encode_followed(1, b""), [1, 3]),
+        "up to a large command": (ReadWait, payment("t" * 70_000, 2), [1]),
+        "up to a damaged one": (ReadWait, payment("t", 2)[:9], [1]),
+        "nothing without a wait for pages": (DiskJob, payment("t", 2), []),
+    },
+)
+def test_which_commands_of_a_backlog_are_read_ahead_once(node, monkeypatch, job, second, times):
+    def cache_rows(_ledger, commands):
+        for one in commands:
+            yield seen.append(one.time)
+
+    seen = []
+    Host(node.machine).backlog = [payment("t", 1), second, payment("t", 3)]
+    script_reads(monkeypatch, node, job(iter(())))
+    monkeypatch.setattr(type(node.ledger), "cache_rows", cache_rows)
+
+    for index in (3, 4):
+        assert any(node.machine.prepare(index, payment("t")) for _ in range(9))
+
+    assert seen == times
+
+
+@pytest.mark.parametrize(("is_standby", "indexes"), [(False, [3, 5]), (True, [11, 13])])
+def test_the_first_command_of_each_second_has_a_digest_under_the_primarys_index(node, is_standby, indexes):
+    host = Host(node.machine)
+    if is_standby:
+        node.restore(lineage=0)
+
+    for place, time_ns in enumerate((SECOND, 2 * SECOND - 1, 2 * SECOND)):
+        entry = command(time_ns)
+        node.machine.apply(3 + place, encode_followed(11 + place, entry) if is_standby else entry[1:])
+
+    assert (host.events, [index for index, _ in node.machine.samples]) == ([3, 5], indexes)
+
+
+@pytest.mark.parametrize(("has_summaries", "is_lazy"), [(False, False), (True, False), (True, True)])
+def test_a_peers_snapshot_brings_its_epoch_and_its_history_or_says_what_is_missing(node, has_summaries, is_lazy):
+    node.machine.names_summaries = has_summaries
+    node.pay(40)
+    node.restore(lineage=7)
+    info = node.take_snapshot()
+    snapshot = SnapshotObject(info.index, info.term, info.digest.hex())
+
+    with closing(StoredReplica.open(SimDisk(), node.options, PARTS)) as empty:
+        host = Host(empty.machine)
+        fetch_state(empty.disk, CLUSTER, snapshot, lambda name, _: read_parts(node.disk, name), is_lazy=is_lazy)
+        run_steps(empty.machine.take_in_all(info.header.files, is_lazy=is_lazy))
+        data = b"".join(node.snapshots.chunks(info))
+        empty.machine.load([data[:3], data[3:9], data[9:]])()
+
+        assert (host.events, empty.machine.epoch, empty.archive.segments) == (["loaded"], node.machine.epoch, 1)
+        fetched = {file.name for file in info.header.files if empty.machine.is_fetching(file.name)}
+        assert fetched == {file.name for file in node.archive.files if is_lazy}

@@ -1,0 +1,86 @@
+"""How far the replay of a stopped node's disk goes, and what it reports."""
+
+import pytest
+
+from raftpay.replica.backup_mode import begin_event
+from raftpay.replica.replay import replay
+from raftpay_lab.sim.world.plain_store import PlainStore
+from tests.lone_node import CLUSTER, SIZES, command, copy_of, node
+from tests.tables import says, table
+
+__all__ = ["node"]
+
+
+@pytest.fixture(autouse=True)
+def on_simulated_disk(monkeypatch):
+    monkeypatch.setattr("raftpay.replica.replay.OverlayDisk", copy_of)
+
+
+def replayed(node, **options):
+    node.journal.sync()
+    return replay(node.disk, CLUSTER, PlainStore(), SIZES, **options)
+
+
+@table(
+    "is_synchronous, options, last, is_held_back",
+    {
+        "all": (True, {}, 7, False),
+        "up to an entry": (True, {"last_index": 6}, 6, False),
+        "beyond the end": (True, {"last_index": 9}, 7, False),
+        "what the backup has": (True, {"released_index": 6}, 6, True),
+        "at least the snapshot": (True, {"released_index": 1}, 5, True),
+        "all, if nothing waits for the backup": (False, {"released_index": 6}, 7, False),
+    },
+)
+def test_where_a_replay_ends(node, is_synchronous, options, last, is_held_back):
+    """Entries 5 to 7 have their index as their term, and the snapshot ends with the first of them."""
+    node.pay()
+    node.raft.commit(command(node.ledger.time + 1, *[begin_event("admin", epoch_number=1, term=3)] * is_synchronous))
+    digests = {}
+    for index in (5, 6, 7):
+        node.raft.term = index
+        node.pay()
+        digests[index] = node.ledger.state_digest()
+        if index == 5:
+            node.take_snapshot()
+
+    result = replayed(node, common_index=6, **options)
+
+    assert (result.problems, result.is_held_back, result.committed_index) == ([], is_held_back, 5)
+    assert (result.last_index, result.last_term, result.ledger.state_digest()) == (last, last, digests[last])
+    assert result.common == ((6, digests[6]) if last > 5 else None)
+
+
+def damage_old_table(node):
+    old, new = (set(info.header.table_files) for info in (node.snapshots.previous, node.snapshots.newest))
+    node.disk.flip_bit((old - new).pop().name, 20)
+
+
+@table(
+    "harm, is_thorough, problem",
+    {
+        "an unknown kind of entry": (lambda node: node.raft.commit(b"\x7f"), False, "unknown type"),
+        "a damaged snapshot": (lambda node: node.disk.flip_bit(node.snapshots.newest.name, 20), False, "snapshots/"),
+        "a table of the older snapshot": (damage_old_table, True, "tables/"),
+        "the same, without looking": (damage_old_table, False, ""),
+    },
+)
+def test_what_a_replay_reports(node, harm, is_thorough, problem):
+    for _ in range(2):
+        node.pay(33)
+        node.take_snapshot()
+    harm(node)
+
+    assert says("".join(replayed(node, is_thorough=is_thorough).problems), problem)
+
+
+def test_a_compacted_journal_gives_the_rows_that_are_not_sealed_yet(node):
+    node.pay(20)
+    node.take_snapshot(compacts=True)
+    last = node.pay(20)
+
+    result = replayed(node)
+
+    assert (result.first_index, result.last_index) == (node.journal.first_index, last)
+    assert [len(list(result.unsealed(sealed))) for sealed in range(3)] == [2, 1, 0]
+    assert list(result.made_at) == [0]

@@ -1,0 +1,223 @@
+"""What a running replica does about failures, damage and missing history."""
+
+import asyncio
+
+import pytest
+
+import raftpay
+from raftpay.errors import DamagedFileError, DivergedLedgerError, StorageError
+from raftpay.history.chain import lookup_of
+from raftpay.ledger import CreateTransfers, Ledger, Transfer, TransferFlag
+from raftpay.ledger.slices import DiskJob, ReadWait
+from raftpay.replica.failed_entries import PAUSE_S, try_read_failure
+from raftpay.storage.snapshots import has_summaries
+from tests.lone_node import lose_history, node
+from tests.replica.sole_voter import SoleVoter
+from tests.tables import nothing, table
+
+__all__ = ["node"]
+
+REFUND = CreateTransfers([Transfer("refund", "", "", None, flags=TransferFlag.REVERSAL, target_id="t3")])
+
+
+@pytest.fixture
+def replica(node):
+    """It has sealed a segment of 40 transfers, and taken a snapshot."""
+    made = SoleVoter(node).lead()
+    made.pay()
+    made.take_snapshot()
+    return made
+
+
+def test_history_is_sealed_and_indexed_and_a_stop_leaves_nothing_running(node, replica):
+    assert (replica.archive.segments, replica.ledger.segments(), replica.archive.writes_row_major) == (1, [], True)
+    assert not any(index.has_work for index in replica.archive.indexes)
+
+    replica.shut_down()
+    node.run_s(1)
+
+    assert not asyncio.all_tasks(node.loop)
+    assert not replica.raft.failure.done()
+
+
+def test_a_replica_that_has_diverged_does_not_start_again(node, replica):
+    replica.raft.fail(DivergedLedgerError("it differs"))
+
+    with pytest.raises(DivergedLedgerError):
+        SoleVoter(node, replica.shut_down())
+
+
+@table(
+    "error, release, pauses",
+    {
+        "a bug": (KeyError, raftpay.__version__, True),
+        "a bug of another release": (KeyError, "0.0.1", False),
+        "too little memory": (MemoryError, raftpay.__version__, False),
+    },
+)
+def test_an_entry_that_failed_is_shown_until_it_is_applied_and_never_skipped(node, monkeypatch, error, release, pauses):
+    def fail(*_args, **_options):
+        raise error
+
+    replica = SoleVoter(node).lead()
+    with monkeypatch.context() as patch:
+        patch.setattr(Ledger, "apply", fail)
+        patch.setattr(raftpay, "__version__", release)
+        replica.pay(1)
+    failed_index = replica.raft.last_index
+
+    replica = SoleVoter(node, replica.shut_down())
+    assert replica.failed_entry.index == failed_index
+    replica.lead()
+    assert replica.ledger.transfer_count == (not pauses)
+    node.run_s(PAUSE_S * pauses)
+    replica.pay(1)
+
+    assert (replica.ledger.transfer_count, replica.failed_entry, try_read_failure(replica.disk)) == (2, None, None)
+
+
+def in_job(kind):
+    def report(replica, name):
+        def steps():
+            yield
+            raise DamagedFileError(name, "damaged")
+
+        job = kind(steps())
+        replica.query_jobs.run(job, lambda: errors.append(job.error.name))
+        errors = []
+        replica.node.run_s(0.1)
+        assert errors == [name]
+
+    return report
+
+
+@table(
+    "report",
+    {
+        "a peer": lambda replica, name: replica.raft.files.on_damaged[-1](name),
+        "the sealer": lambda replica, name: replica.sealer.on_damaged[-1](name),
+        "a job": in_job(DiskJob),
+        "a wait for pages": in_job(ReadWait),
+    },
+)
+def test_a_file_that_anybody_finds_damaged_is_checked_at_once(node, replica, report):
+    for name in (replica.archive.files[-1].name, next(iter(replica.scrubber.table_files))):
+        replica.disk.flip_bit(name, 20)
+        report(replica, name)
+    node.run_s(1)
+
+    assert replica.scrubber.report.found == 2
+
+
+def test_damage_that_nobody_reads_is_found_and_repaired(node, replica):
+    replica = SoleVoter(node, replica.shut_down(), scrubs_every_s=4).lead()
+    for name in (replica.snapshots.newest.name, replica.archive.index.runs[0].name):
+        replica.disk.flip_bit(name, 20)
+
+    node.run_s(3)
+
+    assert replica.scrubber.damaged == []
+    assert (replica.scrubber.report.found, replica.scrubber.report.repaired) == (2, 2)
+    assert not replica.disk.is_damaged(replica.snapshots.newest.name)
+
+
+@pytest.mark.parametrize(("segments", "hands_over"), [(4, False), (5, True)])
+def test_a_damaged_index_is_rebuilt_and_a_leader_that_must_scan_much_hands_over(node, replica, segments, hands_over):
+    reasons = []
+    replica.raft.request_handover = reasons.append
+    index = replica.archive.index
+
+    index.distrust(index.runs[0].name)
+    index.report_damaged(segments)
+    node.run_s(1)
+
+    assert (index.damaged, len(reasons)) == (set(), hands_over)
+
+
+def test_an_entry_waits_for_the_repair_of_the_history_that_it_needs(node, replica):
+    name = next(file.name for file in replica.archive.files if "transfers" in file.name)
+    replica = SoleVoter(node, replica.shut_down()).lead()
+    replica.disk.flip_bit(name, 20)
+    replica.disk.fail_sectors(lookup_of(name), 0, 1 << 16)
+
+    replica.propose(REFUND)
+    node.run_s(2)
+    assert (replica.ledger.transfer_count, len(replica.scrubber.damaged)) == (40, 1)
+    replica.disk.flip_bit(name, 20)
+    node.run_s(2)
+
+    assert (replica.ledger.transfer_count, replica.scrubber.report.found) == (41, 2)
+
+
+class Source:
+    name = "a source"
+    note_damaged = nothing
+
+    def __init__(self):
+        self.files = {}
+
+    async def fetch(self, file):
+        if file.name not in self.files:
+            raise StorageError("it is away")
+        return self.files[file.name]
+
+
+def test_an_entry_waits_for_missing_history_which_is_indexed_once_it_is_whole(node, replica):
+    disk = replica.shut_down()
+    files = disk.files()
+    lose_history(disk, replica.snapshots.newest)
+    replica = SoleVoter(node, disk)
+    replica.fetcher.sources.append(source := Source())
+    replica.lead()
+
+    replica.propose(REFUND)
+    assert (replica.ledger.transfer_count, replica.raft.history.is_holding_up_log) == (40, True)
+    source.files = files
+    node.run_s(10)
+
+    assert (replica.ledger.transfer_count, replica.fetcher.info) == (41, None)
+    assert not any(index.has_work for index in replica.archive.indexes)
+    assert replica.raft.snapshot_index < replica.raft.applied_index
+
+
+def test_files_that_older_releases_cannot_read_are_written_only_after_the_upgrade(node):
+    disk = None
+    for version, is_upgraded in ((5, False), (6, True)):
+        replica = SoleVoter(node, disk, version=version).lead()
+        if disk is None:
+            replica.pay()
+            replica.take_snapshot()
+        for _ in range(2):
+            replica.pay(1)
+            node.run_s(2)
+
+        assert has_summaries(replica.snapshots.newest.header.files) == replica.archive.writes_row_major == is_upgraded
+        assert replica.raft.snapshot_index < replica.raft.applied_index
+        disk = replica.shut_down()
+
+
+def test_derived_files_that_a_full_disk_kept_in_memory_are_written_once_there_is_room(node, replica):
+    disk = replica.shut_down()
+    lookup = lookup_of(replica.archive.files[-1].name)
+    disk.remove(lookup)
+    disk.capacity_bytes = 0
+    replica = SoleVoter(node, disk).lead()
+    assert not disk.exists(lookup)
+
+    disk.capacity_bytes = 1 << 30
+    node.run_s(10)
+
+    assert disk.exists(lookup)
+
+
+def test_only_a_long_backlog_is_read_ahead(node, monkeypatch):
+    monkeypatch.setattr("raftpay.replica.replica.BACKLOG_MIN", 3)
+    monkeypatch.setattr("raftpay.replica.replica._READ_AT_ONCE_BYTES", 1)
+    replica = SoleVoter(node).lead()
+    for _ in range(3):
+        replica.pay(1)
+    last = replica.raft.commit_index
+
+    backlogs = [[index for index, _ in replica.backlog_from(first)] for first in (1, last - 3, last - 2)]
+
+    assert backlogs == [[last - 2, last - 1, last]] * 2 + [[]]
