@@ -9,12 +9,16 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.backup.stores.store import FolderStore, ObjectStore, abandoned_parts, check_put_new, open_store
+from raftpay.backup.stores.threads import sequential_mode
 from raftpay.errors import ConfigError, StorageError
+from raftpay.storage.disk import RealDisk, RealFile
+from tests.tables import expecting, table
 
 SERVICE, OTHER, GROUP = 20001, 20002, 20000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
@@ -359,3 +363,97 @@ def test_the_group_gets_its_access_where_the_setgid_bit_is_forbidden(tmp_path: P
 
     modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("parts", "log", "log/1", "log/1/a")]
     assert modes == [0o770, 0o770, 0o770, 0o640]
+
+
+@pytest.mark.parametrize(
+    "url", ["/mnt/backup", "file://mnt/backup", "file:backup", "s3:///backup", "s3://[", "s3://a b"]
+)
+def test_a_url_that_could_mean_another_place_is_refused(url):
+    with pytest.raises(ConfigError, match="expected"):
+        open_store(url)
+
+
+def test_an_object_is_durable_before_it_has_its_name_and_its_name_before_anybody_is_told(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(RealFile, "fdatasync", lambda _file: synced.append(store.get("log/1/a")))
+    monkeypatch.setattr(RealDisk, "fsync_folder", lambda _disk, folder: synced.append(folder))
+    store = FolderStore(tmp_path)
+
+    assert [store.put_new("log/1/a", b"data") for _ in range(2)] == [True, False]
+
+    assert synced == [None, *["log/1", "log", ""] * 2]
+    assert not store.list("parts")
+
+
+@table(
+    "folder, cause, refusal",
+    {
+        "it has expired since": ("log", FileNotFoundError(), None),
+        "the whole target is gone": ("", FileNotFoundError(), StorageError("fsync")),
+        "the disk fails": ("log", OSError(), StorageError("fsync")),
+    },
+)
+def test_a_folder_that_cannot_be_synced(tmp_path, monkeypatch, folder, cause, refusal):
+    def fsync_folder(_disk, name):
+        if name == folder:
+            raise StorageError("fsync") from cause
+
+    monkeypatch.setattr(RealDisk, "fsync_folder", fsync_folder)
+
+    with expecting(refusal):
+        assert FolderStore(tmp_path).put_new("log/a", b"")
+
+
+@pytest.mark.parametrize(
+    ("call", "number", "problem"),
+    [("link", errno.EPERM, "hard links"), ("link", errno.EIO, "it failed"), ("rename", errno.EIO, "it failed")],
+)
+def test_a_write_that_fails_is_an_error_and_leaves_nothing(tmp_path, monkeypatch, call, number, problem):
+    def fail(*_):
+        raise OSError(number, "it failed")
+
+    monkeypatch.setattr(os, call, fail)
+
+    with pytest.raises(StorageError, match=problem):
+        FolderStore(tmp_path).put_new("log/a", b"")
+
+    assert {path.name for path in tmp_path.rglob("*")} <= {"log", "parts"}
+
+
+def test_objects_that_were_moved_and_linked_are_listed(tmp_path):
+    store = FolderStore(tmp_path)
+    store.put_new("moved/a", b"data")
+    (tmp_path / "log").mkdir()
+    for name, target in {"1": "moved", "2": "nowhere", "b": "moved/a", "foreign": "moved"}.items():
+        (tmp_path / "log" / name).symlink_to(tmp_path / target)
+
+    assert store.list("log") == {"1/a": 4, "b": 4}
+
+
+@table(
+    "is_there, answers, refusal, stays",
+    {
+        "one wins": (False, [True, False, False, False, False], None, True),
+        "the losers get errors": (False, [True, *[StorageError("429")] * 3, False], None, True),
+        "nobody can write": (False, [StorageError("denied")], StorageError("denied"), False),
+        "two win a race": (False, [True, True, False, False, False], ConfigError("2 of 5"), False),
+        "all win a race": (False, [True, True, True, True, False], ConfigError("4 of 5"), False),
+        "a later writer wins too": (False, [True, False, False, False, True], ConfigError("2 of 5"), False),
+        "it was tested before": (True, [False], None, True),
+        "and overwrites now": (True, [True, True], ConfigError("2 of 2"), True),
+    },
+)
+def test_which_answers_to_rival_writers_a_store_may_give(is_there, answers, refusal, stays):
+    def put_new(name, _data):
+        if isinstance(answer := next(remaining), Exception):
+            raise answer
+        names.add(name)
+        return answer
+
+    remaining = iter(answers)
+    names = {"probe/create-only"} if is_there else set()
+
+    with sequential_mode(), expecting(refusal):
+        check_put_new(SimpleNamespace(put_new=put_new, has=names.__contains__, remove=names.remove))
+
+    assert (bool(names), list(remaining)) == (stays, [])

@@ -1,0 +1,109 @@
+"""From which backup, and with which key, missing history is read, and when that key leaves the disk."""
+
+import hashlib
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.backup.history_source import BackupSource, MissingHistory
+from raftpay.backup.keys import BackupKeys, NoIdentityError, make_key_files
+from raftpay.errors import ConfigError, StorageError
+from raftpay.storage.marker_files import read_history_key, save_history_source
+from raftpay.storage.snapshots import StateFile
+from tests.lone_node import CLUSTER, URL, node
+from tests.tables import expecting, table
+
+__all__ = ["node"]
+
+CONTENT = b"sealed rows"
+FILE = StateFile("archive/one", len(CONTENT), hashlib.sha256(CONTENT).digest())
+EMPTY = "s3://backups/empty"
+GONE = "file:///unmounted"
+
+
+@pytest.fixture(scope="module")
+def identity(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("keys")
+    make_key_files(CLUSTER, folder / "key", folder / "identity")
+    return folder / "identity"
+
+
+@pytest.fixture
+def environment(node, identity, monkeypatch):
+    """Only the backup at URL has the file, which is encrypted."""
+
+    def open_store(url):
+        if url == GONE:
+            raise ConfigError("there is no folder")
+        return node.environment.open_store(url)
+
+    node.backups.objects.keys = BackupKeys.load(identity.with_name("key"))
+    node.backups.objects.put_file(f"history/{FILE.digest.hex()}", [CONTENT], FILE.name)
+    monkeypatch.setattr("raftpay.backup.history_source.open_store", open_store)
+    return replace(node.environment, open_store=open_store)
+
+
+@table(
+    "noted, configured, has_key, outcome",
+    {
+        "the cluster file's": ("", URL, True, CONTENT),
+        "the directory's comes first": (URL, EMPTY, True, CONTENT),
+        "it lacks the file": (EMPTY, URL, True, StorageError("Put that object back")),
+        "it has moved": (GONE, URL, True, StorageError("write its URL")),
+        "no key": ("", URL, False, StorageError("Copy backup.identity")),
+    },
+)
+def test_a_node_reads_one_backup_and_notices_a_correction(
+    node, environment, identity, noted, configured, has_key, outcome
+):
+    if noted:
+        save_history_source(node.disk, noted, b"")
+    source = BackupSource(node, environment, configured, identity if has_key else None)
+    assert source.name.endswith(noted or configured)
+
+    with expecting(outcome):
+        assert node.result_of(source.fetch(FILE)) == CONTENT
+
+    save_history_source(node.disk, URL, identity.read_bytes())
+    assert node.result_of(source.fetch(FILE)) == CONTENT
+
+
+def test_a_slow_download_makes_way_for_a_peer_and_ends_at_a_later_attempt(node, environment, identity):
+    node.before["get history/"] = lambda: node.delay_request(30)
+    source = BackupSource(node, environment, URL, identity)
+
+    for outcome in (StorageError("not answered within 20 s"), CONTENT):
+        task = node.loop.create_task(source.fetch(FILE))
+        node.run_s(35)
+        with expecting(outcome):
+            assert task.result() == outcome
+
+
+@pytest.mark.parametrize("configured", ["", EMPTY])
+def test_a_node_with_all_history_drops_the_key_at_its_start(node, environment, identity, configured):
+    save_history_source(node.disk, URL, identity.read_bytes())
+    node.fetcher = SimpleNamespace(sources=[], on_complete=[])
+
+    BackupSource(node, environment, configured, None).start()
+
+    assert not read_history_key(node.disk)
+    assert [source.name for source in node.fetcher.sources] == [f"the backup in {EMPTY}"] * bool(configured)
+
+
+@table(
+    "urls, has_key, found",
+    {
+        "the first that has it": ([GONE, EMPTY, URL], True, URL),
+        "whatever follows": ([URL, GONE], True, URL),
+        "none has it": ([GONE, EMPTY], True, None),
+        "it cannot be decrypted": ([URL], False, NoIdentityError("encrypted")),
+    },
+)
+def test_a_command_relies_only_on_a_backup_that_it_can_read(node, environment, identity, urls, has_key, found):
+    missing = MissingHistory(node.disk, urls, identity if has_key else None)
+
+    with expecting(found):
+        assert missing.try_find_all([FILE]) == found
+    with expecting(found or StorageError("is missing")):
+        assert missing.read(FILE) == CONTENT

@@ -1,0 +1,298 @@
+"""What a reader of a backup refuses, and what it makes of old, foreign and damaged objects."""
+
+import hashlib
+
+import pytest
+
+from raftpay.backup import objects
+from raftpay.backup.catalog import SnapshotObject
+from raftpay.backup.keys import BackupKeys, make_key_files
+from raftpay.backup.points import index_at, rebuild_before
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupRepository, object_name
+from raftpay.backup.retention import expire
+from raftpay.backup.upload import put_snapshot
+from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected, StorageError
+from raftpay.raft.configurations import encode_members
+from raftpay.raft.log import MEMBERS, REGULAR
+from raftpay.storage.snapshots import snapshot_name
+from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, SIZES, node, unavailable
+from tests.tables import expecting, table
+from tests.unsynced import without_fsync
+
+__all__ = ["node", "without_fsync"]
+
+HOUR_S = 3600
+DAY_S = 24 * HOUR_S
+
+
+def history(node):
+    return node.backups.history(CLUSTER, OWN, is_whole=False)
+
+
+def save(node, *, has_snapshot=True, **fields):
+    snapshot = put_snapshot(node.disk, node.backups, CLUSTER, OWN, node.take_snapshot()) if has_snapshot else None
+    usual = {"index": node.raft.applied_index, "digest": node.ledger.state_digest(), "snapshot": snapshot}
+    return node.put_state(OWN, **usual | fields)
+
+
+def name_of(snapshot):
+    return object_name(CLUSTER, OWN, snapshot_name(snapshot.index, snapshot.term), snapshot.digest)
+
+
+def rebuilt(node, tmp_path, **options):
+    return rebuild_ledger(node.backups, history(node).recipe(node.raft.last_index), tmp_path, SIZES, PARTS, **options)
+
+
+# ---- saved states
+
+
+@table(
+    "version, intact, damaged, outcome",
+    {
+        "format 1": (1, 1, 1, 1),
+        "format 1, all damaged": (1, 0, 1, CorruptionError("is damaged")),
+        "all of the newest are damaged": (2, 1, 8, 1),
+        "all are damaged": (2, 0, 1, CorruptionError("is damaged")),
+        "a later format": (3, 1, 0, FormatVersionError("version 3")),
+        "none": (2, 0, 0, Rejected("no such backup")),
+    },
+)
+def test_a_backup_is_restored_only_if_a_state_can_be_read(node, version, intact, damaged, outcome):
+    node.put_log(OWN, 1, 10)
+    states = [node.put_state(OWN, index=index + 1, version=version) for index in range(intact + damaged)]
+    node.objects.update({state.name: b"damaged" for state in states[intact:]})
+
+    with expecting(outcome):
+        assert list(history(node).recipe(10).states) == [outcome]
+
+
+@pytest.mark.parametrize(("is_foreign", "refusal"), [(False, None), (True, CorruptionError("two different logs"))])
+def test_the_log_of_one_copy_of_a_cluster_does_not_continue_the_state_of_another(node, is_foreign, refusal):
+    link = node.ship(1, node.pay()).after
+    node.put_state(OWN, index=3, snapshot=SnapshotObject(3, 3, ""), link="f" * 16 if is_foreign else link)
+    node.ship(4, node.pay())
+
+    with expecting(refusal):
+        assert [entry.index for entry in node.backups.entries(history(node).recipe(4))] == [4]
+
+
+@pytest.mark.parametrize(("here", "successor"), [([RIVAL, OLD], RIVAL), ([OLD], OLD), ([], OLD)])
+def test_the_successor_that_counts_is_the_first_with_a_backup_here_or_else_the_last(node, here, successor):
+    node.record(OWN).claim(RIVAL)
+    node.record(RIVAL).claim(OLD)
+    for bootstrap_id in (OWN, *here):
+        node.put_state(bootstrap_id)
+
+    assert history(node).successor == successor
+
+
+def test_the_latest_verification_counts_unless_its_clock_was_far_ahead(node):
+    node.put_state(OWN)
+    now_ns = node.clock_ns()
+    for time_ns in (now_ns - 1, now_ns, now_ns + DAY_S * 10**9):
+        BackupRepository(node.backups.store, clock_ns=time_ns.__int__).note_verified(history(node), 10)
+
+    assert node.backups.verified_ns(CLUSTER, OWN) == now_ns
+
+
+def test_every_object_of_a_cluster_is_counted_and_verified(node, monkeypatch):
+    monkeypatch.setattr(objects, "PIECE_BYTES", 1024)
+    node.ship(1, node.pay(4))
+    save(node)
+    save(node, has_snapshot=False, version=1)
+    node.ship(7, node.pay(), is_tail=True)
+    own = {name: data for name, data in node.objects.items() if not name.startswith("history/")}
+
+    assert node.backups.measure(history(node)) == (sum(map(len, own.values())), [])
+    for name in (name for name in own if not name.startswith("states/")):
+        node.objects.update(own | {name: b"damaged"})
+        with pytest.raises(CorruptionError):
+            BackupRepository(node.backups.store).read_all(history(node))
+
+
+# ---- rebuilding
+
+
+@table(
+    "states, refusal",
+    {
+        "another node agrees later": ([("n1", False), ("n2", True)], None),
+        "only the same node does": ([("n1", False), ("n1", True)], CorruptionError("up to entry 3")),
+        "another node agreed before": ([("n2", True), ("n1", False)], CorruptionError("up to entry 4")),
+    },
+)
+def test_a_rebuilt_ledger_must_be_what_the_nodes_had_in_memory(node, tmp_path, states, refusal):
+    for name, agrees in states:
+        index = node.pay()
+        snapshot = put_snapshot(node.disk, node.backups, CLUSTER, OWN, node.snapshots.newest or node.take_snapshot())
+        node.put_state(OWN, node=name, index=index, snapshot=snapshot, digest=node.ledger.state_digest() * agrees)
+    node.ship(1, 4)
+
+    with expecting(refusal), rebuilt(node, tmp_path) as state:
+        assert state.replica.ledger.transfer_count == 2
+
+
+@table(
+    "first_shipped, may_go_back, refusal",
+    {
+        "the log reaches back": (1, True, None),
+        "it does not": (3, True, CorruptionError("is damaged")),
+        "this is a verification": (1, False, CorruptionError("is damaged")),
+    },
+)
+def test_what_happens_if_the_only_snapshot_is_damaged(node, tmp_path, first_shipped, may_go_back, refusal):
+    node.ship(first_shipped, node.pay())
+    node.objects[name_of(save(node).snapshot)] = b"damaged"
+    messages = []
+
+    with expecting(refusal), rebuilt(node, tmp_path, on_damage=messages.append if may_go_back else None) as state:
+        assert state.replica.ledger.transfer_count == 1
+
+    assert (len(messages), list(tmp_path.iterdir())) == (not refusal, [])
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_a_rebuilt_ledger_has_the_last_term_and_members(node, tmp_path, has_changed):
+    node.pay()
+    save(node)
+    if has_changed:
+        node.raft.term += 1
+        del node.raft.members["n3"]
+        node.ship(node.raft.commit(MEMBERS + encode_members(node.raft.members)), node.pay())
+
+    with rebuilt(node, tmp_path) as state:
+        assert (state.term, state.members) == (node.raft.term, encode_members(node.raft.members))
+
+
+# ---- points in time
+
+
+@pytest.mark.parametrize("piece_bytes", [128, 1 << 20])
+def test_the_time_of_the_oldest_snapshot_is_the_first_that_can_be_restored(node, monkeypatch, piece_bytes):
+    monkeypatch.setattr(objects, "PIECE_BYTES", piece_bytes)
+    node.pay()
+    time_ns = node.ledger.time
+    save(node)
+    node.ship(4, node.pay(3))
+
+    assert index_at(node.backups, history(node), time_ns) == 3
+    with pytest.raises(Rejected, match="before the first backup"):
+        index_at(node.backups, history(node), time_ns - 1)
+
+
+def test_what_a_closed_ledger_has_ignored_is_no_point_in_time(node):
+    node.pay()
+    node.restore(lineage=0)
+    save(node)
+    node.ship(4, node.pay())
+
+    with pytest.raises(Rejected, match="no such point"):
+        index_at(node.backups, history(node), node.ledger.time)
+
+
+def test_a_search_does_not_pass_over_an_entry_that_it_cannot_decode(node):
+    node.put_state(OWN)
+    node.put_log(OWN, 1, 10, payload=REGULAR + b"\x05\xc1")
+
+    with pytest.raises(CorruptionError, match="entry 1 in the backup cannot be decoded"):
+        index_at(node.backups, history(node), 0)
+
+
+def test_a_search_names_a_snapshot_that_is_none(node, tmp_path):
+    snapshot = SnapshotObject(10, 1, hashlib.sha256(b"text").hexdigest())
+    node.backups.objects.put_file(name_of(snapshot), [b"text"], "it")
+    node.put_state(OWN, snapshot=snapshot)
+
+    with pytest.raises(CorruptionError, match="does not begin like a snapshot"):
+        rebuild_before(node.backups, history(node), "t3", tmp_path, SIZES).__enter__()
+
+
+# ---- expiry
+
+
+@table(
+    "states, left",
+    {
+        "the last one before the period stays": ([(3, 2), (2, 4), (0, 6)], [4, 6]),
+        "one at its very start is enough": ([(2, 2), (1, 4), (0, 6)], [4, 6]),
+        "a later state has an older snapshot": ([(3, 2), (2, 4), (0, 2)], [2, 4, 2]),
+        "all are within the period": ([(0, 2), (0, 4)], [2, 4]),
+    },
+)
+def test_which_states_a_period_of_one_day_needs(node, states, left):
+    """Each state is its age in days and the index of its snapshot."""
+    for index, (days, start) in enumerate(states, 10):
+        node.put_state(OWN, index=index, age_s=days * DAY_S, snapshot=SnapshotObject(start, 1, ""))
+    options = {"keep_days": 1, "now_ns": node.clock_ns()}
+
+    assert expire(node.backups, CLUSTER, is_dry_run=True, **options) == expire(node.backups, CLUSTER, **options)
+
+    assert [state.start for state in history(node).states] == left
+
+
+@table(
+    "version, is_readable, refusal",
+    {
+        "it has a later format": (3, True, FormatVersionError("version 3")),
+        "the store fails": (2, False, StorageError("0 obsolete objects were removed")),
+    },
+)
+def test_nothing_expires_unless_even_the_oldest_state_is_known(node, version, is_readable, refusal):
+    oldest = node.put_state(OWN, index=1, version=version)
+    for index in range(2, 11):
+        node.put_state(OWN, index=index, age_s=(20 - index) * DAY_S, snapshot=SnapshotObject(index, 1, ""))
+    if not is_readable:
+        node.before[f"get {oldest.name}"] = unavailable
+
+    with expecting(refusal):
+        expire(node.target.open(), CLUSTER, keep_days=1, now_ns=node.clock_ns())
+
+    assert len(node.objects) == 10
+
+
+@pytest.mark.parametrize(("is_unopened", "stays"), [(True, True), (False, False)])
+def test_a_successor_that_was_never_opened_lets_no_ledger_expire(node, is_unopened, stays):
+    old = node.put_state(OLD, age_s=9 * DAY_S)
+    node.record(OLD).claim(OWN)
+    node.put_state(OWN, is_unopened=is_unopened)
+
+    expire(node.backups, CLUSTER, keep_days=1, now_ns=node.clock_ns())
+
+    assert (old.name in node.objects) == stays
+
+
+# ---- keys
+
+
+@pytest.mark.parametrize("kept", ["key", "identity"])
+def test_a_key_file_is_never_replaced(tmp_path, kept):
+    (tmp_path / kept).write_text("the only one")
+
+    with pytest.raises(ConfigError, match="exists"):
+        make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
+
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["the only one"]
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError(), PermissionError(), None])
+def test_a_key_file_that_cannot_be_read_does_not_turn_encryption_off(tmp_path, monkeypatch, error):
+    def read_bytes(_path):
+        if error is not None:
+            raise error
+        return b'recipient = "nobody"'
+
+    monkeypatch.setattr(type(tmp_path), "read_bytes", read_bytes)
+
+    with pytest.raises(ConfigError, match="key file"):
+        BackupKeys.load(tmp_path / "key")
+
+
+def test_what_cannot_be_unpacked_is_damaged(tmp_path):
+    make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
+    writing, reading = (BackupKeys.load(tmp_path / name) for name in ("key", "identity"))
+
+    for keys, problem in ((writing, "another identity"), (BackupKeys(), "is damaged")):
+        assert keys.reading_file() == b""
+        with pytest.raises(CorruptionError, match=problem):
+            reading.unpack("block", keys.pack(b"payments")[:-1])

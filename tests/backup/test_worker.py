@@ -1,0 +1,125 @@
+"""When a call to the store is repeated or given up, and what a job does about its failures, on a simulated clock."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker, sleep_unless
+from raftpay.errors import ConfigError, DamagedFileError, StorageError
+from raftpay.storage.background import pause
+from tests.lone_node import node
+from tests.tables import expecting, says, table
+
+__all__ = ["node"]
+
+HANGS = (9999, "too late")
+THROTTLED = (0, StorageError("429"))
+
+
+def call(node, worker, attempts, **options):
+    """Each attempt is its seconds and its result or error. Return when each began, and the task that has ended."""
+    start_s = node.loop.time()
+    began_s = []
+
+    def work():
+        seconds, outcome = attempts[len(began_s)]
+        began_s.append(round(node.loop.time() - start_s))
+        node.delay_request(seconds)
+        if isinstance(outcome, Exception):
+            raise outcome.with_traceback(None)
+        return outcome
+
+    task = node.loop.create_task(worker.run(work, **options))
+    node.run_s(200)
+    return began_s, task
+
+
+@table(
+    "attempts, size_bytes, times_s, outcome",
+    {
+        "in time": ([(3, "first")], 0, [0], "first"),
+        "it fails": ([THROTTLED], 0, [0], StorageError("429")),
+        "a wrong setting": ([(0, ConfigError("no folder"))], 0, [0], StorageError("no folder")),
+        "it hangs twice": ([HANGS, HANGS, (0, "third")], 0, [0, 4, 12], "third"),
+        "its repeat is slower": ([(5, "first"), (5, "second")], 0, [0, 4], "first"),
+        "its repeat hangs": ([(5, "first"), HANGS], 0, [0, 4], "first"),
+        "its repeat fails": ([(5, "first"), THROTTLED], 0, [0, 4], "first"),
+        "it must be lost": ([HANGS, *[THROTTLED] * 5], 0, [0, 4, 12, 28, 60, 124], StorageError("429")),
+        "a large upload": ([(30, "first")], 1 << 20, [0], "first"),
+    },
+)
+def test_a_late_call_is_repeated_and_holds_up_no_later_one(node, attempts, size_bytes, times_s, outcome):
+    threads = set()
+
+    def new_thread(loop):
+        threads.add(thread := node.environment.threads(loop))
+        thread.leave = lambda: threads.remove(thread)
+        return thread
+
+    worker = TimedWorker(node, new_thread, CallTimes())
+
+    began_s, task = call(node, worker, attempts, size_bytes=size_bytes)
+
+    with expecting(outcome):
+        assert task.result() == outcome
+    assert began_s == times_s
+    assert call(node, worker, [(0, "next")])[0] == [0]
+    node.result_of(worker.stop())
+    assert not threads
+
+
+@pytest.mark.parametrize(("takes_s", "failures"), [(9, 0), (30, 2), (130, 6)])
+def test_a_worker_that_gives_up_waits_twice_as_long_each_time_up_to_a_limit(node, takes_s, failures):
+    worker = TimedWorker(node, node.environment.threads, CallTimes(), gives_up=True)
+
+    errors = [call(node, worker, [(takes_s, "done")])[1].exception() for _ in range(6)]
+
+    assert ["has not answered" in str(error) for error in errors] == [place < failures for place in range(6)]
+
+
+def test_a_call_counts_as_hung_only_while_it_is_late(node):
+    calls = CallTimes()
+    with calls.timed():
+        assert not calls.has_hung_call
+        node.run_s(11)
+        assert calls.has_hung_call
+    node.run_s(999)
+    assert not calls.has_hung_call
+
+
+@pytest.mark.parametrize(("is_awaited", "slept_s"), [(False, 1), (True, 0)])
+def test_a_sleep_ends_early_for_somebody_who_waits(node, is_awaited, slept_s):
+    node.result_of(sleep_unless(1, lambda: is_awaited))
+
+    assert round(node.schedule.now_s) == slept_s
+
+
+@table(
+    "errors, problem, is_lasting, checked",
+    {
+        "it has recovered": ([StorageError("away")] * 6 + [None], "", False, []),
+        "a brief failure": ([None] * 6 + [StorageError("away")], "away", False, []),
+        "a lasting failure": ([StorageError("away")] * 7, "away", True, []),
+        "a damaged local file": ([DamagedFileError("file", "damaged")], "damaged", False, ["file"]),
+        "a bug": ([KeyError(), None], "internal error", True, []),
+    },
+)
+def test_only_a_bug_or_a_stop_ends_a_job(node, errors, problem, is_lasting, checked):
+    rounds = iter(errors)
+    names = []
+
+    async def one_round():
+        if error := next(rounds):
+            raise error.with_traceback(None)
+
+    async def check_now(name):
+        names.append(name)
+
+    worker = StoreWorker(SimpleNamespace(scrubber=SimpleNamespace(check_now=check_now)), node.environment.threads)
+    worker.begin(worker.repeat("it failed", one_round, lambda: pause(1)))
+    node.run_s(len(errors) - 0.5)
+    node.result_of(worker.stop())
+    node.run_s(1)
+
+    assert says(worker.problem, problem)
+    assert (bool(worker.lasting_problem), worker.is_broken, names) == (is_lasting, "internal" in problem, checked)
