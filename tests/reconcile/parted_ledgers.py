@@ -17,10 +17,12 @@ from raftpay.ledger import (
     AuditEvent,
     Command,
     CreateAccounts,
+    CreateTransactions,
     CreateTransfers,
     Ledger,
     Operate,
     OperatorAction,
+    Transaction,
     Transfer,
     TransferFlag,
     TransferQuery,
@@ -163,3 +165,11 @@ def has(ledger, *ids):
 
 def plan_of(old, new):
     return all_missing(old, None, new, PlanOptions(certain_until=TIME_MAX, now_ns=new.time))
+
+
+def chain(first, second):
+    return CreateTransfers([replace(first, flags=first.flags | TransferFlag.LINKED), second], "app")
+
+
+def whole(id_, *legs, conditions=()):
+    return CreateTransactions([Transaction(id_, [replace(leg, id="") for leg in legs], list(conditions))], "app")

@@ -1,0 +1,275 @@
+"""What the plan of `reconcile --apply` brings back, leaves to a person, and omits."""
+
+from datetime import date
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import ConfigError, Rejected
+from raftpay.ledger import (
+    TIME_MAX,
+    Account,
+    AccountFlag,
+    AuditEvent,
+    CreateAccounts,
+    CreateTransactions,
+    Operate,
+    OperatorAction,
+    Transaction,
+    Transfer,
+    UpdateAccount,
+    days,
+)
+from raftpay.ledger import TransferFlag as Flag
+from raftpay.payments.register import FILES, RUNS
+from raftpay.reconcile.loss_record import try_losses
+from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.plan import PlanOptions, PlanVerdict
+from raftpay.reconcile.planner import all_missing
+from tests.reconcile.parted_ledgers import (
+    ACTIONS,
+    DAY_NS,
+    FREEZE,
+    GRANT,
+    HOLD,
+    OTHER,
+    POST,
+    REVOKE,
+    applied,
+    chain,
+    parted,
+    send,
+    whole,
+)
+from tests.tables import expecting, table
+
+SIGNS = {PlanVerdict.BRING: "+", PlanVerdict.LEFT: "?", PlanVerdict.OMITTED: "-"}
+CY = Account("cy", "EUR")
+OPEN = CreateAccounts([CY], "app")
+TO_CY = Transfer("gift", "bank", "cy", 5)
+NOTE = UpdateAccount("cy", {"k": "v"}, "eve")
+UNFREEZE = Operate(OperatorAction.UNFREEZE, "ben", by="eve")
+TOO_MUCH = Transfer("big", "ann", "ben", 500)
+SMALL = Transfer("small", "ann", "ben", 1)
+VOID = replace(POST, id="void", amount=None, flags=Flag.VOID_PENDING)
+PART = replace(POST, id="part", flags=Flag.POST_PENDING | Flag.KEEP_REST)
+LOWER = replace(POST, id="lower", amount=50, flags=Flag.ADJUST)
+RECORD = Transfer("name:a", FILES, RUNS, 0)
+OFFSET, _, UNIT, *_ = ACTIONS
+
+
+def items(old, new, *, mistakes=None, **choices):
+    if mistakes is not None:
+        choices["mistake_filter"] = partial(MistakeFilter, mistakes)
+    return list(all_missing(old, None, new, PlanOptions(**{"certain_until": TIME_MAX, "now_ns": new.time} | choices)))
+
+
+def verdicts(old, new, **choices):
+    """Each item's first id, after its sign in SIGNS."""
+    return " ".join(SIGNS[item.verdict] + item.ids[0] for item in items(old, new, **choices))
+
+
+def reopen(**fields):
+    return CreateAccounts([replace(CY, **fields)], "app")
+
+
+@table(
+    "lost, since, choices, expected",
+    {
+        "an account and its use": ([OPEN, TO_CY, NOTE], [], {}, "+cy +gift +cy"),
+        "it is there again": ([OPEN, TO_CY], [OPEN], {}, "+gift"),
+        "its id is another's": ([OPEN, TO_CY, NOTE], [reopen(code=7)], {}, "?cy ?gift ?cy"),
+        "which is the same after all": ([OPEN, TO_CY], [reopen(code=7)], {"include": ["cy"]}, "+gift"),
+        "it has other metadata": ([OPEN, TO_CY], [reopen(metadata={"k": "v"})], {}, "-cy +gift"),
+        "its metadata was changed since": ([OPEN], [OPEN, NOTE], {}, ""),
+        "it is skipped": ([OPEN, TO_CY], [], {"skip": ["cy"]}, "-cy -gift"),
+        "it was skipped before": ([OPEN, TO_CY, OTHER], [], {"skipped_before": ["cy"]}, "-cy -gift +other"),
+        "it is the mistake": ([OPEN, TO_CY, NOTE, OTHER], [], {"mistakes": ["cy"]}, "-cy -gift -cy +other"),
+        "a mistake that is there again": ([OPEN, TO_CY], [OPEN], {"mistakes": ["cy"]}, "-gift"),
+        "a mistaken payment was repeated": ([OTHER], [OTHER], {"mistakes": ["other"]}, "?other"),
+        "a mistyped mistake": ([OTHER], [], {"mistakes": ["otter"]}, ConfigError("matches nothing")),
+        "a freeze is the mistake": ([FREEZE], [], {"mistakes": ["ben"]}, "-ben"),
+        "what may be one": (
+            [FREEZE, GRANT, OFFSET, REVOKE, UNIT],
+            [],
+            {"mistakes": []},
+            "?ben ?shop ?day-offset +app +USDC",
+        ),
+        "and is none": ([GRANT, OFFSET], [], {"mistakes": [], "include": ["shop", "day-offset"]}, "+shop +day-offset"),
+        "a refusal": ([TOO_MUCH], [], {}, "+big"),
+        "it was refused again": ([TOO_MUCH], [TOO_MUCH], {}, ""),
+        "it was paid since": ([TOO_MUCH], [replace(TOO_MUCH, amount=1)], {}, "?big"),
+        "a transaction has its id": ([TOO_MUCH], [whole("big", OTHER)], {}, "?big/0"),
+        "a transaction has a payment's id": ([OTHER], [whole("other", HOLD)], {"include": ["*"]}, "?other"),
+        "a transaction's id is spent": ([whole("x", OTHER)], [whole("x", TOO_MUCH)], {}, "?x"),
+        "half a chain is there": ([chain(OTHER, HOLD)], [HOLD], {}, "?other"),
+        "its first half is": ([chain(OTHER, HOLD)], [chain(OTHER, RECORD)], {}, "?other"),
+        "a record of a file differs": ([RECORD], [replace(RECORD, reference="other")], {}, "?name:a"),
+        "an id that looks like a pattern": ([replace(OTHER, id="o*")], [], {"mistakes": [], "include": ["o*"]}, "?o*"),
+        "a freeze that was lifted and renewed": ([FREEZE, UNFREEZE, FREEZE], [FREEZE], {}, "-ben -ben -ben"),
+        "an action right after a payment": ([OTHER, GRANT], [], {}, "+other +shop"),
+        "an action after an unaudited freeze": (
+            [replace(UNFREEZE, action=OperatorAction.FREEZE), TOO_MUCH, GRANT],
+            [],
+            {},
+            "+big +ben +shop",
+        ),
+        "half the records of a file": ([chain(RECORD, replace(RECORD, id="name:b"))], [RECORD], {}, "+name:b"),
+        "a record of a file is never doubtful": ([RECORD, OTHER], [], {"certain_until": 0}, "+name:a ?other"),
+    },
+)
+def test_what_comes_back_and_what_depends_on_it(lost, since, choices, expected):
+    with expecting(expected):
+        assert verdicts(*parted(lost, since), **choices) == expected
+
+
+@table(
+    "lost, since, choices, expected",
+    {
+        "a void that may not be committed": ([VOID], [], {"certain_until": 0}, "+void"),
+        "a void in a chain": ([chain(VOID, OTHER)], [replace(VOID, id="v2")], {}, "?void"),
+        "a void in a transaction": ([whole("x", VOID, OTHER)], [VOID], {}, "?x"),
+        "the captures just fit": ([PART], [replace(POST, amount=70)], {"include": ["part"]}, "+part"),
+        "they do not": ([PART], [replace(POST, amount=71)], {"include": ["part"]}, "?part"),
+        "the only final capture": ([POST], [PART, VOID], {"include": ["post"]}, "+post"),
+        "an adjustment since": ([POST], [LOWER], {}, "?post"),
+        "an earlier adjustment is there again": ([LOWER, POST], [LOWER], {}, "+post"),
+        "a later capture is there again": ([LOWER, PART], [PART], {}, "?lower"),
+        "an earlier capture is there again": ([PART, LOWER], [PART], {}, "+lower"),
+        "a later adjustment is there again": ([PART, LOWER], [LOWER], {}, "+part"),
+        "a new adjustment before a repeated one": ([LOWER, POST], [replace(LOWER, id="l2"), LOWER], {}, "?post"),
+        "a capture has another amount now": ([PART, POST], [replace(PART, amount=60)], {}, "?part ?post"),
+        "a repeated part after a new one": ([PART], [replace(PART, id="p2"), PART], {}, ""),
+        "a late repeat that is skipped": ([VOID], [PART, VOID], {"include": ["*"], "skip": ["void"]}, "-void"),
+        "a payment has grown since": ([POST, SMALL], [VOID, replace(SMALL, amount=31)], {}, "?post ?small"),
+        "it is the same": ([POST, SMALL], [VOID, SMALL], {}, "+post"),
+        "a refund since": ([POST], [VOID, Transfer("back", "ben", "ann", 1)], {}, "?post"),
+        "a payment of others since": ([POST], [VOID, OTHER], {}, "+post"),
+    },
+)
+def test_what_becomes_of_a_request_on_a_hold(lost, since, choices, expected):
+    assert verdicts(*parted(lost, since, shared=[HOLD]), **choices) == expected
+
+
+@table(
+    "lost, since, meanwhile, include, expected",
+    {
+        "it is voided": ([POST], [], VOID, ["*"], "?post"),
+        "and the capture is wanted": ([POST], [], VOID, ["post"], "+post"),
+        "it is voided by another": ([VOID], [], replace(VOID, id="v2"), [], "-void"),
+        "it is captured by another": ([POST], [], replace(POST, id="p2"), ["post"], "?post"),
+        "after a repeated part": ([PART, POST], [PART], replace(POST, id="p2"), ["post"], "?post"),
+        "its capture is repeated": ([POST], [], POST, [], ""),
+        "its void is repeated": ([VOID], [], VOID, [], ""),
+    },
+)
+def test_a_hold_that_ends_while_the_plan_is_made(lost, since, meanwhile, include, expected):
+    old, new = parted(lost, since, shared=[HOLD])
+
+    def query_then_end(query):
+        page = new.ledger.query_transfers(query)
+        send(new, meanwhile)
+        return page
+
+    new.query_transfers = query_then_end
+
+    assert verdicts(old, new, include=include) == expected
+
+
+def test_a_plan_has_all_that_follows_the_last_common_event_however_many_pages_that_takes(monkeypatch):
+    monkeypatch.setattr("raftpay.reconcile.planner._ASKED_MAX", 2)
+    payments = [replace(OTHER, id=name) for name in "abcde"]
+
+    assert verdicts(*parted([GRANT, TOO_MUCH, *payments])) == "+big +shop +a +b +c +d +e"
+
+
+@pytest.mark.parametrize(("lost", "expired"), [([], [["hold"]]), ([LOWER], [[], ["lower"]])])
+def test_a_hold_that_had_expired_expires_again_after_its_last_change(lost, expired):
+    old, new = parted([replace(HOLD, timeout_s=1), *lost])
+    send(old, after=2 * 10**9)
+
+    assert [item.step.expired for item in items(old, new)] == expired
+
+
+def close(day):
+    return AuditEvent("eve", f"close_period 1970-01-0{day}", days.close_period_setting(date(1970, 1, day)))
+
+
+def on_day(day, **fields):
+    return replace(OTHER, value_date=date(1970, 1, day), **fields)
+
+
+@table(
+    "lost, since, choices, expected",
+    {
+        "the same figures": ([on_day(5), close(5)], [], {}, "+other +1970-01-05"),
+        "a payment of its last day is missing": ([on_day(5), close(5)], [], {"skip": ["other"]}, "-other ?1970-01-05"),
+        "a later one is": ([on_day(6), close(5)], [], {"skip": ["other"]}, "-other +1970-01-05"),
+        "one is new": ([close(5)], [on_day(5)], {}, "?1970-01-05"),
+        "it moves no money": ([close(5)], [on_day(5, amount=0)], {}, "+1970-01-05"),
+        "one has another day now": ([on_day(5), close(5)], [on_day(6)], {}, "?other ?1970-01-05"),
+        "one must move to today": ([on_day(3), close(5)], [close(3)], {}, "+other ?1970-01-05"),
+        "a leg of a chain must": (
+            [chain(on_day(3), on_day(7, id="b")), close(5)],
+            [close(3)],
+            {},
+            "+other ?1970-01-05",
+        ),
+        "one is there again": ([on_day(5), close(5)], [on_day(5)], {}, "+1970-01-05"),
+        "more is closed now": ([close(5)], [close(3), close(6)], {}, "-1970-01-05"),
+        "the days cannot move any more": ([OFFSET], [close(3)], {}, "-day-offset"),
+    },
+)
+def test_when_a_period_is_closed_again(lost, since, choices, expected):
+    old, new = parted([])
+    send(old, *lost, after=9 * DAY_NS)
+    send(new, *since, after=10 * DAY_NS)
+
+    assert verdicts(old, new, **choices) == expected
+
+
+def test_each_kind_is_named_for_the_operator_and_comes_back_once():
+    lost = [
+        CreateAccounts([replace(CY, flags=AccountFlag.LINKED, metadata={"a": "b"}), Account("di", "EUR")], "app"),
+        NOTE,
+        Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", 7, "eve"),
+        Operate(OperatorAction.FREEZE, "di", by="eve"),
+        GRANT,
+        HOLD,
+        chain(OTHER, TO_CY),
+        CreateTransactions([Transaction("x", [replace(OTHER, id="")], metadata={"c": "d"})], "app"),
+        RECORD,
+    ]
+    old, new = parted(lost)
+
+    assert [(item.kind, item.what) for item in items(old, new)] == [
+        ("accounts", ""),
+        ("account changes", "update cy"),
+        ("account changes", "set_overdraft_limit ann 7"),
+        ("account changes", "freeze di"),
+        ("acts", GRANT.what),
+        ("holds", ""),
+        ("chains", ""),
+        ("transactions", ""),
+        ("records of paid files", ""),
+    ]
+    applied(old, new)
+    assert verdicts(old, new) == ""
+    assert new.lookup_accounts(["cy"])[0].metadata == {"a": "b", "k": "v"}
+    assert new.lookup_transactions(["x"])[0].metadata == {"c": "d"}
+
+
+@pytest.mark.parametrize("lookup", ["audit_subjects", "lookup_transactions", "losses"])
+@pytest.mark.parametrize(("code", "refusal"), [("unsupported", None), ("forbidden", Rejected("no"))])
+def test_only_a_lookup_that_an_older_node_lacks_may_fail(lookup, code, refusal):
+    def refuse(*_):
+        raise Rejected("no", code=code)
+
+    old, new = parted([GRANT, OTHER], [GRANT, whole("x", HOLD)])
+    new.losses = list
+    setattr(new, lookup, refuse)
+
+    with expecting(refusal):
+        assert verdicts(old, new) == "-shop +other"
+        assert not try_losses(new)

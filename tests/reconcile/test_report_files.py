@@ -1,0 +1,247 @@
+"""Into which file of a report each lost thing goes, and which command a decision offers."""
+
+import csv
+import json
+from datetime import date
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import ConfigError, StorageError
+from raftpay.ledger import (
+    TIME_MAX,
+    Account,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    Operate,
+    OperatorAction,
+    Transaction,
+    Transfer,
+    UpdateAccount,
+)
+from raftpay.ledger import TransferFlag as Flag
+from raftpay.payments.register import FILES, RUNS
+from raftpay.reconcile.comparison import TransferFate
+from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.report import ReportFiles, reconcile
+from tests.reconcile.parted_ledgers import ACTIONS, DAY_NS, HOLD, OTHER, POST, chain, parted, send, whole
+from tests.tables import table
+
+CY = Account("cy", "EUR")
+OPEN = CreateAccounts([CY])
+GIFT = Transfer("gift", "bank", "cy", 5)
+LATER = Transfer("later", "eve", "bank", 2)
+TAKES_ALL = replace(LATER, flags=Flag.BALANCING_DEBIT)
+REFUND = Transfer("refund", "", "", 1, flags=Flag.REVERSAL, target_id="other")
+KEPT_HOLD = replace(OTHER, flags=Flag.PENDING | Flag.MAKER_ONLY)
+# If it was made since the loss, it may have replaced OTHER.
+INSTEAD = replace(OTHER, id="instead")
+FREEZE = Operate(OperatorAction.FREEZE, "cy")
+
+
+def write(folder, old, new, *, certain_until=TIME_MAX, **options):
+    with ReportFiles(folder / "lost.csv") as files:
+        summary = reconcile(old, new, certain_until=certain_until, now_ns=new.time, files=files, **options)
+    return files, summary
+
+
+def rows(file):
+    lines = file.path.read_text().splitlines() if file.count else []
+    if file.path.suffix == ".jsonl":
+        return [event for line in lines for event in json.loads(line).values()]
+    return list(csv.DictReader(lines))
+
+
+def places(files):
+    """Each id after its file, in the order in which they are loaded. A decision without a command is "manual"."""
+    found = [f"{name} {row['id']}" for name in ("accounts", "payments", "rest") for row in rows(getattr(files, name))]
+    return found + [f"{'command' if row['command'] else 'manual'} {row['id']}" for row in rows(files.decisions)]
+
+
+def commands(files):
+    return [row["command"].removeprefix("raftpay ") for row in rows(files.decisions)]
+
+
+@table(
+    "lost, since, expected",
+    {
+        "an account": ([OPEN, GIFT], [], ["accounts cy", "payments gift"]),
+        "one with metadata": ([CreateAccounts([replace(CY, metadata={"k": "v"})]), GIFT], [], ["rest cy", "rest gift"]),
+        "a payment with metadata": ([replace(OTHER, metadata={"k": "v"}), LATER], [], ["rest other", "rest later"]),
+        "a transaction": ([whole("x", OTHER), LATER, HOLD], [], ["payments hold", "rest x", "rest later"]),
+        "a doubtful transaction": ([whole("x", OTHER, LATER)], [INSTEAD], ["command x/0", "manual x/1"]),
+        "a hold that its maker keeps": ([KEPT_HOLD], [], ["manual other"]),
+        "a transaction with such a hold": ([whole("x", LATER, KEPT_HOLD)], [], ["manual x/0", "manual x/1"]),
+        "a transaction with a lost target": ([OTHER, whole("x", REFUND)], [], ["payments other", "command x/0"]),
+        "its target is there": ([OTHER, whole("x", REFUND)], [OTHER], ["rest x"]),
+        "one of its legs is there": ([whole("x", LATER, OTHER)], [whole("x", HOLD)], ["manual x/0", "manual x/1"]),
+        "another payment has its id": ([OTHER], [replace(OTHER, amount=9)], ["manual other"]),
+        "a transaction has its id": ([OTHER], [whole("other", HOLD)], ["manual other"]),
+        "the note that a file is paid": ([Transfer("done:a:1", FILES, RUNS, 0)], [], []),
+        "a payment with such an id": ([replace(OTHER, id="done:a:1")], [], ["payments done:a:1"]),
+        "a payment after a decision": ([OTHER, LATER], [INSTEAD], ["payments later", "command other"]),
+        "one that takes the balance": (
+            [OTHER, TAKES_ALL, Transfer("last", "ben", "eve", 3)],
+            [INSTEAD],
+            ["command other", "command later", "command last"],
+        ),
+        "a condition after a decision": (
+            [OTHER, whole("x", HOLD, conditions=[Condition("eve", balance_min=1)])],
+            [INSTEAD],
+            ["command other", "command x/0"],
+        ),
+        "after a transaction without a command": (
+            [whole("x", KEPT_HOLD), TAKES_ALL],
+            [],
+            ["manual x/0", "manual later"],
+        ),
+        "after what waits for such a decision": (
+            [KEPT_HOLD, TAKES_ALL, Transfer("last", "ben", "bank", 3)],
+            [],
+            ["manual other", "manual later", "manual last"],
+        ),
+        "it has no command, although what it waits for has": (
+            [OTHER, whole("x", TAKES_ALL, KEPT_HOLD)],
+            [INSTEAD],
+            ["command other", "manual x/0", "manual x/1"],
+        ),
+        "what is there again waits for nothing": ([KEPT_HOLD, TAKES_ALL], [TAKES_ALL], ["manual other"]),
+        "the linked records of a file": (
+            [chain(*(Transfer(f"name:{name}", FILES, RUNS, 0) for name in "ab"))],
+            [],
+            ["payments name:a", "payments name:b"],
+        ),
+        "one of two earlier decisions has no command": (
+            [Transfer("a", "bank", "ben", 9), chain(OTHER, REFUND), TAKES_ALL],
+            [Transfer("b", "bank", "ben", 9)],
+            ["command a", "manual other", "manual refund", "manual later"],
+        ),
+    },
+)
+def test_where_a_lost_thing_is_written(tmp_path, lost, since, expected):
+    files, summary = write(tmp_path, *parted(lost, since))
+
+    assert (places(files), summary.is_good) == (expected, not expected)
+
+
+@table(
+    "lost, since, mistakes, expected",
+    {
+        "no mistake is named": ([OPEN], [], [], ["manual cy"]),
+        "it is the mistake": ([OPEN], [], ["cy"], []),
+        "something else is": ([OPEN, OTHER], [], ["other"], ["accounts cy"]),
+        "it was frozen too": ([OPEN, FREEZE, OTHER], [], ["other"], ["accounts cy", "manual cy"]),
+        "it is frozen now": ([OPEN, OTHER], [OPEN, FREEZE], ["other"], ["manual cy"]),
+    },
+)
+def test_what_becomes_of_an_account_after_a_restore_to_a_point_in_time(tmp_path, lost, since, mistakes, expected):
+    files, _ = write(tmp_path, *parted(lost, since), mistake_filter=MistakeFilter(mistakes))
+
+    assert (places(files), files.of_accounts) == (expected, expected.count("manual cy"))
+
+
+def limit(amount):
+    return Operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, "ann", amount)
+
+
+def overdraw(amount):
+    return Transfer("spent", "ann", "ben", 100 + amount)
+
+
+@table(
+    "lost, since, command, precedes_payments",
+    {
+        "frozen": ([OPEN, FREEZE], [OPEN], "account freeze cy", False),
+        "not frozen": ([OPEN], [OPEN, FREEZE], "account unfreeze cy", True),
+        "not closed": ([], [replace(OTHER, amount=0, flags=Flag.PENDING | Flag.CLOSING_DEBIT)], "", True),
+        "another code": ([OPEN], [CreateAccounts([replace(CY, code=7)])], "", True),
+        "a higher limit": ([limit(9), overdraw(9)], [], "account limit ann 9 --minor", True),
+        "a limit below its debt": (
+            [limit(9), overdraw(9), limit(1)],
+            [limit(9)],
+            "account limit ann 1 --minor --force",
+            False,
+        ),
+        "other metadata": (
+            [UpdateAccount("ann", {"a": "1"})],
+            [UpdateAccount("ann", {"a": "2", "b": "3"})],
+            "account update ann --metadata=a=1 --remove=b",
+            True,
+        ),
+        "metadata that no command can express": ([UpdateAccount("ann", {"a=": "1"})], [], "", True),
+    },
+)
+def test_the_command_that_makes_an_account_what_it_was(tmp_path, lost, since, command, precedes_payments):
+    files, summary = write(tmp_path, *parted(lost, since))
+
+    assert (commands(files), files.of_accounts) == ([command], precedes_payments)
+    assert (summary.altered_accounts.count, summary.missing_accounts.count) == (1, 0)
+
+
+@table(
+    "lost, command",
+    {
+        "with all details": (
+            replace(OTHER, code=7, reference="r", metadata={"k": "v"}, value_date=date(1970, 1, 2)),
+            "transfer dan eve 1 --minor --id other --value-date=1970-01-02 --code 7 --reference=r --metadata=k=v",
+        ),
+        "a hold": (
+            replace(OTHER, flags=Flag.PENDING, timeout_s=9),
+            "transfer dan eve 1 --minor --id other --pending --timeout 9",
+        ),
+        "a capture": (
+            replace(POST, flags=Flag.POST_PENDING | Flag.KEEP_REST),
+            "transfer --post hold 30 --minor --id post --keep-rest",
+        ),
+        "an adjustment": (replace(POST, flags=Flag.ADJUST), "transfer --adjust hold 30 --minor --id post"),
+        "a void": (replace(POST, amount=None, flags=Flag.VOID_PENDING), "transfer --void hold --id post"),
+        "an import": (replace(OTHER, flags=Flag.IMPORTED, timestamp=DAY_NS), ""),
+        "metadata that no command can express": (replace(OTHER, metadata={"k=": "v"}), ""),
+        "an admin's action": (ACTIONS[-1], ""),
+    },
+)
+def test_the_command_that_sends_a_doubtful_transfer_again(tmp_path, lost, command):
+    old, new = parted([], shared=[HOLD])
+    send(old, lost, after=3 * DAY_NS)
+
+    assert commands(write(tmp_path, old, new, certain_until=0)[0]) == [command]
+
+
+def test_a_payment_keeps_its_value_date_and_the_decimals_of_its_unit(tmp_path):
+    accounts = CreateAccounts([Account(name, "USDC") for name in "ab"])
+    old, new = parted([Transfer("coins", "a", "b", 1_500_000), POST, LATER], shared=[ACTIONS[2], accounts, HOLD])
+    send(old, replace(OTHER, value_date=date(1970, 1, 2)), after=3 * DAY_NS)
+
+    files, summary = write(tmp_path, old, new)
+
+    assert [row["amount"] for row in rows(files.payments) + rows(files.decisions)] == ["1.500000", "0.02", "0.30"]
+    assert (files.payments.options, rows(files.rest)[0]["value_date"]) == (["--exponent", "USDC=6"], "1970-01-02")
+    assert summary.transfers[TransferFate.LOST].amounts == {"USDC": 1_500_000, "EUR": 3}
+    assert summary.open_holds.first == ["hold"]
+
+
+def test_a_report_is_neither_replaced_nor_lost_in_silence(tmp_path):
+    ledgers = parted([OTHER])
+    write(tmp_path, *ledgers)
+
+    with pytest.raises(ConfigError, match="is not replaced"):
+        write(tmp_path, *ledgers)
+    with pytest.raises(StorageError, match="cannot be written"):
+        write(tmp_path / "nowhere", *ledgers)
+
+
+@table(
+    "lost, metadata",
+    {
+        "its own": (Transaction("x", [replace(LATER, id="", metadata={"leg": "2"})], metadata={"k": "v"}), {"k": "v"}),
+        "a reversal's own": (Transaction("x", [], metadata={"leg": "2"}, reverses="first"), {"leg": "2"}),
+        "what a reversal has inherited": (Transaction("x", [], reverses="first"), None),
+    },
+)
+def test_which_metadata_a_lost_transaction_is_sent_with(tmp_path, lost, metadata):
+    first = whole("first", *(replace(OTHER, metadata={"leg": leg}) for leg in "01"))
+
+    files, _ = write(tmp_path, *parted([CreateTransactions([lost])], shared=[first]))
+
+    assert [row.get("metadata") for row in rows(files.rest)] == [metadata]
