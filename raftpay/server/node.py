@@ -37,6 +37,7 @@ from raftpay.server.watch import host_stats
 from raftpay.server.watch.data_watch import DataWatch
 from raftpay.server.watch.sampler import Sampler
 from raftpay.storage.directory import DataDirectory
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import JournalOptions
 from raftpay.storage.marker_files import (
     has_history_source,
@@ -185,10 +186,7 @@ class Node:
             opened.callback(directory.close)
             was_standby = config.standby is not None and not may_be_standby(directory.disk)
             as_written = config
-            if not may_be_standby(directory.disk):
-                config = replace(config, standby=None)
-            elif config.standby is None and config.backup and is_standby_of(directory.disk, config.backup.target):
-                config = replace(config, standby=StandbyConfig(config.backup.target, standby_key_path(directory.disk)))
+            config = replace(config, standby=standby_config(config, directory.disk))
             repair = StartRepair(directory.disk, _replica_options(config, sizes), options, is_stopping)
             stored = opened.enter_context(closing(await repair.open_replica()))
             spare = spare_files(config.limits.connections_max)
@@ -335,6 +333,15 @@ class Node:
         """Wait until the Raft engine stops after a fatal error, and return it. On a healthy node this never returns."""
         # Shield `failure` from cancellation. A cancelled future counts as done, which would stop the engine.
         return await asyncio.shield(self.raft.failure)
+
+
+def standby_config(config: ClusterConfig, disk: RealDisk) -> StandbyConfig | None:
+    """Return the [standby] section that applies. A recovery cancels that of the file, and a rejoin implies one."""
+    if not may_be_standby(disk):
+        return None
+    if config.standby is None and config.backup and is_standby_of(disk, config.backup.target):
+        return StandbyConfig(config.backup.target, standby_key_path(disk))
+    return config.standby
 
 
 def _make_history_source(

@@ -78,3 +78,66 @@ def connect(rpc_server, caller):
     connection.caller = caller
     connection.connection_made(wire)
     return connection
+
+
+def certificate_of(*names):
+    return {"subjectAltName": [("DNS", name) for name in names], "notAfter": "Jan  1 00:00:00 2099 GMT"}
+
+
+class Listener:
+    """Takes the place of the port on which an `RpcServer` listens."""
+
+    is_open = False
+
+    def __init__(self, monkeypatch):
+        monkeypatch.setattr("raftpay.server.rpc.rpc_server.listen", self._listen)
+
+    async def _listen(self, _connect, _address, *, tls, **_options):
+        self.tls = tls
+        self.is_open = True
+        return self
+
+    def close(self):
+        self.is_open = False
+
+
+class Socket(Line):
+    """Keeps what `connection` writes. `state` is "open", "closed" or "aborted"."""
+
+    def __init__(self, connection, certificate=None):
+        super().__init__()
+        self._extra = {"peercert": certificate, "peername": ("127.0.0.1", 9)}
+        self.connection = connection
+        self.state = "open"
+        self.written = []
+        self.unsent_bytes = 0
+        connection.connection_made(self)
+
+    def write(self, data):
+        self.written.append(bytes(data))
+
+    def get_write_buffer_size(self):
+        return self.unsent_bytes
+
+    def stall(self, unsent_bytes):
+        self.unsent_bytes = unsent_bytes
+        self.connection.pause_writing()
+
+    def is_closing(self):
+        return self.state != "open"
+
+    def close(self):
+        self.state = "closed"
+        if not self.unsent_bytes:
+            asyncio.get_running_loop().call_soon(self.connection.connection_lost, None)
+
+    def abort(self):
+        self.unsent_bytes = 0
+        self.close()
+        self.state = "aborted"
+
+    def responses(self):
+        return RpcDecoder().feed(b"".join(self.written))
+
+    def outcomes(self):
+        return [response.error.code if response.error else "ok" for response in self.responses()]

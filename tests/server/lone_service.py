@@ -65,7 +65,23 @@ class Sent(RpcCall):
         assert part in self.outcome, self.outcome
 
 
-class LoneService(Service):
+class Requests:
+    """Sends requests to `self.begin`, on the clock of `self.node`."""
+
+    def send(self, method, *params, by=LOCAL, connection=None):
+        encoded = msgpack.encode(params)
+        call = Sent(connection or Collected(by), 1, len(encoded))
+        begin_request(self.begin, call, RpcRequest(1, method, Raw(encoded)))
+        return call
+
+    def ask(self, *request, **options):
+        """Send a request, and give the node the time that an answer usually takes."""
+        call = self.send(*request, **options)
+        self.node.run_s(0.1)
+        return call
+
+
+class LoneService(Service, Requests):
     """`config` replaces sections of the cluster file, and `parts` are those of `Protection`."""
 
     def __init__(self, node, config=None, **parts):
@@ -80,23 +96,11 @@ class LoneService(Service):
         node.raft.health.commits = set()
         parts = {field.name: None for field in fields(Protection)} | parts
         protection = Protection(**parts | {"lease_clock": node.environment.lease_clock()})
-        host = SimpleNamespace(host_refusal=str, memory_free_bytes=nothing)
-        super().__init__(replace(CONFIG, **config or {}), "n1", node, protection, host)
+        self.host = SimpleNamespace(host_refusal=str, memory_free_bytes=nothing)
+        super().__init__(replace(CONFIG, **config or {}), "n1", node, protection, self.host)
 
     def grant(self, entry):
         """Put an entry into the access list, and return a caller with its name and a certificate of all roles."""
         self.node.apply(AuditEvent("root", "add_access", entry))
         assert self.node.ledger.access[entry.name].role == entry.role
         return known_client(entry.name, "")
-
-    def send(self, method, *params, by=LOCAL, connection=None):
-        encoded = msgpack.encode(params)
-        call = Sent(connection or Collected(by), 1, len(encoded))
-        begin_request(self.begin, call, RpcRequest(1, method, Raw(encoded)))
-        return call
-
-    def ask(self, *request, **options):
-        """Send a request, and give the node the time that an answer usually takes."""
-        call = self.send(*request, **options)
-        self.node.run_s(0.1)
-        return call

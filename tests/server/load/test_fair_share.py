@@ -3,7 +3,6 @@
 import asyncio
 import threading
 import time
-from functools import partial
 
 import pytest
 from msgspec.msgpack import encode
@@ -20,7 +19,6 @@ from raftpay.replica.epochs import Epoch
 from raftpay.server.load.payment_priority import PaymentPriority
 from raftpay.server.load.query_scheduler import HEAVY_MAX, QueryScheduler
 from raftpay.server.load.write_queue import QueuedWrite, WriteQueue, WriteThrottle
-from raftpay.server.rpc.callers import UNAUTHENTICATED
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.server.writes.requests import ITEMS_MAX, check_create_transactions, check_create_transfers
@@ -36,7 +34,12 @@ LEG = Transfer("", "alice", "bob", 1)
 
 
 def write_of(caller, count=1):
-    return QueuedWrite(RpcCall(Collected(caller), 0), check_create_transfers(encode([LEG] * count)), 1.0, False)
+    return QueuedWrite(RpcCall(Collected(caller), 0), check_create_transfers(encode([LEG] * count)), queued_s=1.0)
+
+
+def waiting_for(event):
+    while not event.wait(60):
+        yield
 
 
 def refunds(name, count, flags=0):
@@ -51,16 +54,6 @@ async def test_a_full_node_takes_connections_from_the_caller_that_has_most():
         connect(rpc_server, caller)
 
     assert sorted(one.caller.name for one in rpc_server.connections) == ["greedy"] * 3 + ["modest"] * 3
-
-
-async def test_the_oldest_connection_without_a_login_gives_way(monkeypatch):
-    monkeypatch.setattr("raftpay.server.rpc.rpc_server.UNAUTHENTICATED_MAX", 2)
-
-    server = RpcServer(LimitsConfig(), lambda *_: None, dict, lambda _: "", PaymentPriority(int))
-
-    connections = [connect(server, UNAUTHENTICATED) for _ in range(3)]
-
-    assert [connection._transport.is_read for connection in connections] == [False, True, True]
 
 
 async def test_the_longest_idle_connection_gives_way_and_a_refusal_is_reported(monkeypatch):
@@ -284,7 +277,7 @@ async def test_a_follower_that_seals_slowly_stops_applying_and_then_catches_up(r
         client, slow = await cluster.client(await cluster.leader()), (await cluster.followers())[0]
         await client.create_accounts("alice", "bob")
         may_seal = threading.Event()
-        slow.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
+        slow.replica.background.run(waiting_for(may_seal), lambda _: None)
 
         for number in range(4):
             await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256, [], MOST)])
@@ -306,7 +299,7 @@ async def test_a_leader_with_too_many_unsealed_rows_makes_payments_wait_and_keep
         await client.create_accounts("alice", "bob")
         term = leader.replica.raft.term
         may_seal = threading.Event()
-        leader.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
+        leader.replica.background.run(waiting_for(may_seal), lambda _: None)
 
         async def pay():
             for number in range(4):

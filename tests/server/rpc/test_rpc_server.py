@@ -11,7 +11,7 @@ import pytest
 from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer
 from raftpay.server.node import Node
-from raftpay.wire.rpc import encode_request, encode_response
+from raftpay.wire.rpc import encode_request
 from tests.server.cluster import STEADY, Client, Cluster
 from tests.waiting import until
 
@@ -32,51 +32,6 @@ async def works(cluster: Cluster, node: Node) -> bool:
     client = await cluster.client(node)
     status = await client.call("status")
     return bool(status["name"] == node.name)
-
-
-GARBAGE = {
-    "http": (
-        b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-        "a message begins with byte 0x47, expected 0x94, a msgpack array of four: "
-        "the other side does not speak MessagePack-RPC",
-    ),
-    "tls_hello": (
-        b"\x16\x03\x01\x02\x00\x01\x00",
-        "a message begins with byte 0x16, expected 0x94, a msgpack array of four: "
-        "the other side does not speak MessagePack-RPC",
-    ),
-    "notification": (
-        b"\x93\x02\xa6status\x90",
-        "notifications are not accepted: send a request, [0, id, method, params]",
-    ),
-    "response": (
-        encode_response(1, None),
-        "a response to nothing: clients send requests, [0, id, method, params]",
-    ),
-}
-
-
-@pytest.mark.parametrize("name", GARBAGE)
-async def test_garbage_gets_one_error_and_is_hung_up_on(
-    run_cluster: RunCluster, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    sent, expected = GARBAGE[name]
-
-    async with run_cluster(start=False) as cluster:
-        await cluster.start("n1")
-        client = await cluster.client(cluster.nodes["n1"])
-
-        response = await hung_up_with(client, sent)
-
-        assert response == [
-            1,
-            0,
-            {"code": "protocol", "message": expected, "leader": None, "reason": "", "field": ""},
-            None,
-        ]
-        assert await works(cluster, cluster.nodes["n1"])
-
-    assert "client disconnected" in caplog.text
 
 
 async def test_a_request_before_the_garbage_is_answered_first(run_cluster: RunCluster) -> None:
@@ -140,22 +95,6 @@ async def test_an_unknown_method_is_named_with_those_there_are(run_cluster: RunC
         assert message.startswith("there is no method 'pay'; there are create_accounts, create_transfers, ")
 
 
-async def test_a_message_over_the_limit_is_hung_up_on(run_cluster: RunCluster) -> None:
-    async with run_cluster("[limits]\nmessage_bytes_max = 4096\n", start=False) as cluster:
-        await cluster.start("n1")
-        client = await cluster.client(cluster.nodes["n1"])
-
-        response = await hung_up_with(client, encode_request(1, "create_transfers", (bytes(5000),)))
-
-        assert response[2] == {
-            "code": "protocol",
-            "message": "a message is longer than 4096 bytes: send fewer events or ids in one request",
-            "leader": None,
-            "reason": "",
-            "field": "",
-        }
-
-
 async def test_a_client_too_many_is_told_so_and_takes_no_place(run_cluster: RunCluster) -> None:
     async with run_cluster("[limits]\nconnections_max = 2\n", start=False) as cluster:
         await cluster.start("n1")
@@ -176,21 +115,6 @@ async def test_a_client_too_many_is_told_so_and_takes_no_place(run_cluster: RunC
             "field": "",
         }
         assert await works(cluster, node)
-
-
-async def test_requests_over_the_limit_in_flight_wait_and_all_are_answered(run_cluster: RunCluster) -> None:
-    async with run_cluster("[limits]\nrequests_in_flight_max = 3\n") as cluster:
-        leader = await cluster.leader()
-        client = await cluster.client(leader)
-        await client.create_accounts("alice", "bob")
-        before = leader.raft.last_index
-
-        numbers = [client.send_transfers(Transfer(f"t{i}", "alice", "bob", 1)) for i in range(20)]
-        answers = [await client.result(number) for number in numbers]
-
-        assert [results for _, results in answers] == [b"\0"] * 20
-        # No command could hold more than three of them.
-        assert leader.raft.last_index - before >= 7
 
 
 IDS = [f"account-{i}" for i in range(1000)]
@@ -246,18 +170,6 @@ async def test_queries_in_flight_are_refused_once_too_many_answers_wait(run_clus
             ("overloaded", "too many unread responses on this connection; read them, then try again")
         }
         assert (await client.call("status"))["role"] == "leader"
-
-
-async def test_quick_queries_of_one_client_are_answered_in_turns(run_cluster: RunCluster) -> None:
-    async with run_cluster("[limits]\nrequests_in_flight_max = 4\n", start=False) as cluster:
-        await cluster.start("n1")
-        client = await cluster.client(cluster.nodes["n1"])
-
-        with client.held_back():
-            numbers = [client.send("lookup_accounts", [], "local") for _ in range(50)]
-        answers = [await client.result(number) for number in numbers]
-
-        assert answers == [[]] * 50
 
 
 async def test_a_client_that_goes_leaves_nothing_behind(run_cluster: RunCluster) -> None:

@@ -10,13 +10,11 @@ import pytest
 from raftpay.errors import ClockError, StorageError
 from raftpay.ledger import (
     BATCH_EVENTS_MAX,
-    AuditEvent,
     Command,
     CreateAccountResult,
     CreateTransferResult,
     OperatorAction,
     OperatorResult,
-    Transaction,
     Transfer,
     TransferFlag,
 )
@@ -24,10 +22,7 @@ from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.admission import LEADER_CHANGED
-from raftpay.server.writes.group_commit import OVERTAKING_MAX
-from raftpay.server.writes.proposer import ROUND_TRIP_STEP_US
-from raftpay.server.writes.requests import check_create_transfers, check_single_request
-from raftpay.server.writes.write_replies import ROWS_MAX
+from raftpay.server.writes.requests import check_create_transfers
 from tests.server.cluster import Cluster
 from tests.server.fake_connections import Collected
 from tests.waiting import until
@@ -186,22 +181,6 @@ async def test_a_leader_hashes_full_batches_after_their_replies_and_agrees_with_
         assert len({ledger.state_digest() for ledger in ledgers}) == 1
 
 
-async def test_a_request_that_has_outgrown_a_log_entry_is_refused(run_cluster: RunCluster) -> None:
-    """A replay is encoded again for the log, with the default fields that its sender may have left out."""
-    async with run_cluster() as cluster:
-        leader = await cluster.leader()
-        client = await cluster.client(leader)
-        connection = Collected()
-        call = RpcCall(connection, 1)
-        too_large = AuditEvent("admin", "x" * leader.raft.options.entry_bytes_max)
-
-        leader.service.group_commit.submit(call, check_single_request(too_large), is_single=True)
-
-        await until(lambda: not call.is_open)
-        assert connection.only().error.code == "too_large"
-        await client.create_accounts("alice")
-
-
 async def test_events_may_come_as_a_plain_array_of_any_msgpack_client(run_cluster: RunCluster) -> None:
     async with run_cluster() as cluster:
         client = await cluster.client(await cluster.leader())
@@ -299,17 +278,6 @@ async def cut_off_leader(cluster: Cluster) -> Node:
     return leader
 
 
-async def test_on_a_long_link_the_next_command_does_not_wait_for_the_one_before(run_cluster: RunCluster) -> None:
-    async with run_cluster(SLOW) as cluster:
-        leader = await cut_off_leader(cluster)
-        client = await cluster.client(leader)
-        leader.raft._engine.timeouts.scale_to(2 * ROUND_TRIP_STEP_US)
-
-        for number in range(3):
-            client.send_transfers(payment(f"t{number}"))
-            await until(lambda count=number + 1: len(leader.service.group_commit.proposer.in_flight) == count)  # type: ignore[misc]
-
-
 async def test_a_repeat_waits_for_its_first_copy_while_other_writes_go_on(run_cluster: RunCluster) -> None:
     async with run_cluster("[commit]\ncommands_in_flight_max = 8\n") as cluster:
         leader = await cluster.leader()
@@ -335,26 +303,6 @@ async def test_a_repeat_waits_for_its_first_copy_while_other_writes_go_on(run_cl
         assert (await repeating.result(repeat))[1] == bytes([CreateTransferResult.EXISTS])
 
 
-async def test_a_full_queue_refuses_more_as_overloaded(run_cluster: RunCluster) -> None:
-    settings = SLOW + "[limits]\nqueue_requests_max = 3\n[commit]\ncommands_in_flight_max = 1\n"
-
-    async with run_cluster(settings) as cluster:
-        leader = await cut_off_leader(cluster)
-        client = await cluster.client(leader)
-        in_flight = client.send_transfers(payment("t0"))
-        await until(lambda: len(leader.service.group_commit.proposer.in_flight) == 1)
-
-        queued = [client.send_transfers(payment(f"t{i}")) for i in range(1, 4)]
-        code, message = await client.refusal_of(client.send_transfers(payment("t4")))
-
-        assert code == "overloaded"
-        assert message.startswith("3 requests of ")
-        assert message.endswith("(limits queue_requests_max = 3, queue_bytes_max = 134217728); try again later")
-        # Once the leader notices that it is alone, what was proposed is unknown, and the rest did not happen.
-        assert (await client.refusal_of(in_flight))[0] == "unknown"
-        assert {(await client.refusal_of(number))[0] for number in queued} == {"unavailable"}
-
-
 async def test_while_sealing_is_behind_a_few_payments_and_all_reads_pass(run_cluster: RunCluster) -> None:
     async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:
         leader = await cluster.leader()
@@ -373,36 +321,6 @@ async def test_while_sealing_is_behind_a_few_payments_and_all_reads_pass(run_clu
         assert leader.raft.last_index == index
         assert (await bulk.result(large))[1] == bytes(3)
         assert (await client.result(one_too_many))[1] == b"\0"
-
-
-async def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(
-    run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # One command in flight, however long round trips take on a busy machine.
-    monkeypatch.setattr("raftpay.server.writes.proposer.ROUND_TRIP_STEP_US", 10**9)
-
-    async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:
-        leader = await cluster.leader()
-        await (await cluster.client(leader)).create_accounts("alice", "bob")
-        before, group_commit, bulk = len(commands_of(leader)), leader.service.group_commit, Collected()
-        shops = iter(range(4 * OVERTAKING_MAX))
-
-        def submit(connection: Collected, *ids: str) -> None:
-            events = msgspec.msgpack.encode([payment(id_) for id_ in ids])
-            group_commit.submit(RpcCall(connection, 1), check_create_transfers(events))
-
-        def pay_once_more() -> None:
-            if (shop := next(shops, None)) is not None:
-                submit(Collected(), f"t{shop}")
-
-        # So one is waiting whenever a command has ended.
-        leader.replica.machine.on_applied.append(pay_once_more)
-        submit(bulk, *(f"b{i}" for i in range(16)))
-        pay_once_more()
-        await until(lambda: bulk.responses)
-
-        sizes = [sum(len(request.events) for request in command.requests) for command in commands_of(leader)]
-        assert sizes[before : before + OVERTAKING_MAX + 1] == [1] * OVERTAKING_MAX + [16]
 
 
 async def test_a_flood_of_reads_does_not_keep_out_the_only_read_of_another_client(run_cluster: RunCluster) -> None:
@@ -436,36 +354,6 @@ async def test_a_queued_write_whose_caller_has_given_up_or_gone_is_not_logged(ru
         assert (await client.refusal_of(client.send("status@soon")))[0] == "method_not_found"
 
 
-@pytest.mark.parametrize(("others", "is_refused"), [(0, False), (2, True)])
-async def test_only_under_a_backlog_a_write_needs_time_to_spare(run_cluster: RunCluster, others, is_refused) -> None:
-    async with run_cluster("[limits]\nrequest_timeout_s = 600\n[commit]\ncommand_events_max = 2\n") as cluster:
-        group_commit = (await cluster.leader()).service.group_commit
-        group_commit.proposer.has_room = lambda: False
-        calls = [RpcCall(Collected(), 1) for _ in range(1 + others)]
-        for number, call in enumerate(calls):
-            group_commit.submit(call, check_create_transfers(msgspec.msgpack.encode([payment(f"t{number}")])))
-        await until(lambda: len(group_commit._queue) == len(calls))
-        now_s = asyncio.get_running_loop().time()
-        next(iter(group_commit._queue)).queued_s = now_s - 80
-        calls[0].gives_up_s = now_s + 20
-        del group_commit.proposer.has_room
-        group_commit.flush_soon()
-
-        await until(lambda: not any(call.is_open for call in calls))
-        assert [call.is_refused for call in calls] == [is_refused] + [False] * others
-
-
-async def test_no_write_is_logged_behind_an_overdue_one(run_cluster: RunCluster) -> None:
-    settings = SLOW + "[limits]\nrequest_timeout_s = 0.1\n[commit]\ncommands_in_flight_max = 4\n"
-
-    async with run_cluster(settings) as cluster:
-        client = await cluster.client(await cut_off_leader(cluster))
-
-        codes = [(await client.refusal_of(client.send_transfers(payment(id))))[0] for id in ("t0", "t1")]
-
-        assert codes == ["unknown", "unavailable"]
-
-
 async def test_a_write_that_timed_out_may_still_take_effect_and_its_retry_tells(run_cluster: RunCluster) -> None:
     settings = SLOW + "[limits]\nrequest_timeout_s = 0.2\n"
 
@@ -481,24 +369,6 @@ async def test_a_write_that_timed_out_may_still_take_effect_and_its_retry_tells(
         assert code == "unknown"
         assert results[0] in (CREATED, CreateTransferResult.EXISTS)
         assert sum(node.replica.ledger.transfer_count for node in [await cluster.leader()]) == 1
-
-
-async def test_a_pending_transfer_expires_while_nobody_asks_for_anything(run_cluster: RunCluster) -> None:
-    async with run_cluster() as cluster:
-        leader = await cluster.leader()
-        client = await cluster.client(leader)
-        await client.create_accounts("alice", "bob")
-        await client.result(client.send_transfers(payment("t1", timeout_s=1, flags=TransferFlag.PENDING)))
-
-        for node in cluster.nodes.values():
-            await until(lambda node=node: node.replica.ledger.pending_count == 0)
-
-        (record,) = leader.replica.ledger.lookup_transfers(["t1"])
-        assert record is not None
-        assert record.pending_status == "expired"
-        sweep = commands_of(leader)[-1]
-        assert sweep.requests == []
-        assert sweep.time >= record.timestamp + 1_000_000_000
 
 
 async def test_a_new_leader_sweeps_what_fell_due_under_the_old_one(run_cluster: RunCluster) -> None:
@@ -610,22 +480,3 @@ async def test_only_a_leader_checks_the_write_of_a_limited_caller(run_cluster: R
 
         await until(lambda: refused.responses)
         assert (refused.only().error.code, refused.only().error.message) == ("unavailable", LEADER_CHANGED)
-
-
-async def test_a_write_whose_details_cannot_be_looked_up_is_never_said_to_have_failed(run_cluster: RunCluster) -> None:
-    async with run_cluster() as cluster:
-        leader = await cluster.leader()
-        client = await cluster.client(leader)
-        await client.create_accounts("alice", "bob")
-        transaction = Transaction("x", [payment("")])
-        assert (await client.call("create_transactions", [transaction]))[1] == bytes([CREATED])
-        many = [payment(f"t{i}") for i in range(ROWS_MAX + 1)]
-        _, results = await client.call("create_transfers+echo", many)
-        assert results == bytes(len(many))
-
-        leader.service.reads._waiting_max = 0
-        _, results = await client.call("create_transfers+echo", [payment("h", flags=TransferFlag.PENDING)])
-        code, message = await client.refusal("create_transactions", [transaction])
-
-        assert results == bytes([CREATED])
-        assert (code, message.partition(":")[0]) == ("unknown", "its receipts could not be read")

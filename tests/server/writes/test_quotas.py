@@ -14,7 +14,6 @@ from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.slices import run_slices
 from tests.ledger.business_days import Pair
 from tests.server.cluster import STEADY
-from tests.waiting import until
 
 F, R = TransferFlag, CreateTransferResult
 LIMITS = f"{STEADY}[limits]\naccounts_max = 4\nopen_holds_max = 2\n"
@@ -115,38 +114,6 @@ async def test_an_action_on_an_account_does_not_overtake_its_creation_near_the_q
         _, updated, frozen, paid = [(await client.result(number))[1] for number in numbers]
 
         assert (updated, frozen, paid) == (0, 0, bytes([R.DEBIT_ACCOUNT_FROZEN]))
-
-
-async def test_a_retry_whose_first_attempt_commits_while_it_is_counted_is_not_told_that_nothing_was_written(
-    run_cluster, monkeypatch
-):
-    monkeypatch.setattr("raftpay.server.writes.quotas.ROWS_PER_SLICE", 1)
-
-    async with run_cluster(LIMITS) as cluster:
-        leader = await cluster.leader()
-        first, again, holds = await cluster.client(leader), await cluster.client(leader), (hold("1"), hold("2"))
-        await first.create_accounts("a", "b")
-        quotas, counted = leader.service.group_commit._admission.stages[1], []
-        count_new = quotas._count_new
-
-        def count_slowly(request):
-            counted.append((yield from count_new(request)))
-            # The retry is held up between its lookups and its verdict, as by a slow disk.
-            while leader.replica.ledger.pending_count < 2:
-                yield
-            return counted[0]
-
-        with first.held_back():
-            sent = first.send_transfers(*holds)
-            with monkeypatch.context() as patch:
-                patch.setattr(quotas._holds, "reserved", 2)
-                patch.setattr(quotas, "_count_new", count_slowly)
-                retried = again.send_transfers(*holds)
-                await until(lambda: counted)
-
-        assert (await first.result(sent))[1] == bytes([R.CREATED] * 2)
-        assert (await again.refusal_of(retried))[0] == "overloaded"
-        assert (await again.result(again.send_transfers(*holds)))[1] == bytes([R.EXISTS] * 2)
 
 
 def test_ids_that_have_left_memory_are_known_as_taken():

@@ -1,0 +1,143 @@
+"""Which changes of the members reach Raft, what is audited before, and what the caller is told."""
+
+import pytest
+
+from raftpay.config import StandbyConfig
+from raftpay.errors import DiskFullError, EngineStoppedError, LeadershipLostError, MembershipError, NotLeaderError
+from raftpay.reconcile.planner import events_since
+from raftpay.server.rpc.callers import LOCAL
+from tests.lone_node import RIVAL, URL, node
+from tests.server.lone_service import ROOT, LoneService
+from tests.tables import expecting, nothing, table
+
+__all__ = ["node"]
+
+PEER = "127.0.0.1:7"
+CLIENT = "127.0.0.1:8"
+ADD = f"add_member n4 {PEER} {CLIENT}"
+
+
+class Members(LoneService):
+    """`changes` has the audit events that the ledger had when each change began. It fails with `error`."""
+
+    def __init__(self, node, error=None):
+        super().__init__(node)
+        self.changes = []
+
+        async def change(*_):
+            self.changes.append([event.act for event in events_since(node.ledger, 0) if event.act])
+            if error is not None:
+                raise error.with_traceback(None)
+
+        def check_successor(name):
+            if name not in node.raft.members:
+                raise MembershipError("no member")
+
+        raft = node.raft
+        raft.add_member = raft.remove_member = raft.hand_over_to = raft.finish_upgrade = change
+        raft.check_successor = check_successor
+
+
+def add(name="n4", *, peer=PEER, client=CLIENT, is_spare=False, zone="", replaces=""):
+    return "add_member", name, peer, client, is_spare, zone, replaces
+
+
+@table(
+    "request_, outcome, changes",
+    {
+        "add": (add(), "ok", [[ADD]]),
+        "add a spare": (add(is_spare=True, zone="west"), "ok", [[f"{ADD} as a spare"]]),
+        "replace": (add(replaces="n3"), "ok", [[f"{ADD} in place of n3"]]),
+        "replace under a name that is taken": (add("n2", replaces="n3"), "invalid: Use a new name", []),
+        "a bad name": (add("n 4"), "invalid: name", []),
+        "a peer on another host, without TLS": (add(peer="node4.example:7"), "invalid: loopback", []),
+        "a bad address": (add(client="nowhere"), "invalid: client", []),
+        "a bad zone": (add(zone="a b"), "invalid: zone", []),
+        "a bad name to replace": (add(replaces="a b"), "invalid: replaces", []),
+        "remove": (("remove_member", "n3"), "ok", [["remove_member n3"]]),
+        "remove the leader, whose successor audits that": (("remove_member", "n1"), "ok", [[]]),
+        "remove a bad name": (("remove_member", "a b"), "invalid: name", []),
+        "hand over": (("hand_over", "n2"), "ok", [["hand_over n2"]]),
+        "hand over to the leader": (("hand_over", "n1"), "ok", []),
+        "hand over to a stranger": (("hand_over", "n9"), "invalid: no member", []),
+        "hand over to a bad name": (("hand_over", "a b"), "invalid: name", []),
+        "finish an upgrade": (("finish_upgrade",), "ok", [["finish_upgrade"]]),
+    },
+)
+def test_a_change_is_checked_and_audited_before_it_begins(node, request_, outcome, changes):
+    service = Members(node)
+
+    service.ask(*request_, by=ROOT).assert_is(outcome)
+
+    assert service.changes == changes
+
+
+@table(
+    "caller, change, outcome, changes",
+    {
+        "no TLS": (LOCAL, nothing, "ok", [[]]),
+        "a closed ledger": (ROOT, lambda node: node.change_epoch(is_open=False, successor=RIVAL), "ok", [[]]),
+        "a member is too old": (ROOT, lambda node: setattr(node.raft, "command_version", 2), "ok", [[]]),
+        "full disks": (ROOT, lambda node: setattr(node.raft, "full_disk_reason", "full"), "ok", [[ADD]]),
+        "its event is in doubt": (
+            ROOT,
+            lambda node: setattr(node.raft, "error", LeadershipLostError()),
+            "unavailable",
+            [],
+        ),
+    },
+)
+def test_a_change_goes_unaudited_only_where_no_event_can_be_written(node, caller, change, outcome, changes):
+    service = Members(node)
+    change(node)
+
+    service.ask(*add(), by=caller).assert_is(outcome)
+
+    assert service.changes == changes
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (LeadershipLostError(), "unknown"),
+        (EngineStoppedError(), "unknown"),
+        (TimeoutError(), "unknown"),
+        (NotLeaderError("n2"), "not_leader"),
+        (DiskFullError("full"), "disk_full"),
+        (MembershipError("later", is_transient=True), "unavailable"),
+    ],
+)
+def test_a_change_that_may_be_in_the_log_has_an_unknown_outcome(node, error, outcome):
+    Members(node, error).ask(*add()).assert_is(outcome)
+
+
+@table(
+    "successor, caller, fork, refusal, entries, changes",
+    {
+        "by a named caller": ("n2", "root", "", None, 1, 1),
+        "without TLS": ("n2", "", "", None, 0, 1),
+        "to the leader": ("n1", "root", "", None, 0, 0),
+        "to a stranger": ("n9", "root", "", MembershipError("no member"), 0, 0),
+        "while nothing can be audited": ("n2", "root", "n3", NotLeaderError(None), 0, 0),
+    },
+)
+def test_a_handover_that_a_follower_passes_on(node, successor, caller, fork, refusal, entries, changes):
+    service = Members(node)
+    node.raft.fork = fork
+    before = node.raft.last_index
+
+    with expecting(refusal):
+        node.result_of(node.raft.lead_requests.hand_over(successor, caller))
+
+    assert (node.raft.last_index - before, len(service.changes)) == (entries, changes)
+
+
+@pytest.mark.parametrize(("standby", "outcome"), [(None, "ok"), (StandbyConfig(URL), "invalid: from a backup")])
+def test_an_empty_standby_is_not_founded_as_a_second_ledger(node, standby, outcome):
+    founded = []
+    node.raft.members = {}
+    node.raft.bootstrap = founded.append
+
+    LoneService(node, {"standby": standby}).ask("found", ["n1"]).assert_is(outcome)
+
+    assert len(founded) == (outcome == "ok")

@@ -1,0 +1,182 @@
+"""Who may move the position of a relay's endpoint, and which orders of an operator are stored."""
+
+import pytest
+from msgspec import convert
+from msgspec.structs import replace
+
+from raftpay.ledger import Access
+from raftpay.protocol.relays import LEASE_S, RelayProgress, RelayReply, RelayReport
+from raftpay.server.operations import relay_positions
+from raftpay.server.operations.relay_positions import RelayTable
+from raftpay.server.rpc.callers import known_client
+from tests.lone_node import OWN, node
+from tests.server.lone_service import ROOT, LoneService
+from tests.tables import nothing, table
+
+__all__ = ["node"]
+
+RELAY = Access("relay", "reader", b"1").with_extra("relay")
+REPORT = RelayReport("shop", "a", "east/1", RelayProgress("start"))
+
+
+@pytest.fixture
+def service(node):
+    made = LoneService(node)
+    made.grant(RELAY)
+    return made
+
+
+def report(service, owner="relay", **fields):
+    call = service.ask("report_relay", replace(REPORT, **fields), by=known_client(owner, "reader"))
+    call.assert_is("ok")
+    return convert(call.reply, RelayReply)
+
+
+def stored(service):
+    return list(RelayTable(service.node).records().values())
+
+
+def outlast_lease(service):
+    service.node.run_s(LEASE_S)
+
+
+def fail_over(service):
+    service.node.restore(lineage=OWN)
+    service.node.change_epoch(is_open=True, time=service.node.clock_ns())
+
+
+def fail_over_synchronously(service):
+    service.node.begin_synchronous_backup()
+    fail_over(service)
+
+
+@table(
+    "event, has_seen_position, holder",
+    {
+        "the first holds it": (nothing, True, "east/1"),
+        "its lease is over": (outlast_lease, True, "west/2"),
+        "the second has an older position": (outlast_lease, False, "east/1"),
+        "the first has left": (lambda service: report(service, is_leaving=True), True, "west/2"),
+        "a failover": (fail_over, True, "east/1"),
+        "a failover that has waited for the first": (fail_over_synchronously, True, "west/2"),
+    },
+)
+def test_when_a_second_relay_takes_an_endpoint_over(service, event, has_seen_position, holder):
+    report(service)
+    event(service)
+    known = report(service, holder="west/2", progress=None).record.time
+
+    assert report(service, holder="west/2", known=known * has_seen_position).record.holder == holder
+
+
+@table(
+    "entry, fields, namesake",
+    {
+        "another token for the same events": (replace(RELAY, name="other"), {}, "relay"),
+        "a token for other accounts": (replace(RELAY, name="other", accounts="shop:"), {}, None),
+        "another token and receiver": (replace(RELAY, name="other"), {"target": "b"}, None),
+        "the same token and another receiver": (RELAY, {"target": "b"}, "relay"),
+        "another endpoint": (RELAY, {"name": "bank"}, None),
+    },
+)
+def test_whose_position_a_new_endpoint_may_see_but_never_move(service, entry, fields, namesake):
+    first = report(service).record
+    service.grant(entry)
+
+    reply = report(service, entry.name, progress=None, **fields)
+    report(service, entry.name, **fields)
+
+    assert (reply.record, reply.namesake and reply.namesake.owner) == (None, namesake)
+    assert (first in stored(service), len(stored(service))) == (True, 2)
+
+
+@table(
+    "owner, change",
+    {
+        "no right": ("reader", nothing),
+        "a member is too old": ("relay", lambda service: setattr(service.node.raft, "command_version", 4)),
+        "too many endpoints": ("relay", lambda service: report(service, name="bank")),
+    },
+)
+def test_a_position_that_may_not_be_stored_stays_in_memory(node, service, monkeypatch, owner, change):
+    monkeypatch.setattr(relay_positions, "ENDPOINTS_OF_OWNER_MAX", 1)
+    change(service)
+    before = node.raft.last_index
+
+    assert not report(service, owner).is_kept
+
+    assert report(service, owner, progress=None).namesake.progress == REPORT.progress
+    assert report(service, owner, name="third").namesake is None
+    assert node.raft.last_index == before
+
+
+@pytest.mark.parametrize(("has_left", "target", "targets"), [(True, "b", "b"), (False, "b", "ab"), (True, "a", "a")])
+def test_a_replaced_position_is_deleted_only_if_no_relay_uses_it(service, has_left, target, targets):
+    report(service, is_leaving=has_left)
+
+    report(service, target=target, replaces="a")
+
+    assert "".join(record.target for record in stored(service)) == targets
+
+
+def test_of_two_relays_that_ask_at_once_only_one_gets_the_endpoint(node, service):
+    calls = [service.send("report_relay", replace(REPORT, holder=holder)) for holder in ("east/1", "west/2")]
+    node.run_s(1)
+
+    calls[1].assert_is("unavailable: just changed")
+    assert [record.holder for record in stored(service)] == ["east/1"]
+
+
+def test_a_follower_tells_a_relay_nothing(node, service):
+    node.raft.step_down()
+
+    service.ask("report_relay", replace(REPORT, progress=None)).assert_is("not_leader")
+
+
+@table(
+    "fields, state",
+    {
+        "ok": ({}, "ok"),
+        "failing": ({"progress": RelayProgress(event="e"), "sending_s": 0}, "failing"),
+        "blocked": ({"sending_s": 0}, "blocked"),
+        "absent": ({"progress": RelayProgress(event="e"), "is_leaving": True}, "absent"),
+        "stopped": ({"progress": RelayProgress(is_stopped=True), "is_leaving": True}, "stopped"),
+    },
+)
+def test_the_state_of_an_endpoint(node, service, fields, state):
+    report(service, **fields)
+
+    assert [endpoint.state for endpoint in RelayTable(node).endpoints()] == [state]
+
+
+@pytest.mark.parametrize(("place", "outcome"), [(0, "invalid: not confirmed"), (1, "invalid"), (2, "ok")])
+def test_only_an_event_that_is_not_confirmed_can_be_skipped(service, place, outcome):
+    cursors = [service.ask("changes", "start", count).reply["cursor"] for count in (1, 2, 3)]
+    report(service, progress=RelayProgress(cursors[1]))
+
+    service.ask("steer_relay", "skip", "shop", cursors[place], by=ROOT).assert_is(outcome)
+
+    assert report(service).record.orders.skips == ((cursors[place],) if outcome == "ok" else ())
+
+
+@table(
+    "fields, order, outcome, replays_from",
+    {
+        "replay more": ({}, ("replay", "shop", "", 3), "ok", [3]),
+        "replay less, before the first order is done": ({}, ("replay", "shop", "", 9), "ok", [5]),
+        "replay the future": ({}, ("replay", "shop", "", 2**62), "invalid: in the past", [5]),
+        "skip nothing": ({}, ("skip", "shop"), "invalid: event", [5]),
+        "forget one in use": ({}, ("forget", "shop"), "invalid: a relay serves", [5]),
+        "forget one that was left": ({"is_leaving": True}, ("forget", "shop"), "ok", []),
+        "an unknown name": ({}, ("resume", "bank"), "invalid: expected one of", [5]),
+        "an ambiguous name": ({"target": "b"}, ("resume", "shop"), "invalid: expected one of", [5, 0]),
+    },
+)
+def test_what_a_second_order_does(service, fields, order, outcome, replays_from):
+    report(service)
+    service.ask("steer_relay", "replay", "shop", "", 5, by=ROOT).assert_is("ok")
+    report(service, **fields)
+
+    service.ask("steer_relay", *order, by=ROOT).assert_is(outcome)
+
+    assert [record.orders.replay_from for record in stored(service)] == replays_from

@@ -1,0 +1,113 @@
+"""Which cursors a ledger honours, and why else a query is not answered."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftpay.ledger import AccountsQuery
+from raftpay.server.queries.cursor_epoch import CursorEpoch
+from raftpay.server.service import REQUEST_BYTES_MAX
+from raftpay.storage.marker_files import save_restore_point, save_synchronous_origin
+from tests.lone_node import OLD, OWN, RIVAL, node
+from tests.server.lone_service import CONFIG, LoneService, ScriptedFence
+from tests.tables import nothing, table
+
+__all__ = ["node"]
+
+
+@table(
+    "is_synchronous, change, lineage",
+    {
+        "a synchronous backup": (True, nothing, 0),
+        "another backup": (False, nothing, OWN),
+        "a point in time": (True, lambda node: save_restore_point(node.disk, "--to-index 10"), OWN),
+        "opened with a loss": (True, lambda node: node.change_epoch(is_open=True), OWN),
+        "replaced since": (True, lambda node: node.change_epoch(successor=RIVAL), OWN),
+        "a test copy": (True, lambda node: node.change_epoch(is_copy=True), OWN),
+    },
+)
+def test_only_a_restore_that_expects_no_loss_hands_out_the_old_cursors(node, is_synchronous, change, lineage):
+    node.restore(lineage=OWN)
+    if is_synchronous:
+        save_synchronous_origin(node.disk)
+    change(node)
+
+    assert CursorEpoch(node).current().lineage == lineage
+
+
+@table(
+    "origin_id, is_lost, has_looked, outcome",
+    {
+        "its event has survived": (OLD, False, True, "ok"),
+        "its event is lost": (OLD, True, True, "invalid/cursor/{kept}/4"),
+        "of another ledger": (RIVAL, False, True, "invalid/cursor"),
+        "perhaps of a successor": (RIVAL, False, False, "unavailable: does not know the cursor"),
+    },
+)
+def test_what_a_restored_ledger_says_to_a_cursor(node, origin_id, is_lost, has_looked, outcome):
+    fence = ScriptedFence()
+    service = LoneService(node, fence=fence)
+    node.raft.bootstrap_id = OLD
+    fork = node.ledger.changes.end
+    kept = service.ask("changes").reply["cursor"]
+    node.pay()
+    lost = service.ask("changes").reply["cursor"]
+    node.restore(lineage=OWN)
+    node.change_epoch(is_open=True, fork=fork, origin_id=origin_id)
+    node.raft.bootstrap_id = OWN
+    node.raft.step_down()
+    fence.has_looked = has_looked
+    rewinds = True
+
+    service.ask("packed_changes", lost if is_lost else kept, 10, 0, rewinds).assert_is(outcome.format(kept=kept))
+
+
+@table(
+    "request_, outcome",
+    {
+        "a digest": (("state_digest",), "ok"),
+        "a digest of what is applied": (("state_digest", 2), "ok"),
+        "a digest of more": (("state_digest", 3), "unavailable: not yet 3"),
+        "the clock": (("clock",), "ok"),
+        "the access list": (("list_access",), "ok"),
+        "a bad cursor": (("list_accounts", AccountsQuery(cursor="?")), "invalid: cursor"),
+        "too long a request": (("list_accounts", AccountsQuery(prefix="a" * REQUEST_BYTES_MAX)), "too_large: params"),
+        "too long a reply": (("list_accounts", AccountsQuery()), "too_large: the answer"),
+        "as long a page of events, which nobody can skip": (("changes",), "ok"),
+    },
+)
+def test_what_can_be_asked_for(node, request_, outcome):
+    service = LoneService(node, {"limits": replace(CONFIG.limits, message_bytes_max=200)})
+
+    service.ask(*request_).assert_is(outcome)
+
+
+@table(
+    "facts, left_s, outcome",
+    {
+        "it waits": ({}, 1, "ok"),
+        "it has given up": ({}, 0.2, "overloaded/deadline"),
+        "it has gone": ({"is_lost": True}, 1, "overloaded/deadline"),
+        "it reads no replies": ({"is_full": True}, 1, "overloaded: unread responses"),
+    },
+)
+def test_a_query_runs_only_for_a_caller_that_can_take_the_answer(node, facts, left_s, outcome):
+    node.raft.majority_s = 0.5
+    call = LoneService(node).ask("lookup_accounts", ["ann"])
+    call.gives_up_s = node.loop.time() + left_s
+    vars(call.connection).update(facts)
+
+    node.run_s(1)
+
+    call.assert_is(outcome)
+
+
+@pytest.mark.parametrize(("refusal", "refused_ids"), [("probe_refusal", []), ("read_refusal", ["ann"])])
+def test_a_node_that_lacks_history_refuses_probes_and_reads_for_their_own_reasons(node, refusal, refused_ids):
+    service = LoneService(node)
+    service.ask("lookup_accounts", ["ann"]).assert_is("ok")
+    setattr(node.fetcher, refusal, lambda: "still fetching")
+
+    for ids in ([], ["ann"]):
+        service.ask("lookup_accounts", ids).assert_is("unavailable: still fetching" if ids == refused_ids else "ok")
+        service.ask("lookup_accounts", ids, "local").assert_is("ok")

@@ -1,0 +1,85 @@
+"""The state that a node derives from what it sees. test_lifecycle.py says what each state allows."""
+
+from types import SimpleNamespace
+
+from tests.lone_node import RIVAL, node
+from tests.server.lone_service import LoneService, ScriptedFence
+from tests.tables import table
+
+__all__ = ["node"]
+
+FOLLOWER = {"role": "follower", "leader": "n2", "is_ready": False}
+CLOSED = {"is_open": False}
+FENCED = {"is_fenced": True}
+WAITING = {"waits_for_target": True}
+
+
+def serve(node, raft, epoch, fence, **parts):
+    scripted = ScriptedFence()
+    vars(scripted).update(fence)
+    service = LoneService(node, fence=scripted, **parts)
+    node.raft.health.peers = {"n2": SimpleNamespace(is_refusing=False), "n3": SimpleNamespace(is_refusing=True)}
+    vars(node.raft).update(raft)
+    node.change_epoch(**epoch)
+    return service
+
+
+@table(
+    "raft, epoch, fence, state, holds",
+    {
+        "a leader": ({}, {}, {}, "live", "acknowledges"),
+        "without a lease": ({}, {}, FENCED | WAITING, "fenced", "fenced waits"),
+        "before it has looked": ({}, {}, {"may_acknowledge": bool}, "unconfirmed", ""),
+        "of a test copy": ({}, {"is_copy": True}, FENCED, "live", "fenced"),
+        "of a forked log": ({"fork": "n2"}, {}, {}, "fenced", "acknowledges fenced"),
+        "of a restored ledger": ({}, CLOSED, FENCED | WAITING, "unopened", "acknowledges"),
+        "of a replaced ledger": ({}, CLOSED | {"successor": RIVAL}, FENCED, "closed", ""),
+        "a follower": (FOLLOWER, {}, WAITING, "live", "acknowledges"),
+        "one that has not looked": (FOLLOWER, {}, FENCED | {"has_looked": False}, "unconfirmed", "fenced"),
+        "one whose leader refuses": (FOLLOWER | {"leader": "n3"}, {}, {}, "unconfirmed", "acknowledges"),
+        "one without a leader": (FOLLOWER | {"leader": None}, {}, {}, "leaderless", "acknowledges"),
+        "one without data": (FOLLOWER | {"applied_index": 1}, {}, {}, "leaderless", "acknowledges"),
+    },
+)
+def test_the_state_of_a_node(node, raft, epoch, fence, state, holds):
+    service = serve(node, raft, epoch, fence)
+    lifecycle = service.lifecycle
+
+    welcome = service.ask("greet", None).reply
+
+    assert (welcome["standing"], welcome["is_open"]) == (state, state in ("live", "fenced", "unconfirmed"))
+    assert lifecycle.may_acknowledge() == ("acknowledges" in holds)
+    assert lifecycle.is_fenced == ("fenced" in holds)
+    assert lifecycle.waits_for_target() == ("waits" in holds)
+    assert lifecycle.may_reject_token == (node.raft.is_ready and state in ("live", "unopened"))
+
+
+@table(
+    "raft, epoch, following, state",
+    {
+        "it follows": ({}, CLOSED, "its progress", "standby"),
+        "it has no data yet": ({"applied_index": 1}, {}, "its progress", "standby"),
+        "it was opened": ({}, {}, "its progress", "live"),
+        "it does not follow": ({}, CLOSED, None, "unopened"),
+    },
+)
+def test_the_state_of_a_node_whose_file_makes_it_a_standby(node, raft, epoch, following, state):
+    service = serve(node, raft, epoch, {}, standby_follower=SimpleNamespace(info=following))
+
+    assert service.lifecycle.state == state
+    service.ask("lookup_accounts", ["ann"]).assert_is("unavailable: another cluster" if state == "standby" else "ok")
+
+
+@table(
+    "epoch, fence, host_refusal, outcome",
+    {
+        "the fence": ({}, {"refusal": "no lease"}, "", "unavailable: no lease"),
+        "the host": ({}, {}, "files are gone", "unavailable: files are gone"),
+        "a ledger that is not open": (CLOSED, {}, "files are gone", "unavailable: read-only"),
+    },
+)
+def test_a_write_is_refused_with_the_cause(node, epoch, fence, host_refusal, outcome):
+    service = serve(node, {}, epoch, fence)
+    service.host.host_refusal = lambda: host_refusal
+
+    service.ask("update_account", "ann", {"k": "v"}).assert_is(outcome)

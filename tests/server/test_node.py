@@ -1,0 +1,115 @@
+"""A whole node with a real replica, on a simulated clock, disk and bucket: what it connects, shows and stops."""
+
+import asyncio
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from raftpay.config import BackupConfig, StandbyConfig
+from raftpay.ledger import Access, AuditEvent, Transfer
+from raftpay.protocol.relays import RelayProgress, RelayReport
+from raftpay.server.node import Node, NodeParts, standby_config
+from raftpay.server.rpc.callers import known_client
+from raftpay.storage.marker_files import save_restore_point, save_standby_source
+from tests.lone_node import CLUSTER, RIVAL, URL, node
+from tests.replica.sole_voter import SoleVoter
+from tests.server.fake_connections import Listener
+from tests.server.lone_service import ACCOUNTS, CONFIG, Requests
+from tests.tables import nothing, table
+
+__all__ = ["node"]
+
+PAYMENT = "create_transfers", [Transfer("t", "bank", "ann", 1)]
+BACKUP = BackupConfig(URL, lease_s=5)
+STANDBY = StandbyConfig("s3://backups/primary")
+
+
+class WholeNode(Node, Requests):
+    def __init__(self, node, **sections):
+        self.node = node
+        parts = NodeParts(
+            environment=node.environment, memory_free_bytes=nothing, data_watch=None, rejoining=None, was_standby=False
+        )
+        super().__init__(replace(CONFIG, **sections), "n1", SoleVoter(node), parts, ExitStack())
+        self.begin = self.service.begin
+        self.replica.lead(self.take_part())
+        node.run_s(2)
+        opened = self.send("create_accounts", ACCOUNTS)
+        node.run_s(1)
+        opened.assert_is("ok")
+
+
+@pytest.fixture(autouse=True)
+def listener(monkeypatch):
+    return Listener(monkeypatch)
+
+
+@table(
+    "section, change, standby",
+    {
+        "a primary": (None, nothing, None),
+        "a standby": (STANDBY, nothing, STANDBY),
+        "restored to a point in time": (STANDBY, lambda disk: save_restore_point(disk, "--before t"), None),
+        "it has rejoined": (None, lambda disk: save_standby_source(disk, URL), StandbyConfig(URL)),
+        "its file names another source": (STANDBY, lambda disk: save_standby_source(disk, URL), STANDBY),
+        "its target has changed since": (None, lambda disk: save_standby_source(disk, STANDBY.source), None),
+    },
+)
+def test_whom_a_node_follows(node, section, change, standby):
+    change(node.disk)
+
+    assert standby_config(replace(CONFIG, backup=BACKUP, standby=section), node.disk) == standby
+
+
+def test_a_node_backs_up_and_closes_its_ledger_when_a_successor_appears(node):
+    whole = WholeNode(node, backup=BACKUP)
+
+    node.record(whole.raft.bootstrap_id).claim(RIVAL)
+    node.run_s(4)
+
+    whole.ask(*PAYMENT).assert_is("unavailable: taken over")
+    assert whole.replica.machine.epoch.successor == RIVAL
+    assert node.backups.history(CLUSTER).end == whole.raft.last_index
+
+
+def test_a_payment_is_neither_answered_nor_shown_as_committed_before_a_synchronous_backup_has_it(node):
+    whole = WholeNode(node, backup=replace(BACKUP, synchronous=True))
+    node.before["put log-"] = lambda: node.delay_request(0.5)
+
+    call = whole.ask(*PAYMENT)
+    status = whole.ask("status").reply
+
+    assert (call.outcome, status["commit_index"]) == ("open", whole.raft.commit_index - 1)
+    node.run_s(1)
+    call.assert_is("ok")
+
+
+@pytest.mark.parametrize(("end", "outcome"), [(Node.stop, "ok"), (Node.close, "unknown")])
+def test_a_node_ends_with_every_call_answered_and_nothing_running(node, listener, end, outcome):
+    whole = WholeNode(node, backup=replace(BACKUP, synchronous=True), standby=STANDBY)
+    node.before["put log-"] = lambda: node.delay_request(0.5)
+    calls = [whole.ask(*PAYMENT), whole.ask("changes", "end", 1, 10)]
+
+    node.result_of(end(whole))
+
+    calls[0].assert_is(outcome)
+    assert (calls[1].is_open, listener.is_open, asyncio.all_tasks(node.loop)) == (False, False, set())
+
+
+def test_the_status_shows_a_limited_caller_nothing_of_the_others(node):
+    whole = WholeNode(node)
+    callers = []
+    for name, accounts in (("shop", "shop:"), ("bank", "")):
+        entry = Access(name, "reader", b"1", accounts).with_extra("relay")
+        whole.replica.propose(AuditEvent("root", "add_access", entry))
+        callers.append(known_client(name, "reader"))
+        whole.ask("report_relay", RelayReport("hook", "a", "east/1", RelayProgress()), by=callers[-1]).assert_is("ok")
+    whole.ask("pause_automation", 60, "a secret").assert_is("ok")
+
+    limited, full = (whole.ask("status", by=caller).reply for caller in callers)
+
+    assert ([relay["owner"] for relay in limited["relays"]], limited["pause"]) == (["shop"], None)
+    assert (len(full["relays"]), full["pause"]["reason"]) == (2, "a secret")
+    for request in (("members",), ("indicators", 0)):
+        whole.ask(*request, by=callers[0]).assert_is("ok")

@@ -1,0 +1,267 @@
+"""When a write leaves the queue for the log, and which never does."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.errors import ClockError, DiskFullError, NotLeaderError
+from raftpay.ledger import AuditEvent, Transfer, TransferFlag, TransferQuery
+from raftpay.server.load.write_queue import WriteThrottle
+from tests.lone_node import node
+from tests.server.lone_service import CONFIG, LoneService
+from tests.tables import nothing, says, table
+
+__all__ = ["node"]
+
+TIMEOUT_S = CONFIG.limits.request_timeout_s
+# A command has this many events, and only a request with one is small.
+LARGE = 8
+
+
+class Writes(LoneService):
+    """A command takes a second."""
+
+    def __init__(self, node, **limits):
+        commit = replace(CONFIG.commit, command_events_max=LARGE)
+        super().__init__(node, {"limits": replace(CONFIG.limits, **limits), "commit": commit})
+        node.raft.majority_s = 1
+
+    def pay(self, name, count=1, **fields):
+        return self.ask("create_transfers", [Transfer(f"{name}{n}", "bank", "ann", 1, **fields) for n in range(count)])
+
+    def booked(self):
+        return "".join(one.id[0] for one in self.node.ledger.query_transfers(TransferQuery()).items if one.id[1] == "0")
+
+
+def raft(**facts):
+    return lambda node: vars(node.raft).update(facts)
+
+
+def raising(error):
+    def fail(*_):
+        raise error.with_traceback(None)
+
+    return fail
+
+
+NO_CLOCK = raft(time_ns=raising(ClockError("the clocks disagree")))
+
+
+@table(
+    "change, wait_s, names, logged",
+    {
+        "one at a time": (nothing, 0, "bcde", 1),
+        "a long link": (raft(distance_us=20_000), 0, "bcde", 3),
+        "a synchronous backup": (lambda node: node.begin_synchronous_backup(), 0, "bcde", 4),
+        "a repeat waits for its first copy": (raft(distance_us=90_000), 0, "ab", 2),
+        "nothing follows an overdue command": (raft(distance_us=90_000), TIMEOUT_S, "b", 1),
+    },
+)
+def test_how_many_commands_are_in_flight(node, change, wait_s, names, logged):
+    service = Writes(node)
+    node.raft.majority_s = 60
+    change(node)
+    service.pay("a")
+    node.run_s(wait_s)
+
+    for name in names:
+        service.pay(name)
+
+    assert node.raft.last_index - node.raft.applied_index == logged
+    assert says(service.group_commit.refusal, "a majority does not store" if wait_s else "")
+
+
+@table(
+    "change, outcome, shown",
+    {
+        "it outgrows an entry": (lambda node: setattr(node.raft.options, "entry_bytes_max", 30), "too_large", ""),
+        "the time is unknown": (NO_CLOCK, "unavailable: disagree", "disagree"),
+        "the leader is deposed just now": (raft(propose_then=raising(NotLeaderError("n2"))), "not_leader", ""),
+        "its disk fills up just now": (raft(propose_then=raising(DiskFullError("full"))), "disk_full", ""),
+        "the disks are full": (raft(full_disk_reason="full"), "disk_full", "Free some space"),
+        "the log has forked": (raft(fork="n2"), "unavailable", "forked"),
+        "a follower has no say": (raft(fork="n2", is_ready=False), "unavailable", ""),
+    },
+)
+def test_a_write_that_cannot_be_logged_is_refused_and_the_status_shows_a_lasting_cause(node, change, outcome, shown):
+    change(node)
+    service = Writes(node)
+
+    service.pay("a").assert_is(outcome)
+
+    assert node.raft.last_index == node.raft.applied_index
+    assert says(service.group_commit.refusal, shown)
+
+
+def test_a_full_queue_refuses_the_next_write(node):
+    service = Writes(node, queue_requests_max=1)
+
+    calls = [service.pay(name) for name in "abc"]
+    node.run_s(3)
+
+    calls[-1].assert_is("overloaded: queue_requests_max")
+    assert service.booked() == "ab"
+
+
+@table(
+    "waits_s, left_s, is_lost, has_backlog, outcome",
+    {
+        "there is time": (0.8, 1.8, False, False, "ok"),
+        "there is none": (0.8, 1.5, False, False, "overloaded/deadline"),
+        "a backlog asks for time to spare": (0.8, 1.8, False, True, "overloaded/deadline"),
+        "it has hardly waited": (0.2, 0.5, False, False, "ok"),
+        "its caller has just gone": (0.2, float("inf"), True, False, "ok"),
+        "its caller has long gone": (0.8, float("inf"), True, False, "overloaded/deadline"),
+    },
+)
+def test_a_write_is_logged_only_if_its_caller_may_learn_of_it(node, waits_s, left_s, is_lost, has_backlog, outcome):
+    service = Writes(node)
+    service.pay("a")
+    node.run_s(0.9 - waits_s)
+    gives_up_s = node.loop.time() + left_s
+    call = service.pay("b")
+    call.gives_up_s = gives_up_s
+    call.connection.is_lost = is_lost
+    service.pay("c", LARGE if has_backlog else LARGE - 1)
+
+    node.run_s(3)
+
+    call.assert_is(outcome)
+    assert ("b" in service.booked()) == (outcome == "ok")
+
+
+def test_payments_overtake_each_batch_but_do_not_starve_it(node, monkeypatch):
+    monkeypatch.setattr("raftpay.server.writes.group_commit.OVERTAKING_MAX", 2)
+    service = Writes(node, request_timeout_s=60)
+    for name in "ABC":
+        service.pay(name, LARGE)
+
+    for name in "abcdef":
+        service.pay(name)
+        node.run_s(0.9)
+    node.run_s(3)
+
+    assert service.booked() == "AabBcdeCf"
+
+
+def test_while_sealing_is_behind_only_a_few_payments_pass(node):
+    service = Writes(node)
+    node.raft.majority_s = 0.001
+    (pause,) = node.sealer.on_behind
+
+    for name, count in (("A", LARGE), ("b", 1), ("c", 1)):
+        pause(1)
+        service.pay(name, count)
+
+    assert service.booked() == "b"
+    node.run_s(1)
+    assert service.booked() == "bcA"
+
+
+def test_a_throttled_write_goes_on_by_itself(node, monkeypatch):
+    service = Writes(node)
+    node.raft.majority_s = 0.001
+    until_s = node.loop.time() + 0.15
+    monkeypatch.setattr(WriteThrottle, "held", lambda _, writes: {one for one in writes if node.loop.time() < until_s})
+
+    call = service.pay("a")
+
+    call.assert_is("open")
+    node.run_s(0.1)
+    call.assert_is("ok")
+
+
+def test_a_slow_synchronous_backup_extends_a_deadline_only_while_it_is_slow(node):
+    tail = SimpleNamespace(usual_wait_s=100)
+    service = LoneService(node, tail=tail)
+    node.begin_synchronous_backup()
+    node.raft.majority_s = 999
+    call = service.ask("update_account", "ann", {})
+
+    node.run_s(2 * TIMEOUT_S)
+    assert (call.outcome, service.group_commit.refusal) == ("open", "")
+    tail.usual_wait_s = 0
+    node.run_s(TIMEOUT_S)
+
+    call.assert_is("unknown")
+
+
+@table(
+    "names, majority_s, is_holding, took_s, is_drained",
+    {
+        "nothing": ("", 1, False, 0, True),
+        "the log and the queue": ("ab", 1, True, 2, True),
+        "a majority that does not answer": ("a", 60, False, 8, False),
+        "a backup for which no caller waits any more": ("a", 60, True, TIMEOUT_S, True),
+    },
+)
+def test_what_a_stop_waits_for(node, names, majority_s, is_holding, took_s, is_drained):
+    async def drain():
+        return await service.group_commit.drain(8), round(node.schedule.now_s)
+
+    service = Writes(node)
+    node.raft.majority_s = majority_s
+    node.raft.gate.is_holding = is_holding
+    for name in names:
+        service.pay(name)
+
+    service.group_commit.close()
+    task = node.loop.create_task(drain())
+    node.run_s(9)
+
+    assert task.result() == (is_drained, took_s)
+
+
+@table(
+    "change, expires, records",
+    {
+        "a leader": (nothing, True, True),
+        "a follower": (lambda node: node.raft.step_down(), False, False),
+        "a closed ledger": (lambda node: node.change_epoch(is_open=False), False, False),
+        "a ledger that may lack the capture": (raft(fork="n2"), False, False),
+        "full disks": (raft(full_disk_reason="full"), False, False),
+        "full disks, but the ledgers must be compared": (raft(full_disk_reason="full", dispute="n2"), True, False),
+        "a node that stops": (lambda node: node.service.group_commit.close(), False, False),
+    },
+)
+def test_who_logs_an_expiry_or_an_audit_event_unasked(node, change, expires, records):
+    node.service = Writes(node)
+    node.raft.majority_s = 0.001
+    node.service.pay("a", flags=TransferFlag.PENDING, timeout_s=1)
+    before = node.raft.last_index
+    change(node)
+
+    node.service.group_commit.record(AuditEvent("root", "hand_over n2"))
+    node.run_s(1.1)
+
+    assert (node.ledger.pending_count, node.raft.last_index - before) == (not expires, expires + records)
+
+
+@pytest.mark.parametrize("obstacle", [{"is_ready": False}, {"fork": "n2"}, {"full_disk_reason": "full"}], ids=str)
+def test_a_hold_expires_as_soon_as_the_obstacle_is_gone(node, obstacle):
+    service = Writes(node)
+    node.raft.majority_s = 0.001
+    service.pay("a")
+    service.pay("b", flags=TransferFlag.PENDING, timeout_s=1)
+    vars(node.raft).update(obstacle)
+    node.run_s(1.2)
+
+    delattr(node.raft, *obstacle)
+    node.run_s(0.3)
+
+    assert node.ledger.pending_count == 0
+
+
+@pytest.mark.parametrize(("is_synchronous", "dispute", "count"), [(False, "", 1), (True, "", 5), (False, "n2", 10)])
+def test_how_often_an_idle_leader_logs_a_sign_of_life(node, is_synchronous, dispute, count):
+    service = LoneService(node)
+    node.raft.dispute = dispute
+    if is_synchronous:
+        node.begin_synchronous_backup()
+    service.ask("update_account", "ann", {})
+    before = node.raft.last_index
+
+    node.run_s(10.5)
+
+    assert node.raft.last_index - before == count

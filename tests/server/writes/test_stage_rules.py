@@ -1,0 +1,183 @@
+"""What the quotas, the history gate and the reading ahead do with a write."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from raftpay.errors import HistoryMissingError
+from raftpay.ledger import Account, CreateTransfers, Ledger, Transaction, Transfer
+from raftpay.ledger import TransferFlag as Flag
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT
+from tests.lone_node import OWN, lose_history, node
+from tests.server.lone_service import CONFIG, LoneService
+from tests.tables import table
+
+__all__ = ["node"]
+
+hold = partial(Transfer, debit_account="bank", credit_account="ann", amount=1, flags=Flag.PENDING)
+PAYMENT = Transfer("z", "bank", "ann", 1)
+
+
+def accounts(*ids):
+    return "create_accounts", [Account(id_, "EUR") for id_ in ids]
+
+
+def transfers(*events):
+    return "create_transfers", events
+
+
+def ending(id_, target_id, flags=Flag.POST_PENDING):
+    return Transfer(id_, "", "", None, flags=flags, target_id=target_id)
+
+
+def with_quotas(node, **limits):
+    """There is room for one account and one hold."""
+    service = LoneService(node, {"limits": replace(CONFIG.limits, accounts_max=5, open_holds_max=2, **limits)})
+    node.apply(CreateTransfers([hold("old"), hold("spent", credit_account="nobody")]))
+    return service
+
+
+@table(
+    "request_, outcome",
+    {
+        "the last account": (accounts("a"), "ok"),
+        "one more": (accounts("a", "b"), "invalid/quota: would add 2"),
+        "retries and the register of files": (accounts("a", "a", "ann", FILES_ACCOUNT), "ok"),
+        "the last hold, beside a payment": (transfers(hold("a"), PAYMENT), "ok"),
+        "one more hold": (transfers(hold("a"), hold("b")), "invalid/quota: open_holds_max"),
+        "retries of holds": (transfers(hold("a"), hold("a"), hold("old"), hold("spent")), "ok"),
+        "a closing": (transfers(hold("a"), hold("b", flags=Flag.PENDING | Flag.CLOSING_DEBIT)), "ok"),
+        "two legs": (("create_transactions", [Transaction("x", [hold("")] * 2)]), "invalid/quota"),
+        "repeats after a loss": (("create_transfers+repeat", [hold("a"), hold("b")]), "ok"),
+    },
+)
+def test_only_what_is_new_counts_against_a_quota(node, request_, outcome):
+    node.restore(lineage=OWN)
+    node.change_epoch(is_open=True, tracks_loss=True)
+    before = node.raft.last_index
+
+    with_quotas(node).ask(*request_).assert_is(outcome)
+
+    assert node.raft.last_index - before == (outcome == "ok")
+
+
+@pytest.mark.parametrize("first", [accounts("a"), accounts("a", "ann")], ids=["passed at once", "counted"])
+@pytest.mark.parametrize(("is_open", "later"), [(True, "invalid/quota"), (False, "ok")])
+def test_a_write_keeps_its_room_until_it_has_an_outcome(node, first, is_open, later):
+    service = with_quotas(node)
+    node.raft.majority_s = 0.5
+    service.ask(*first)
+
+    service.ask(*accounts("b")).assert_is("overloaded: the last room")
+
+    node.change_epoch(is_open=is_open)
+    node.run_s(0.5)
+    node.change_epoch(is_open=True)
+    node.raft.majority_s = 0.001
+    service.ask(*accounts("b")).assert_is(later)
+
+
+def test_room_is_free_again_once_a_hold_has_ended_and_a_retry_needs_none(node):
+    service = with_quotas(node)
+    for event in (hold("a"), ending("post", "a"), hold("b")):
+        service.ask(*transfers(event)).assert_is("ok")
+
+    node.apply(CreateTransfers([hold("beyond-the-quota")]))
+
+    service.ask(*transfers(hold("b"))).assert_is("ok")
+
+
+def test_a_retry_whose_first_attempt_commits_while_it_is_counted_is_not_refused_for_good(node, monkeypatch):
+    def taken_among(*_):
+        yield
+        node.apply(CreateTransfers([hold("a")]))
+        return set()
+
+    monkeypatch.setattr(type(node.ledger.queries), "taken_among", taken_among)
+
+    with_quotas(node).ask(*transfers(hold("a"), PAYMENT)).assert_is("overloaded")
+
+
+@pytest.mark.parametrize("limits", [{"queue_requests_max": 1}, {"queue_bytes_max": 1500}], ids=str)
+def test_the_writes_that_wait_for_a_stage_are_limited(node, limits):
+    service = with_quotas(node, **limits)
+
+    calls = [service.send(*accounts(*["ann"] * 80)) for _ in range(2)]
+    node.run_s(1)
+
+    calls[0].assert_is("ok")
+    calls[-1].assert_is("overloaded: too many writes wait")
+
+
+@pytest.fixture
+def sealed(node):
+    """The transfers t3 and t4, and the open hold "old", are in a sealed segment."""
+    node.machine.names_summaries = True
+    node.pay(2)
+    node.apply(
+        CreateTransfers(
+            [Transfer(f"t{n}", "alice", "bob", 1) for n in range(10, 40)]
+            + [Transfer("old", "alice", "bob", 1, flags=Flag.PENDING)]
+        )
+    )
+    return node.take_snapshot()
+
+
+@table(
+    "events, outcomes",
+    {
+        "a new payment": ([PAYMENT], ["ok"]),
+        "a retry": ([Transfer("t3", "alice", "bob", 1)], ["overloaded/history"]),
+        "a refund": ([ending("z", "t3", Flag.REVERSAL)], ["overloaded/history"]),
+        "a capture behind a payment": ([PAYMENT, ending("y", "old")], ["ok", "ok"]),
+        "a capture behind another": ([ending("y", "old"), ending("z", "old")], ["ok", "overloaded/history: changed"]),
+    },
+)
+def test_a_leader_logs_nothing_that_needs_history_which_it_lacks(node, sealed, events, outcomes):
+    def wait(job, then):
+        job.error = HistoryMissingError(0, "missing")
+        node.loop.call_soon(then)
+
+    lose_history(node.disk, sealed)
+    node.restart()
+    service = LoneService(node)
+    node.fetcher.wait = wait
+    node.raft.majority_s = 0.5
+    node.raft.distance_us = 90_000
+    before = node.raft.last_index
+
+    calls = [service.ask(*transfers(event)) for event in events]
+    node.run_s(1.5)
+
+    for call, outcome in zip(calls, outcomes, strict=True):
+        call.assert_is(outcome)
+    assert node.raft.last_index - before == outcomes.count("ok")
+
+
+@table(
+    "has_payers, targets, majority_s, steps",
+    {
+        "one after the other": (True, ["t3", "t4"], 0.1, ["read", "forget", "read", "forget"]),
+        "the second does not wait for long": (True, ["t3", "t4"], 3, ["read", "forget"]),
+        "nobody pays": (False, ["t3", "t4"], 0.1, []),
+        "a small write": (True, ["t3"], 0.1, []),
+        "no old rows": (True, ["z", "z"], 0.1, []),
+    },
+)
+def test_when_the_rows_of_two_batches_of_refunds_are_read_ahead(
+    node, sealed, monkeypatch, has_payers, targets, majority_s, steps
+):
+    taken = []
+    monkeypatch.setattr(Ledger, "read_ahead", lambda *_: map(taken.append, ["read"]))
+    monkeypatch.setattr(Ledger, "forget_read_ahead", lambda _: taken.append("forget"))
+    service = LoneService(node, {"commit": replace(CONFIG.commit, command_events_max=16)})
+    if has_payers:
+        service.ask(*transfers(PAYMENT))
+    node.raft.majority_s = majority_s
+    refunds = [ending(f"z{place}", target, Flag.REVERSAL) for place, target in enumerate(targets * len(targets))]
+
+    calls = [service.send(*transfers(*refunds)) for _ in range(2)]
+    node.run_s(7)
+
+    assert (taken, [call.outcome for call in calls]) == (steps, ["ok", "ok"])
