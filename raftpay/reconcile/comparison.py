@@ -450,21 +450,15 @@ class LedgerComparison:
             return _ENDED_SINCE
         if then.pending_status == "pending" and prefix_of(then.by, self._old.access):
             return _OF_A_LIMITED_MAKER
+        if then.flags & MAKER_ONLY:
+            return _MAKER_ONLY
         if doubt := self.doubt(then):
             return doubt
         if then.transaction_id:
-            return _objection_to_leg(then, target_is_there=target_is_there)
+            return "It depends on a transfer that is missing too" if then.target_id and not target_is_there else ""
         if then.target_id or then.pending_status == "posted" or then.captured:
             return "It belongs to another transfer, which a file of payments cannot express"
-        if then.flags & MAKER_ONLY:
-            return _MAKER_ONLY
         return "" if fits_in_line(as_sent(then)) else "No file of payments can express it"
-
-
-def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
-    if leg.flags & MAKER_ONLY:
-        return _MAKER_ONLY
-    return "It depends on a transfer that is missing too" if leg.target_id and not target_is_there else ""
 
 
 def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]:

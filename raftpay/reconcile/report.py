@@ -173,6 +173,7 @@ class _DecisionOrder:
 
     The decisions file is paid last. So a later payment moves into it too if it may need the earlier payment's money, or
     take money that the earlier payment needs. Out of order, one of the two could be refused, which uses up its id.
+    For the same reason, nothing gets a command that depends on a decision without one.
     """
 
     def __init__(self, old: Ledger) -> None:
@@ -180,6 +181,8 @@ class _DecisionOrder:
         # For each account and side, the id of the undecided payment that later ones must wait for, and whether the
         # report offers a command for that payment.
         self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
+        # The ids of the undecided transfers that have no command.
+        self._without_command: set[str] = set()
 
     def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
         """Leave a lost transfer or transaction to the operator too, if it depends on an earlier undecided payment."""
@@ -197,15 +200,14 @@ class _DecisionOrder:
         exact = [one.account_id for one in conditions]
         exact += [name for one in records if one.flags & _EXACT for name in (one.debit_account, one.credit_account)]
         earlier = [self._waits[key] for key in (*sides, *((name, "any") for name in exact)) if key in self._waits]
+        earlier += [(one.target_id, False) for one in records if one.target_id in self._without_command]
         if earlier:
             first, is_safe = min(earlier, key=lambda wait: wait[1])
-            why = f"It must come after {first}" + ("" if is_safe else ": reconcile again when that is back")
-            legs = [
-                replace(leg, fate=TransferFate.DECIDE, why=leg.why or why, is_withheld=leg.is_withheld or not is_safe)
-                for leg in legs
-            ]
+            legs = [_put_after(first, leg, is_safe=is_safe) for leg in legs]
         if legs[0].fate is TransferFate.DECIDE:
-            has_command = not legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
+            has_command = _has_command(legs[0])
+            if not has_command:
+                self._without_command.update(record.id for record in records)
             for key in self._guarded([*(name for name, _ in sides), *exact], exact):
                 if self._waits.get(key, ("", True))[1]:
                     self._waits[key] = records[0].id, has_command
@@ -217,6 +219,21 @@ class _DecisionOrder:
             yield from (
                 (account.id, side) for side, flag in _LIMITS.items() if account.flags & flag or account.id in exact
             )
+
+
+def _put_after(first: str, leg: TransferFinding, *, is_safe: bool) -> TransferFinding:
+    """Make `leg` a decision that follows the one about `first`. `is_safe` says whether that one has a command."""
+    why = f"It must come after {first}"
+    if is_safe or not _has_command(leg):
+        return replace(leg, fate=TransferFate.DECIDE, why=leg.why or why)
+    reasons = filter(None, (leg.why, f"{why}: reconcile again when that is back"))
+    return replace(leg, fate=TransferFate.DECIDE, why=". ".join(reasons), is_withheld=True)
+
+
+def _has_command(leg: TransferFinding) -> bool:
+    if leg.is_withheld or leg.why in UNSAFE_TO_RESEND:
+        return False
+    return bool(leg.record.transaction_id or _command(leg.record))
 
 
 class ReportFiles:
@@ -327,7 +344,7 @@ class ReportFiles:
         elif found.fate is TransferFate.LOST:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
         elif found.fate is TransferFate.DECIDE:
-            words = [] if found.is_withheld or found.why in UNSAFE_TO_RESEND else _command(record)
+            words = _command(record) if _has_command(found) else []
             self._decide(found.why, words, record.id, record)
         elif found.fate is TransferFate.OTHERWISE:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)

@@ -112,6 +112,22 @@ def commands(files):
             [],
             ["payments name:a", "payments name:b"],
         ),
+        "the capture of a hold without a command": (
+            [KEPT_HOLD, replace(POST, target_id="other", amount=1)],
+            [],
+            ["manual other", "manual post"],
+        ),
+        "the refund of a chain": ([chain(OTHER, LATER), REFUND], [], ["manual other", "manual later", "manual refund"]),
+        "that refund in a transaction": (
+            [chain(OTHER, LATER), whole("x", REFUND)],
+            [],
+            ["manual other", "manual later", "manual x/0"],
+        ),
+        "after what no command can express": (
+            [replace(OTHER, metadata={"k=": "v"}), TAKES_ALL],
+            [INSTEAD],
+            ["manual other", "manual later"],
+        ),
         "one of two earlier decisions has no command": (
             [Transfer("a", "bank", "ben", 9), chain(OTHER, REFUND), TAKES_ALL],
             [Transfer("b", "bank", "ben", 9)],
@@ -245,3 +261,14 @@ def test_which_metadata_a_lost_transaction_is_sent_with(tmp_path, lost, metadata
     files, _ = write(tmp_path, *parted([CreateTransactions([lost])], shared=[first]))
 
     assert [row.get("metadata") for row in rows(files.rest)] == [metadata]
+
+
+def test_a_decision_that_must_wait_says_for_what_and_gets_its_command_once_that_is_back(tmp_path):
+    old, new = parted([chain(OTHER, LATER), REFUND])
+    files, _ = write(tmp_path, old, new)
+    assert "It must come after other: reconcile again" in rows(files.decisions)[-1]["why"]
+    files.decisions.path.unlink()
+
+    send(new, chain(OTHER, LATER))
+
+    assert places(write(tmp_path, old, new)[0]) == ["command refund"]
