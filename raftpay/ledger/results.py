@@ -359,6 +359,9 @@ class SettingResult(Result):
 
 # fmt: on
 
+# The rules compare with this for every transfer, and reading a member of an enum is slow.
+CREATED: Final = CreateTransferResult.CREATED
+
 
 class MovedLeg(Struct, frozen=True, array_like=True, gc=False):
     """The effect of one leg of a transaction. `amount` is what the leg moved, reserved or released, in minor units."""

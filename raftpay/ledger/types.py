@@ -15,16 +15,27 @@ from msgspec import Meta, Struct, StructMeta
 from raftpay.ledger import flags as bits
 
 # This release can write commands of any version in this range. It uses an older one while some node needs it. The
-# behaviour of a version never changes, so changing a rule takes a new version (see rules/transfers.py).
+# behaviour of a version never changes, so changing a rule takes a new version.
 COMMAND_VERSION: Final = 6
 COMMAND_VERSION_MIN: Final = 1
+# This command version corrected three rules for transfers. Before it:
+# 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
+# 2. an imported transfer may be dated before an expiry that is already in the ledger;
+# 3. after an overflow, the transfer's id stays free, so a late retry can succeed once the pending sums have fallen.
+CORRECTIONS_VERSION: Final = 2
 # This command version added caller names, metadata, transactions, note rows, and stored reasons for refusals.
+# It also added MAKER_ONLY and the rules of rules/permissions.py.
 CALLERS_VERSION: Final = 4
 # This command version added replicated settings.
 SETTINGS_VERSION: Final = 5
 # This command version added value dates and the flags FORCED, KEEP_REST, ADJUST and TAKE_REST.
 CARDS_VERSION: Final = 5
-# From this command version on, reversing a refund makes its amount refundable again (rules/transfers.py).
+# From this command version on:
+# 1. reversing a refund makes its amount refundable again (tables/reversed_amounts.py);
+# 2. a reversal must not have a value date before the day on which its target counts;
+# 3. an open hold, even of amount 0, prevents its accounts from being closed permanently;
+# 4. if a replay had to drop a transfer's value date, a retry with that date still gets EXISTS;
+# 5. a partial refund is marked as partial if an earlier refund of the same transfer was reversed.
 NET_REFUNDS_VERSION: Final = 6
 # From this command version on, a token can lack the "backdate" right, and every leader enforces that.
 BACKDATE_RIGHT_VERSION: Final = 6

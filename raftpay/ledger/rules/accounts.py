@@ -20,9 +20,9 @@ from raftpay.ledger.fields import (
     is_reference,
     is_valid_metadata,
 )
-from raftpay.ledger.flags import LIMITS, LIMITS_DEBITS, LINKED, OPENED_IMPORTED
+from raftpay.ledger.flags import LIMITS_CREDITS, LIMITS_DEBITS, LINKED, OPENED_IMPORTED
 from raftpay.ledger.results import CreateAccountResult, Result
-from raftpay.ledger.rules.batches import chain_end, create_batch, create_events
+from raftpay.ledger.rules.batches import Savepoint, chain_end, create_batch, create_events
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import Account, AccountFlag, Command, CreateAccounts, ReplaySteps, UpdateAccount
@@ -40,43 +40,50 @@ class AccountOpener:
         # How many accounts the compiled code has opened by itself.
         self.compiled_count = 0
 
-    def create_all(self, events: Sequence[Account], time: int) -> list[int]:
-        """Do what `create_batch` does, but with compiled code for each linked chain that is certain to succeed."""
-        tables = self._tables
-        results = list[int]()
-        if not (native.IS_COMPILED and events and (encoded := _try_encode(events))):
-            return create_batch(self, events, time)
-        tables.report_progress()
-        # Encoded accounts are decoded only for an import, a linked chain, or an account that Python must decide.
-        flags = events.flags if isinstance(events, EncodedAccounts) else _KNOWN_FLAGS
-        is_import = bool(flags & self.imported_flag and events[0].flags & self.imported_flag)
-        batch = native.applying.AccountBatch(
-            tables.accounts, encoded, time, tables.caller, tables.first_row_of_new_accounts, is_import
-        )
-        while (first := len(results)) < len(events):
-            # Imported accounts are opened in the order of their times, so only the first can lie in a closed period.
-            is_closed = is_import and tables.calendar.is_closed_at(events[first].timestamp)
-            end = opened = first if is_closed else batch.open(first)
-            while flags & LINKED and end > first and events[end - 1].flags & LINKED:
-                end -= 1
-            if end < opened:
-                tables.roll_back_accounts_to(len(tables.accounts) - (opened - end))
-            self.compiled_count += end - first
-            results += [int(CreateAccountResult.CREATED)] * (end - first)
-            if end < len(events):
-                results += create_events(self, events[end : chain_end(events, end)], time + end, is_import=is_import)
-        return results
+    def create(self, event: Account, time: int) -> CreateAccountResult:
+        """Open the account, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
+        self._tables.count_work()
+        refusal = self._refusal(event)
+        if refusal is not None:
+            return refusal
+        created_at = event.timestamp if event.flags & OPENED_IMPORTED else time
+        self._tables.open_account(event, created_at)
+        return CreateAccountResult.CREATED
 
-    def mark(self) -> tuple[int, int]:
-        return len(self._tables.accounts), 0
+    def _refusal(self, event: Account) -> CreateAccountResult | None:
+        flags = event.flags
+        if flags & ~_KNOWN_FLAGS:
+            return CreateAccountResult.RESERVED_FLAG
+        if not is_id(event.id):
+            return CreateAccountResult.ID_INVALID
+        retry_result = self.compare_with_existing(event)
+        if retry_result is not None:
+            return retry_result
+        if flags & LIMITS_DEBITS and flags & LIMITS_CREDITS:
+            return CreateAccountResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
+        if not is_currency(event.currency):
+            return CreateAccountResult.CURRENCY_INVALID
+        if not is_code(event.code):
+            return CreateAccountResult.CODE_INVALID
+        if not is_reference(event.reference):
+            return CreateAccountResult.REFERENCE_INVALID
+        if not is_amount(event.overdraft_limit):
+            return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
+        if event.overdraft_limit and not flags & LIMITS_DEBITS:
+            return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
+        if not is_valid_metadata(event.metadata):
+            return CreateAccountResult.METADATA_INVALID
+        if flags & OPENED_IMPORTED and self._is_too_old(event):
+            return CreateAccountResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
+        return None
 
-    def roll_back_to(self, mark: tuple[int, int]) -> None:
-        self._tables.roll_back_accounts_to(mark[0])
+    def _is_too_old(self, event: Account) -> bool:
+        """Return whether an imported account is not later than every existing one, or is in a closed period."""
+        accounts = self._tables.accounts
+        last_created_at = accounts.created_at[-1] if accounts else 0
+        return event.timestamp <= last_created_at or self._tables.calendar.is_closed_at(event.timestamp)
 
-    def record(self, event: Account, result: Result) -> None:
-        """Do nothing. A refused account is not recorded, so its id can be used again."""
-
-    def find_existing(self, event: Account) -> CreateAccountResult | None:
+    def compare_with_existing(self, event: Account) -> CreateAccountResult | None:
         """Return None if the account's id is new, EXISTS for a retry, or the result that names the first difference."""
         accounts = self._tables.accounts
         row = accounts.rows.get(event.id)
@@ -96,45 +103,51 @@ class AccountOpener:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateAccountResult.EXISTS
 
-    def create(self, event: Account, time: int) -> CreateAccountResult:
-        """Open the account, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
-        self._tables.step()
-        refusal = self._refusal(event)
-        if refusal is not None:
-            return refusal
-        self._tables.open_account(event, event.timestamp if event.flags & self.imported_flag else time)
-        return CreateAccountResult.CREATED
+    def create_all(self, events: Sequence[Account], time: int) -> list[int]:
+        """Open or refuse each account of a batch, and return the result numbers."""
+        if native.IS_COMPILED and events:
+            encoded = _try_encode(events)
+            if encoded is not None:
+                return self._create_with_compiled_code(events, encoded, time)
+        return create_batch(self, events, time)
 
-    def _refusal(self, event: Account) -> CreateAccountResult | None:
-        flags = event.flags
-        if flags & ~_KNOWN_FLAGS:
-            return CreateAccountResult.RESERVED_FLAG
-        if not is_id(event.id):
-            return CreateAccountResult.ID_INVALID
-        existing = self.find_existing(event)
-        if existing is not None:
-            return existing
-        if flags & LIMITS == LIMITS:
-            return CreateAccountResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
-        if not is_currency(event.currency):
-            return CreateAccountResult.CURRENCY_INVALID
-        if not is_code(event.code):
-            return CreateAccountResult.CODE_INVALID
-        if not is_reference(event.reference):
-            return CreateAccountResult.REFERENCE_INVALID
-        if not is_amount(event.overdraft_limit):
-            return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
-        if event.overdraft_limit and not flags & LIMITS_DEBITS:
-            return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
-        if not is_valid_metadata(event.metadata):
-            return CreateAccountResult.METADATA_INVALID
-        if flags & self.imported_flag and self._regresses(event):
-            return CreateAccountResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
-        return None
+    def _create_with_compiled_code(self, events: Sequence[Account], encoded: bytes, time: int) -> list[int]:
+        """Take turns: the compiled code opens accounts until one may be refused, and Python decides about that one."""
+        tables = self._tables
+        tables.report_progress()
+        # Reading one of the EncodedAccounts decodes them. So first look at the flags that any of them has.
+        possible_flags = events.flags if isinstance(events, EncodedAccounts) else _KNOWN_FLAGS
+        is_import = bool(possible_flags & OPENED_IMPORTED and events[0].flags & OPENED_IMPORTED)
+        batch = native.applying.AccountBatch(
+            tables.accounts, encoded, time, tables.caller, tables.first_row_of_new_accounts, is_import
+        )
+        results = list[int]()
+        while len(results) < len(events):
+            first = len(results)
+            # Imported accounts are opened in the order of their times, so only the first can lie in a closed period.
+            is_in_closed_period = is_import and tables.calendar.is_closed_at(events[first].timestamp)
+            end = first if is_in_closed_period else batch.open(first)
+            if possible_flags & LINKED:
+                # If the compiled code has stopped inside a linked chain, undo its part, and leave the chain to Python.
+                while end > first and events[end - 1].flags & LINKED:
+                    tables.roll_back_accounts_to(len(tables.accounts) - 1)
+                    end -= 1
+            self.compiled_count += end - first
+            results += [int(CreateAccountResult.CREATED)] * (end - first)
+            if end < len(events):
+                undecided = events[end : chain_end(events, end)]
+                results += create_events(self, undecided, time + end, is_import=is_import)
+        return results
 
-    def _regresses(self, event: Account) -> bool:
-        last = max(self._tables.accounts.created_at[-1:], default=0)
-        return event.timestamp <= last or self._tables.calendar.is_closed_at(event.timestamp)
+    def savepoint(self) -> Savepoint:
+        return len(self._tables.accounts), 0  # No timestamp needs restoring.
+
+    def roll_back_to(self, savepoint: Savepoint) -> None:
+        count, _ = savepoint
+        self._tables.roll_back_accounts_to(count)
+
+    def record_refusal(self, event: Account, result: Result) -> None:
+        """Do nothing. A refused account is not recorded, so its id can be used again."""
 
 
 def _try_encode(events: Sequence[Account]) -> bytes | None:
@@ -148,10 +161,13 @@ def _try_encode(events: Sequence[Account]) -> bytes | None:
 
 
 def accounts_read_by(command: Command, accounts: Accounts) -> list[int]:
-    """Return the existing accounts whose details the command reads, because it opens them again or changes them."""
-    steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
+    """Return the numbers of the existing accounts that the command opens again or changes, and so must read."""
+    requests = list[object](command.requests)
+    for replay in command.requests:
+        if isinstance(replay, ReplaySteps):
+            requests += [step.request for step in replay.steps]
     ids = list[str]()
-    for request in (*command.requests, *(step.request for step in steps)):
+    for request in requests:
         if isinstance(request, CreateAccounts):
             events: Sequence[Account] = request.events
             ids += events.ids() if isinstance(events, EncodedAccounts) else [event.id for event in events]

@@ -1,7 +1,7 @@
 """The rules for admin actions: freezing an account, setting its limit or metadata, and changing access or settings.
 This module also writes the audit log. ledger.py calls it.
 
-Since command version 4, each change to an account adds a note row (system_rows.py).
+Since command version 4, each change to an account adds a *note*, a row that records it (system_rows.py).
 
 The audit log is an account, so it is stored and queried like any other. Each audit event is a transfer of amount 0,
 whose reference says who did what (audit.py). The ids of that account and of its transfers contain a space. Clients
@@ -38,30 +38,37 @@ from raftpay.ledger.types import (
     UpdateAccount,
 )
 
+# Each transfer of the audit log goes from AUDIT_ACCOUNT to this account.
+_AUDIT_CREDIT_ACCOUNT: Final = "raftpay people"
+
 
 def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
     """Freeze or unfreeze an account or set its limit, or return why not. Freezing a frozen account succeeds."""
     accounts = tables.accounts
-    limit = 0
     row = accounts.rows.get(request.account_id)
     if row is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
-    is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
-    if is_forced or request.action == OperatorAction.SET_OVERDRAFT_LIMIT:
-        limit = request.overdraft_limit
-        if result := _set_overdraft_limit(accounts, row, limit, is_forced=is_forced):
-            return result
-        if is_forced:
-            tables.use_cards()
-    elif request.action == OperatorAction.FREEZE:
-        accounts.save(row)
+    details = NoteDetails(time=time)
+    if request.action == OperatorAction.FREEZE:
+        accounts.save(row)  # Snapshots and queries in progress keep the old values.
         accounts.guards[row] |= FROZEN
-    else:
-        assert request.action == OperatorAction.UNFREEZE
+        note_kind = NoteKind.FREEZE
+    elif request.action == OperatorAction.UNFREEZE:
         accounts.save(row)
         accounts.guards[row] &= ~FROZEN
-    if tables.v4_start is not None:
-        tables.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(request.action), row, NoteDetails(time, limit))
+        note_kind = NoteKind.UNFREEZE
+    else:
+        is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
+        assert is_forced or request.action == OperatorAction.SET_OVERDRAFT_LIMIT
+        result = _set_overdraft_limit(accounts, row, request.overdraft_limit, is_forced=is_forced)
+        if result is not OperatorResult.DONE:
+            return result
+        if is_forced:
+            tables.use_cards()  # This prevents a downgrade to a version without forced limits.
+        note_kind = NoteKind.OVERDRAFT_LIMIT
+        details = NoteDetails(time=time, overdraft_limit=request.overdraft_limit)
+    if tables.has_reached_version_4:
+        tables.add_note(note_kind, row, details)
     return OperatorResult.DONE
 
 
@@ -86,10 +93,11 @@ def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> Op
     if not is_valid_metadata(pairs):
         return OperatorResult.METADATA_INVALID
     accounts.save(row)
-    accounts.changed_metadata[row] = text = encode_metadata(pairs)
+    encoded = encode_metadata(pairs)
+    accounts.changed_metadata[row] = encoded
     for listener in accounts.on_metadata:
-        listener(row, text)
-    tables.note(NoteKind.METADATA, row, NoteDetails(time), text)
+        listener(row, encoded)
+    tables.add_note(NoteKind.METADATA, row, NoteDetails(time=time), encoded)
     return OperatorResult.DONE
 
 
@@ -99,14 +107,12 @@ def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
     This runs once, at the first command of version 4, because older versions may have left no row for those changes.
     """
     accounts = tables.accounts
-    for row in [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]:
-        tables.note(NoteKind.FREEZE, row, NoteDetails(time))
+    frozen_rows = [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]
+    for row in frozen_rows:
+        tables.add_note(NoteKind.FREEZE, row, NoteDetails(time=time))
     for row, first_limit in accounts.first_limits.items(0, len(accounts)):
         if accounts.limits[row] != first_limit:
-            tables.note(NoteKind.OVERDRAFT_LIMIT, row, NoteDetails(time, accounts.limits[row]))
-
-
-_OTHER_SIDE: Final = "raftpay people"
+            tables.add_note(NoteKind.OVERDRAFT_LIMIT, row, NoteDetails(time=time, overdraft_limit=accounts.limits[row]))
 
 
 def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, version: int) -> Result:
@@ -114,34 +120,47 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
 
     `time` is in nanoseconds, and `version` is the command's version.
     """
-    if isinstance(request.change, Access):
-        known = tables.access.get(request.change.name)
-        entry = request.change
-        if known is not None and not entry.role and tables.v4_start is not None:
-            entry = replace(entry, accounts=known.accounts)
-        if known == entry:
+    change = request.change
+    result: Result
+    if isinstance(change, Access):
+        current = tables.access.get(change.name)
+        is_revocation = not change.role
+        if is_revocation and current is not None and tables.has_reached_version_4:
+            # Keep the account prefix, because it decides who may end this caller's holds.
+            change = replace(change, accounts=current.accounts)
+        if change == current:
             return AccessResult.DONE  # The access list already has this entry, so the request is a retry.
-        if known is not None and entry.role:
+        if not is_revocation and current is not None:
             return AccessResult.NAME_TAKEN
-        _set_access(tables, entry)
-        if entry.role and version >= TOKEN_EXPIRY_VERSION:
-            tables.settings.put(_granted_key(entry.name), b"%d" % time)
-    elif isinstance(request.change, SetSetting):
-        if tables.settings.values.get(request.change.key, b"") == request.change.value:
+        _set_access(tables, change)
+        if not is_revocation and version >= TOKEN_EXPIRY_VERSION:
+            tables.settings.put(_granted_key(change.name), b"%d" % time)
+    elif isinstance(change, SetSetting):
+        if tables.settings.values.get(change.key, b"") == change.value:
             return SettingResult.DONE  # The setting already has this value, so the request is a retry.
-        if request.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(request.change, time)):
-            return refusal
-        if refusal := tables.settings.change(request.change):
-            return refusal
-    elif isinstance(request.change, Operate) and (result := operate(tables, request.change, time)):
-        return result
+        result = _change_setting(tables, change, time)
+        if result is not SettingResult.DONE:
+            return result
+    elif isinstance(change, Operate):
+        result = operate(tables, change, time)
+        if result is not OperatorResult.DONE:
+            return result
     record_audit_event(tables, request, time, version)
     return OperatorResult.DONE
 
 
+def _change_setting(tables: LedgerTables, change: SetSetting, time: int) -> SettingResult:
+    if change.key.startswith(PERIOD_SETTINGS):
+        result = tables.calendar.judge(change, time)
+        if result is not SettingResult.DONE:
+            return result
+    return tables.settings.change(change)
+
+
 def granted_at(settings: Mapping[str, bytes], name: str) -> int | None:
     """Return when this name got its token, or None if it has none or got it before command version 6."""
-    return int(settings.get(_granted_key(name), b"0")) or None
+    time = int(settings.get(_granted_key(name), b"0"))
+    return time or None
 
 
 def _granted_key(name: str) -> str:
@@ -151,8 +170,8 @@ def _granted_key(name: str) -> str:
 def withhold_later_rights(tables: LedgerTables) -> None:
     """Withhold the "capture" and "metadata" rights from existing payers that are limited to an account prefix.
 
-    Command version 4 gave such payers both rights automatically. This runs when a ledger upgrades from an older version
-    straight to a newer one, so that the upgrade does not widen anyone's rights.
+    These rights are new in command version 4, which gave them to every such payer. A ledger that skips version 4 in an
+    upgrade calls this function, so that nobody's rights get wider.
     """
     for entry in list(tables.access.values()):
         if entry.accounts and entry.role == "payer":
@@ -160,6 +179,7 @@ def withhold_later_rights(tables: LedgerTables) -> None:
 
 
 def _set_access(tables: LedgerTables, entry: Access) -> None:
+    """Store an entry of the access list, and prevent a downgrade to a command version that would misread it."""
     tables.access[entry.name] = entry
     if "backdate" in entry.withheld:
         tables.require_version(BACKDATE_RIGHT_VERSION)
@@ -181,16 +201,23 @@ def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, ver
     accounts = tables.accounts
     transfers = tables.transfers
     opened_at = accounts.created_at[-1] if accounts else 0
-    for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
+    for account_id in (AUDIT_ACCOUNT, _AUDIT_CREDIT_ACCOUNT):
         if account_id not in accounts.rows:
-            tables.open_account(Account(account_id, NO_CURRENCY, flags=OPENED_CLOSED), opened_at)
+            tables.open_account(Account(id=account_id, currency=NO_CURRENCY, flags=OPENED_CLOSED), opened_at)
     line = f"{request.by} {request.what}"
     subject = subject_metadata(subject_of(request)) if version >= AUDIT_SUBJECTS_VERSION else None
-    entry = Transfer(audit_id(time), AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=line, metadata=subject)
+    entry = Transfer(
+        id=audit_id(time),
+        debit_account=AUDIT_ACCOUNT,
+        credit_account=_AUDIT_CREDIT_ACCOUNT,
+        amount=0,
+        reference=line,
+        metadata=subject,
+    )
     tables.enter(
         entry,
         debit=accounts.rows[AUDIT_ACCOUNT],
-        credit=accounts.rows[_OTHER_SIDE],
+        credit=accounts.rows[_AUDIT_CREDIT_ACCOUNT],
         amount=0,
         timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),
         code=0,

@@ -1,5 +1,8 @@
-"""The rules that batches of accounts and batches of transfers share. Linked chains are atomic. Either all events of a
-batch are imported or none is. After some refusals, the event's id can never be used again.
+"""Applies a batch of *events*, that is, of accounts or of transfers, by the rules that the two share.
+
+1. Events that are flagged LINKED form a chain with the next event. A chain takes effect completely or not at all.
+2. Either all events of a batch are imported or none is.
+3. After some refusals, the event's id can never be used again (spent_ids.py).
 
 This module decides the order in which events are tried and what is rolled back. An EventCreator (accounts.py,
 transfers.py) decides what each event does. This module returns CreateTransferResult members for accounts too, because
@@ -7,18 +10,21 @@ the members that it uses have the same numbers in CreateAccountResult.
 """
 
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from raftpay.ledger.flags import LINKED
-from raftpay.ledger.results import CreateAccountResult, CreateTransferResult, Result
+from raftpay.ledger.results import CREATED, CreateAccountResult, CreateTransferResult, Result
 from raftpay.ledger.types import TIME_MAX
 
-CREATED = CreateTransferResult.CREATED
-LINKED_EVENT_FAILED = CreateTransferResult.LINKED_EVENT_FAILED
-LINKED_EVENT_CHAIN_OPEN = CreateTransferResult.LINKED_EVENT_CHAIN_OPEN
+LINKED_EVENT_FAILED: Final = CreateTransferResult.LINKED_EVENT_FAILED
+LINKED_EVENT_CHAIN_OPEN: Final = CreateTransferResult.LINKED_EVENT_CHAIN_OPEN
 
+# The results before RESERVED_FLAG are those that this module uses for both kinds of event.
 for _number in range(CreateTransferResult.RESERVED_FLAG):
     assert CreateAccountResult(_number).name == CreateTransferResult(_number).name
+
+# What a rollback restores: the length of a table, and the timestamp of the last transfer.
+Savepoint = tuple[int, int]
 
 
 class BatchEvent(Protocol):
@@ -36,20 +42,22 @@ class EventCreator(Protocol[EventIn]):
     """Validates and applies one kind of event, either accounts or transfers."""
 
     @property
-    def imported_flag(self) -> int: ...
+    def imported_flag(self) -> int:
+        """The flag that marks an event of this kind as imported."""
 
     def create(self, event: EventIn, time: int) -> Result:
         """Apply the event, or return the reason for refusing it and change nothing."""
 
-    def find_existing(self, event: EventIn) -> Result | None:
+    def compare_with_existing(self, event: EventIn) -> Result | None:
         """Return EXISTS or an EXISTS_WITH_DIFFERENT_... result if the event's id is taken, or None if it is new."""
 
-    def mark(self) -> tuple[int, int]: ...
+    def savepoint(self) -> Savepoint:
+        """Return the present state, for `roll_back_to`."""
 
-    def roll_back_to(self, mark: tuple[int, int]) -> None:
-        """Undo everything that `create` has done since `mark` was taken."""
+    def roll_back_to(self, savepoint: Savepoint) -> None:
+        """Undo everything that `create` has done since the savepoint."""
 
-    def record(self, event: EventIn, result: Result) -> None:
+    def record_refusal(self, event: EventIn, result: Result) -> None:
         """Record the refusal if this result means that the id can never be used again. Rollbacks keep the record."""
 
 
@@ -66,20 +74,20 @@ def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time:
     the whole batch is imported.
     """
     results: list[int] = []
-    first = 0
+    position = 0
     end = len(events)
-    while first < end:
-        event = events[first]
+    while position < end:
+        event = events[position]
         if event.flags & LINKED:
-            chain = events[first : chain_end(events, first)]
-            results.extend(_create_chain(creator, chain, time + first, is_import=is_import))
-            first += len(chain)
+            chain = events[position : chain_end(events, position)]
+            results.extend(_create_chain(creator, chain, time + position, is_import=is_import))
+            position += len(chain)
             continue
-        result = _create(creator, event, time + first, is_import=is_import)
-        if result:
-            creator.record(event, result)
+        result = _create(creator, event, time + position, is_import=is_import)
+        if result != CREATED:
+            creator.record_refusal(event, result)
         results.append(int(result))
-        first += 1
+        position += 1
     return results
 
 
@@ -100,6 +108,7 @@ def _create(creator: EventCreator[EventT], event: EventT, time: int, *, is_impor
 
 
 def _import_refusal(creator: EventCreator[EventT], event: EventT, time: int, *, is_import: bool) -> Result | None:
+    """Return why the event's IMPORTED flag or timestamp is wrong, or None if both are right."""
     timestamp = event.timestamp
     if not event.flags & creator.imported_flag:
         if is_import:
@@ -116,36 +125,41 @@ def _import_refusal(creator: EventCreator[EventT], event: EventT, time: int, *, 
 
 def _create_chain(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
     """Apply a whole linked chain or none of it. A chain whose last event is still flagged LINKED is refused."""
-    is_open = bool(chain[-1].flags & LINKED)
-    repeated = None if is_open else _repeated(creator, chain, time, is_import=is_import)
-    if repeated is not None:
-        return [int(repeated)] * len(chain)
-    mark = creator.mark()
+    is_unterminated = bool(chain[-1].flags & LINKED)
+    if not is_unterminated:
+        retry_result = _result_of_retry(creator, chain, time, is_import=is_import)
+        if retry_result is not None:
+            return [int(retry_result)] * len(chain)
+    savepoint = creator.savepoint()
     for position, event in enumerate(chain):
-        if is_open and position == len(chain) - 1:
+        if is_unterminated and position == len(chain) - 1:
             result: Result = LINKED_EVENT_CHAIN_OPEN
         else:
             result = _create(creator, event, time + position, is_import=is_import)
-        if result:
-            break
-    else:
-        return [int(CREATED)] * len(chain)
-    creator.roll_back_to(mark)
-    creator.record(event, result)
+        if result != CREATED:
+            creator.roll_back_to(savepoint)
+            creator.record_refusal(event, result)
+            return _results_of_failed_chain(chain, position, result)
+    return [int(CREATED)] * len(chain)
+
+
+def _results_of_failed_chain(chain: Sequence[EventT], failed_position: int, refusal: Result) -> list[int]:
     results = [int(LINKED_EVENT_FAILED)] * len(chain)
-    if is_open:
+    if chain[-1].flags & LINKED:
         results[-1] = int(LINKED_EVENT_CHAIN_OPEN)
-    results[position] = int(result)
+    results[failed_position] = int(refusal)
     return results
 
 
-def _repeated(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> Result | None:
+def _result_of_retry(
+    creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool
+) -> Result | None:
     """Return EXISTS if every event of the chain already exists, which means that it is a retry. Else return None."""
     result = None
     for position, event in enumerate(chain):
         if _import_refusal(creator, event, time + position, is_import=is_import) is not None:
             return None
-        result = creator.find_existing(event)
+        result = creator.compare_with_existing(event)
         if result is None or not result.is_ok:
             return None
     return result

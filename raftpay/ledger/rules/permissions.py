@@ -27,16 +27,20 @@ from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import Access
 
-_R: Final = CreateTransferResult
 # A caller that is limited to an account prefix must not learn the state of other people's accounts. When it pays such
 # an account, each result on the left is replaced by the result on the right.
 MASKED_RESULTS: Final[dict[int, CreateTransferResult]] = {
-    _R.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    _R.CREDIT_ACCOUNT_FROZEN: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    _R.CREDIT_ACCOUNT_ALREADY_CLOSED: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    _R.EXCEEDS_DEBITS: _R.CREDIT_ACCOUNT_NOT_FOUND,
+    CreateTransferResult.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY: CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND,
+    CreateTransferResult.CREDIT_ACCOUNT_FROZEN: CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND,
+    CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED: CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND,
+    CreateTransferResult.EXCEEDS_DEBITS: CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND,
     # An overflow result would reveal the other account's turnover, even to a payer without funds.
-    **dict.fromkeys(range(_R.OVERFLOWS_DEBITS_PENDING, _R.OVERFLOWS_CREDITS + 1), _R.EXCEEDS_CREDITS),
+    CreateTransferResult.OVERFLOWS_DEBITS_PENDING: CreateTransferResult.EXCEEDS_CREDITS,
+    CreateTransferResult.OVERFLOWS_CREDITS_PENDING: CreateTransferResult.EXCEEDS_CREDITS,
+    CreateTransferResult.OVERFLOWS_DEBITS_POSTED: CreateTransferResult.EXCEEDS_CREDITS,
+    CreateTransferResult.OVERFLOWS_CREDITS_POSTED: CreateTransferResult.EXCEEDS_CREDITS,
+    CreateTransferResult.OVERFLOWS_DEBITS: CreateTransferResult.EXCEEDS_CREDITS,
+    CreateTransferResult.OVERFLOWS_CREDITS: CreateTransferResult.EXCEEDS_CREDITS,
 }
 
 
@@ -44,6 +48,7 @@ class TargetTransfer(NamedTuple):
     """The fields that `may_target` reads from the transfer to be posted, voided or reversed."""
 
     flags: int
+    # The name of the caller who made it, or "" if it is from before command version 4.
     by: str
     debit_account: str
     credit_account: str
@@ -71,14 +76,19 @@ def may_target(access: Mapping[str, Access], caller: str, flags: int, target: Ta
     """Return whether the caller may post, void, adjust or reverse `target` with a transfer that has these flags."""
     if target.flags & MAKER_ONLY and target.by != caller:
         maker = access.get(target.by)
-        if not flags & VOID or maker is None or maker.role:
-            return False
+        is_maker_revoked = maker is not None and not maker.role
+        if not (is_maker_revoked and flags & VOID):
+            return False  # Rule 1.
     prefix = prefix_of(caller, access)
     if not prefix:
         return True
     is_payee = is_in_prefix(target.credit_account, prefix)
     if flags & REVERSAL:
-        return is_payee
-    if is_in_prefix(target.debit_account, prefix):
-        return not target.by or prefix_of(target.by, access) == prefix
-    return is_payee and bool(target.by) and not target.flags & CLOSING and "capture" not in access[caller].withheld
+        return is_payee  # Rule 4.
+    is_payer = is_in_prefix(target.debit_account, prefix)
+    if not target.by:
+        return is_payer  # Rule 5.
+    if is_payer:
+        return prefix_of(target.by, access) == prefix  # Rule 2.
+    may_capture = "capture" not in access[caller].withheld
+    return is_payee and may_capture and not target.flags & CLOSING  # Rule 3.

@@ -39,14 +39,13 @@ from raftpay.ledger.flags import (
     REVERSAL,
     VOID,
 )
-from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
+from raftpay.ledger.results import CREATED, CreateAccountResult, CreateTransferResult
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.accounts import AccountOpener
 from raftpay.ledger.rules.admin_actions import apply_audit_event, operate, record_audit_event, update_account
 from raftpay.ledger.rules.batches import EventCreator, EventT
 from raftpay.ledger.rules.transactions import TransactionCreator
-from raftpay.ledger.rules.transfers import CREATED, TransferCreator
-from raftpay.ledger.system_rows import NoteDetails, NoteKind
+from raftpay.ledger.rules.transfers import TransferCreator
 from raftpay.ledger.tables.holds import expiry_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.settings import note_redated
@@ -77,35 +76,38 @@ STALE: Final = 255
 MALFORMED: Final = 254
 AHEAD: Final = 253
 
-_R: Final = CreateTransferResult
-_LAST_REPLAY: Final = "recovery/replayed"
+_LAST_REPLAY_SETTING: Final = "recovery/replayed"
 _AUDIT_TEXT_LENGTH_MAX: Final = 1024
 
 
 def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) -> list[int]:
     """Apply the request's lost operations (steps) in order until one fails. Return one result per event.
 
-    All results are 0, except the first result of the step that failed. If another replay has taken effect since this
+    The `weight` of a request or a step is its number of events, and each event takes one nanosecond from `time` on.
+    All results are CREATED, except the first of the step that failed. If another replay has taken effect since this
     one was planned, nothing is applied and all results are STALE.
     """
-    results = [0] * request.weight
-    if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > request.planned_at:
+    results = [int(CREATED)] * request.weight
+    last_replay_at = int(tables.settings.values.get(_LAST_REPLAY_SETTING, b"0"))
+    if last_replay_at > request.planned_at:
         return [STALE] * len(results)
     replayer = _Replayer(tables, version)
-    used = 0
+    applied_count = 0
     for step in request.steps:
-        if result := replayer.take(step, time + used):
-            results[used] = int(result)
+        result = replayer.apply(step, time + applied_count)
+        if result != CREATED:
+            results[applied_count] = int(result)
             break
-        used += step.weight
-    if used:
-        tables.settings.put(_LAST_REPLAY, b"%d" % time)
+        applied_count += step.weight
+    if applied_count:
+        tables.settings.put(_LAST_REPLAY_SETTING, b"%d" % time)
         tables.begin_request(request.by)
-        _record_once(tables, AuditEvent(request.by, f"reconcile {used} events"), time, version)
+        summary = AuditEvent(by=request.by, what=f"reconcile {applied_count} events")
+        _record_audit_event_once(tables, summary, time, version)
     return results
 
 
-def _record_once(tables: LedgerTables, event: AuditEvent, time: int, version: int) -> None:
+def _record_audit_event_once(tables: LedgerTables, event: AuditEvent, time: int, version: int) -> None:
     if tables.transfers.find(audit_id(time)) is None:
         record_audit_event(tables, event, time, version)
 
@@ -116,20 +118,35 @@ def _is_well_formed(step: Step, version: int) -> bool:
     if len(request.by) > ID_LENGTH_MAX or not (request.by.isascii() and request.by.isprintable()):
         return False
     if isinstance(request, CreateAccounts | CreateTransfers):
-        return [bool(event.flags & LINKED) for event in request.events] == [True] * (len(request.events) - 1) + [False]
+        return _is_one_chain(request.events)
     if isinstance(request, CreateTransactions):
-        return len(request.events) == 1 and all(
-            is_id(one.id) and is_id(one.reverses or one.id) for one in request.events
-        )
+        return len(request.events) == 1 and _has_valid_ids(request.events[0])
     if isinstance(request, SpendId):
-        return is_id(request.id) and request.result < len(_R) and request.place <= LEGS_MAX
-    if not isinstance(request, AuditEvent):
-        return True
-    if isinstance(request.change, SetSetting) and not _is_replayable(request.change):
+        is_known_result = request.result < len(CreateTransferResult)
+        return is_id(request.id) and is_known_result and request.place <= LEGS_MAX
+    if isinstance(request, AuditEvent):
+        return _is_valid_audit_event(request, version)
+    return True
+
+
+def _is_one_chain(events: Sequence[Account | Transfer]) -> bool:
+    if not events:
+        return False
+    *others, last = events
+    return all(event.flags & LINKED for event in others) and not last.flags & LINKED
+
+
+def _has_valid_ids(transaction: Transaction) -> bool:
+    return is_id(transaction.id) and (not transaction.reverses or is_id(transaction.reverses))
+
+
+def _is_valid_audit_event(event: AuditEvent, version: int) -> bool:
+    if isinstance(event.change, SetSetting) and not _is_replayable(event.change):
         return False
     # Older command versions refuse a description of one word, such as "finish_upgrade".
-    has_words = bool(request.what) if version >= AUDIT_SUBJECTS_VERSION else " " in request.what
-    return has_words and len(request.what) <= _AUDIT_TEXT_LENGTH_MAX
+    if version < AUDIT_SUBJECTS_VERSION and " " not in event.what:
+        return False
+    return 0 < len(event.what) <= _AUDIT_TEXT_LENGTH_MAX
 
 
 def _is_replayable(change: SetSetting) -> bool:
@@ -139,154 +156,196 @@ def _is_replayable(change: SetSetting) -> bool:
     """
     if change.key.startswith(PERIOD_SETTINGS):
         return True
-    return change.key.startswith(UNIT_SETTINGS) and change.value.isdigit() and len(change.value) <= 2
+    is_count_of_decimals = change.value.isdigit() and len(change.value) <= 2
+    return change.key.startswith(UNIT_SETTINGS) and is_count_of_decimals
 
 
 class _Replayer:
     def __init__(self, tables: LedgerTables, version: int) -> None:
         self._tables = tables
-        self._accounts = _Accounts(tables)
-        self._transfers = _Transfers(tables)
+        self._accounts = _AccountReplayer(tables)
+        self._transfers = _TransferReplayer(tables)
         self._transfers.version = version
-        self._transactions = _Transactions(tables, self._transfers)
+        self._transactions = _TransactionReplayer(tables, self._transfers)
 
-    def take(self, step: Step, time: int) -> int:
+    def apply(self, step: Step, time: int) -> int:
+        """Apply one step, and return its result number. Success has the number of CREATED for every kind of step."""
         if not _is_well_formed(step, self._transfers.version):
             return MALFORMED
         if step.time >= time:
             return AHEAD
-        last = time + step.weight - 1
-        # First expire any overdue hold that the step targets. Its post becomes a plain transfer, which needs the money
-        # that the hold had reserved.
-        for target_id in dict.fromkeys(event.target_id for event in step.transfers if event.target_id):
-            if (hold := self._timed_hold(target_id)) and expiry_of(hold) <= last:
-                self._tables.expire(hold, time)
+        end_time = time + step.weight - 1
+        self._expire_overdue_targets(step, time, end_time)
         self._tables.begin_request(step.request.by)
-        self._transfers.first_day = step.day
-        if result := self._make(step, time):
+        self._transfers.original_day = step.day
+        result = self._apply_request(step, time)
+        if result != CREATED:
             return result
         if self._transfers.version >= NET_REFUNDS_VERSION:
-            self._note_dropped_dates(step)
-        expired = set(step.expired)
-        for event in step.transfers:
-            if event.id in expired and (hold := self._timed_hold(event.target_id or event.id)):
-                self._tables.expire(hold, last)
+            self._record_dropped_dates(step)
+        self._repeat_expiries(step, end_time)
         return CREATED
 
-    def _note_dropped_dates(self, step: Step) -> None:
+    def _expire_overdue_targets(self, step: Step, time: int, end_time: int) -> None:
+        """Release the step's targets that are due. Their posts become plain transfers, which need that money."""
+        target_ids = [event.target_id for event in step.transfers if event.target_id]
+        for target_id in dict.fromkeys(target_ids):
+            hold = self._open_hold_with_timeout(target_id)
+            if hold is not None and expiry_of(hold) <= end_time:
+                self._tables.expire(hold, time)
+
+    def _repeat_expiries(self, step: Step, time: int) -> None:
+        """Expire the holds that the step has placed or changed, if that is how they ended in the lost ledger."""
+        expired_ids = set(step.expired)
         for event in step.transfers:
-            if event.value_date and (row := self._tables.transfers.find(event.id)) and not row.value_date:
-                note_redated(self._tables.settings, row, day_number(event.value_date))
+            if event.id in expired_ids:
+                hold = self._open_hold_with_timeout(event.target_id or event.id)
+                if hold is not None:
+                    self._tables.expire(hold, time)
 
-    def _timed_hold(self, id_: str) -> LedgerRow | None:
-        """Return the hold with this id if it is still open and has a timeout, or else None."""
+    def _record_dropped_dates(self, step: Step) -> None:
+        """Remember the value dates that rule 8 has dropped, so that a retry with such a date still gets EXISTS."""
+        for event in step.transfers:
+            if event.value_date is None:
+                continue
+            stored = self._tables.transfers.find(event.id)
+            if stored is not None and not stored.value_date:
+                note_redated(self._tables.settings, stored, day_number(event.value_date))
+
+    def _open_hold_with_timeout(self, id_: str) -> LedgerRow | None:
         hold = self._tables.transfers.target(id_)
-        return (
-            hold
-            if hold and hold.flags & PENDING and hold.timeout_s and self._tables.pendings.is_open(hold.link)
-            else None
-        )
+        if hold is None or not hold.flags & PENDING or not hold.timeout_s:
+            return None
+        return hold if self._tables.pendings.is_open(hold.link) else None
 
-    def _make(self, step: Step, time: int) -> int:
+    def _apply_request(self, step: Step, time: int) -> int:
         tables = self._tables
         request = step.request
         match request:
             case CreateAccounts():
-                return _chain(self._accounts, request.events, time)
+                return _create_chain(self._accounts, request.events, time)
             case CreateTransfers():
-                return _chain(self._transfers, request.events, time)
+                return _create_chain(self._transfers, request.events, time)
             case CreateTransactions():
                 (event,) = request.events
-                if any(self._transfers.is_reversal_moved(leg, time) for leg in event.legs):
-                    self._transfers.first_day = 0
+                if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in event.legs):
+                    # All legs must count on the same day, so they all count today (rule 8).
+                    self._transfers.original_day = 0
                     event = replace(event, legs=[replace(leg, value_date=None) for leg in event.legs])
                 return self._transactions.create_again(event, time)
             case Operate():
                 return operate(tables, request, step.time)
             case UpdateAccount():
                 row = tables.accounts.rows.get(request.account_id)
-                removed = dict.fromkeys(() if row is None else decode_metadata(tables.accounts.metadata_of(row)))
-                return update_account(tables, replace(request, metadata=removed | request.metadata), step.time)
+                current = {} if row is None else decode_metadata(tables.accounts.metadata_of(row))
+                # The step has the account's complete metadata, so remove every other key by setting it to None.
+                metadata = dict.fromkeys(current) | request.metadata
+                return update_account(tables, replace(request, metadata=metadata), step.time)
             case SpendId() if tables.transfers.find(request.id) is None:
                 tables.record_failure(request.id, request.result, request.place)
             case AuditEvent() if tables.transfers.find(audit_id(step.time)) is None:
-                if result := apply_audit_event(tables, request, step.time, self._transfers.version):
+                result = apply_audit_event(tables, request, step.time, self._transfers.version)
+                if result != CREATED:
                     return result
                 # `apply_audit_event` logs nothing if the change was already in force, so make sure the event is logged.
-                _record_once(tables, request, step.time, self._transfers.version)
+                _record_audit_event_once(tables, request, step.time, self._transfers.version)
         return CREATED
 
 
-def _chain(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> int:
-    mark = creator.mark()
-    for at, event in enumerate(events, start=time):
-        if result := creator.create(event, at):
-            creator.roll_back_to(mark)
+def _create_chain(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> int:
+    savepoint = creator.savepoint()
+    for event_time, event in enumerate(events, start=time):
+        result = creator.create(event, event_time)
+        if result != CREATED:
+            creator.roll_back_to(savepoint)
             return result
     return CREATED
 
 
-class _Accounts(AccountOpener):
+class _AccountReplayer(AccountOpener):
     def create(self, event: Account, time: int) -> CreateAccountResult:
-        keeps_its_date = event.timestamp < time and not self._regresses(event)
-        return super().create(event if keeps_its_date else replace(event, timestamp=time), time)
+        can_keep_timestamp = event.timestamp < time and not self._is_too_old(event)
+        if not can_keep_timestamp:
+            event = replace(event, timestamp=time)  # Rule 4.
+        return super().create(event, time)
 
 
-class _Transfers(TransferCreator):
+class _TransferReplayer(TransferCreator):
     """Applies lost transfers again in a replay. After a refusal, the caller must roll back any rows that were added.
 
-    `first_day` is the day on which the transfers were originally booked.
+    `original_day` is the day on which the transfers were originally booked, or 0 if they are to count today.
     """
 
-    first_day = 0
+    original_day = 0
     # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make the
     # sender's retry with TAKE_REST fail to match it.
     marks_partial_refunds = False
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
-        day = 0 if event.flags & IMPORTED else self.first_day
-        if event.flags & IMPORTED and not self._keeps_its_date(event, time):
-            day = self._tables.calendar.day_of(event.timestamp)
-            event = replace(event, timestamp=time)
-        if event.value_date is None and 0 < day < min(DAY_MAX, self._tables.calendar.day_of(time)):
-            event = replace(event, value_date=date_of(day))
-        if self._check_value_date(event, time):
-            event = replace(event, value_date=None)
+        event = self._with_replay_dates(event, time)
         result = super().create(event, time)
-        # A hold may expire before the ADJUST that raised it is replayed, so the amount of its post or void no longer
-        # fits. Report the expiry instead, which is handled below.
-        if result is _R.EXCEEDS_PENDING_TRANSFER_AMOUNT or result is _R.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT:
-            hold = self._target(event)
-            result = (hold and self._check_still_pending(hold, time)) or result
-        if result is _R.PENDING_TRANSFER_EXPIRED:
-            return self._without_hold(event, time)
-        if not result and event.flags & BALANCING and self._transfers.open.amounts[-1] != event.amount:
-            return _R.EXCEEDS_CREDITS if event.flags & BALANCING_DEBIT else _R.EXCEEDS_DEBITS
+        if result in (
+            CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT,
+            CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT,
+        ):
+            # The amount may be wrong only because the hold ended before the ADJUST that changed it was replayed.
+            hold = self._find_target(event)
+            assert hold is not None, "its amount was compared"
+            hold_result = self._check_still_pending(hold, time)
+            if hold_result is not CREATED:
+                result = hold_result
+        if result is CreateTransferResult.PENDING_TRANSFER_EXPIRED:
+            return self._create_without_hold(event, time)  # Rule 3.
+        if result is CREATED and event.flags & BALANCING:
+            moved_amount = self._transfers.open.amounts[-1]  # The last row is this transfer's.
+            if moved_amount != event.amount:  # Rule 2.
+                if event.flags & BALANCING_DEBIT:
+                    return CreateTransferResult.EXCEEDS_CREDITS
+                return CreateTransferResult.EXCEEDS_DEBITS
         return result
 
-    def is_reversal_moved(self, event: Transfer, time: int) -> bool:
+    def _with_replay_dates(self, event: Transfer, time: int) -> Transfer:
+        """Return the transfer with the timestamp and the value date that rules 4, 7 and 8 give it."""
+        calendar = self._tables.calendar
+        if not event.flags & IMPORTED:
+            value_day = self.original_day
+        elif self._can_keep_timestamp(event, time):
+            value_day = 0  # It is booked on its original day, so it needs no value date.
+        else:
+            value_day = calendar.day_of(event.timestamp)
+            event = replace(event, timestamp=time)
+        today = min(DAY_MAX, calendar.day_of(time))
+        if event.value_date is None and 0 < value_day < today:
+            event = replace(event, value_date=date_of(value_day))
+        if self._check_value_date(event, time) is not CREATED:
+            event = replace(event, value_date=None)
+        return event
+
+    def is_reversal_losing_its_date(self, event: Transfer, time: int) -> bool:
         """Return whether this is a reversal whose original value date would now be refused."""
         if self.version < NET_REFUNDS_VERSION or not event.flags & REVERSAL:
             return False
-        day = event.value_date or (date_of(self.first_day) if 0 < self.first_day < DAY_MAX else None)
-        return bool(self._check_value_date(replace(event, value_date=day), time))
+        if event.value_date is None and 0 < self.original_day < DAY_MAX:
+            event = replace(event, value_date=date_of(self.original_day))
+        return self._check_value_date(event, time) is not CREATED
 
-    def _keeps_its_date(self, event: Transfer, time: int) -> bool:
+    def _can_keep_timestamp(self, event: Transfer, time: int) -> bool:
+        """Return whether an imported transfer is still later than its accounts and than every row of the ledger."""
         rows = map(self._accounts.rows.get, (event.debit_account, event.credit_account))
         opened_at = max((self._accounts.created_at[row] for row in rows if row is not None), default=0)
-        return opened_at < event.timestamp < time and not super()._regresses(event)
+        return opened_at < event.timestamp < time and not super()._is_too_old(event)
 
-    def _regresses(self, event: Transfer) -> bool:
-        """Never refuse an import as too old. In a replay it may get the current time, which an expiry may have too."""
+    def _is_too_old(self, event: Transfer) -> bool:
+        """Accept every import. One that was too old now has the current time, which it may share with an expiry."""
         return False
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
         """Return the true result, because a replay reports to the operator and not to the original caller."""
         return result
 
-    def _without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
+    def _create_without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
         plain = replace(event, flags=event.flags & ~(POST | VOID | KEEP_REST | ADJUST), target_id="", timeout_s=0)
-        hold = self._target(event)
+        hold = self._find_target(event)
         assert hold is not None, "it has expired"
         if event.flags & POST:
             return super().create(plain, time)
@@ -295,24 +354,18 @@ class _Transfers(TransferCreator):
         return CREATED
 
 
-class _Transactions(TransactionCreator):
+class _TransactionReplayer(TransactionCreator):
     def create_again(self, event: Transaction, time: int) -> int:
         """Apply a lost transaction again. Even a reversal lists its legs explicitly in `event`."""
         tables = self._tables
         transfers = self._transfers
         if transfers.find(event.id) is not None:
-            return _R.EXISTS
+            return CreateTransferResult.EXISTS
         if event.id in tables.failed_ids:
-            return _R.ID_ALREADY_FAILED
-        first = len(transfers)
-        mark = self._legs.mark()
-        tables.transaction_id = event.id
-        result, _ = self._try(replace(event, reverses=""), time)
-        tables.transaction_id = ""
-        if result:
-            self._legs.roll_back_to(mark)
-        else:
-            found = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
-            account = transfers.ledger_row(first).debit
-            tables.note(NoteKind.TRANSACTION, account, found, encode_metadata(event.metadata), (event.id, first))
-        return result
+            return CreateTransferResult.ID_ALREADY_FAILED
+        first_row = len(transfers)
+        failure = self._apply_atomically(replace(event, reverses=""), time)
+        if failure is not None:
+            return failure.result
+        self._add_note(event, transfers.ledger_row(first_row), encode_metadata(event.metadata))
+        return CREATED

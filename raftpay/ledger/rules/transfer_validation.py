@@ -18,38 +18,46 @@ from raftpay.ledger.flags import (
     POST,
     REVERSAL,
     TAKE_REST,
+    VOID,
 )
-from raftpay.ledger.results import CreateTransferResult
+from raftpay.ledger.results import CREATED, CreateTransferResult
 from raftpay.ledger.types import Transfer
 
+# One of these flags, or none, gives the kind of a transfer.
 _KIND_FLAGS: Final = PENDING | HAS_TARGET
-# Maps each kind of transfer (0 is an ordinary one) to those flags among CARD_FLAGS that it may have.
-_ALLOWED: Final = {0: FORCED | TAKE_REST, REVERSAL: FORCED | TAKE_REST, POST: FORCED | KEEP_REST, ADJUST: ADJUST}
+_ORDINARY: Final = 0
+# Which of the CARD_FLAGS each kind of transfer may have.
+_CARD_FLAGS_BY_KIND: Final = {
+    _ORDINARY: FORCED | TAKE_REST,
+    PENDING: 0,
+    POST: FORCED | KEEP_REST,
+    VOID: 0,
+    ADJUST: ADJUST,
+    REVERSAL: FORCED | TAKE_REST,
+}
 
 
-def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
+def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferResult:
     """Return CREATED if the transfer is well-formed, or else the result for the first invalid flag or field.
 
-    `known` contains the ids of existing accounts. They need no validation, and a lookup is three times as fast.
+    `account_ids` contains the ids of existing accounts. They need no validation, and a lookup is three times as fast.
     """
     flags = event.flags
     kind = flags & _KIND_FLAGS
-    if flags and _are_exclusive(flags, kind):
+    if flags and _has_conflicting_flags(flags, kind):
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
     debit_account = event.debit_account
     credit_account = event.credit_account
-    # The ids of existing accounts are valid, so they need no check. The exception is a reversal, whose account ids must
-    # be empty.
-    is_known = not kind & REVERSAL and debit_account in known and credit_account in known
-    if not is_known and not _may_name_account(debit_account, kind, known):
-        return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
-    if not is_known and not _may_name_account(credit_account, kind, known):
-        return CreateTransferResult.CREDIT_ACCOUNT_ID_INVALID
-    if debit_account == credit_account and debit_account:
+    if kind & REVERSAL or debit_account not in account_ids or credit_account not in account_ids:
+        if not _is_valid_account_field(debit_account, kind, account_ids):
+            return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
+        if not _is_valid_account_field(credit_account, kind, account_ids):
+            return CreateTransferResult.CREDIT_ACCOUNT_ID_INVALID
+    if debit_account == credit_account and debit_account != "":
         return CreateTransferResult.ACCOUNTS_MUST_BE_DIFFERENT
     if kind & HAS_TARGET:
         result = _check_target_form(event)
-        if result:
+        if result is not CREATED:
             return result
     elif event.target_id:
         return CreateTransferResult.TARGET_ID_MUST_BE_EMPTY
@@ -60,7 +68,11 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
             return CreateTransferResult.CLOSING_TRANSFER_MUST_BE_PENDING
     amount = event.amount
     reference = event.reference
-    if not flags & (HAS_TARGET | TAKE_REST) if amount is None else flags & TAKE_REST or not is_amount(amount):
+    if amount is None:
+        # The ledger can work out an amount only from a target, or for TAKE_REST.
+        if not flags & (HAS_TARGET | TAKE_REST):
+            return CreateTransferResult.AMOUNT_INVALID
+    elif flags & TAKE_REST or not is_amount(amount):
         return CreateTransferResult.AMOUNT_INVALID
     if reference and not is_reference(reference):
         return CreateTransferResult.REFERENCE_INVALID
@@ -70,22 +82,27 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
         return CreateTransferResult.METADATA_INVALID
     if flags & MAKER_ONLY and not kind & PENDING:
         return CreateTransferResult.MAKER_ONLY_TRANSFER_MUST_BE_PENDING
-    return CreateTransferResult.CREATED
+    return CREATED
 
 
-def _are_exclusive(flags: int, kind: int) -> bool:
-    return bool(
-        kind & (kind - 1)
-        or flags & CARD_FLAGS & ~_ALLOWED.get(kind, 0)
-        or (flags & (HAS_TARGET | CARD_FLAGS) and flags & (BALANCING | CLOSING))
-        or (flags & IMPORTED and flags & (KEEP_REST | ADJUST))
-    )
+def _has_conflicting_flags(flags: int, kind: int) -> bool:
+    if kind.bit_count() > 1:
+        return True
+    forbidden = CARD_FLAGS & ~_CARD_FLAGS_BY_KIND[kind]
+    if flags & (HAS_TARGET | CARD_FLAGS):
+        forbidden |= BALANCING | CLOSING
+    if flags & IMPORTED:
+        forbidden |= KEEP_REST | ADJUST
+    return bool(flags & forbidden)
 
 
-def _may_name_account(account_id: str, kind: int, known: Container[str]) -> bool:
-    if kind & REVERSAL or not account_id:
-        return not account_id and bool(kind & HAS_TARGET)
-    return account_id in known or is_id(account_id)
+def _is_valid_account_field(account_id: str, kind: int, account_ids: Container[str]) -> bool:
+    """A transfer with a target may leave its accounts empty, and a reversal must."""
+    if not account_id:
+        return bool(kind & HAS_TARGET)
+    if kind & REVERSAL:
+        return False
+    return account_id in account_ids or is_id(account_id)
 
 
 def _check_target_form(event: Transfer) -> CreateTransferResult:
@@ -93,8 +110,6 @@ def _check_target_form(event: Transfer) -> CreateTransferResult:
         return CreateTransferResult.TARGET_ID_MUST_NOT_BE_EMPTY
     if not is_id(event.target_id):
         return CreateTransferResult.TARGET_ID_INVALID
-    return (
-        CreateTransferResult.TARGET_ID_MUST_BE_DIFFERENT
-        if event.target_id == event.id
-        else CreateTransferResult.CREATED
-    )
+    if event.target_id == event.id:
+        return CreateTransferResult.TARGET_ID_MUST_BE_DIFFERENT
+    return CREATED

@@ -190,11 +190,12 @@ class AccountFileWriter:
                 continue
             paid, edited, start = changed[number]
             first_limits = [(row, one) for row in edited if (one := limits.get(row)) is not None] if has_limits else []
-            metadata = [
-                (row, text)
-                for row in (edited if has_texts else ())
-                if (text := texts.get(row)) is not None and text != start.metadata.get(row)
-            ]
+            metadata = []
+            if has_texts:
+                for row in edited:
+                    text = texts.get(row)
+                    if text is not None and text != start.metadata.get(row):
+                        metadata.append((row, text))
             yield _encode(self._values(paid, edited, first_limits, metadata))
 
     def _values(

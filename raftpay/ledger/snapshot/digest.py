@@ -235,13 +235,11 @@ def _packed_column(block: RowBlock, column: Column) -> bytes:
     if column.type == TEXT and column.since > FIRST_VERSION:
         counts, texts = runs_of(cells, 0, len(cells))
         return packed_texts(texts) + pack_numbers(counts)
-    return (
-        packed_texts(cells)
-        if column.type == TEXT
-        else _packed_links(block)
-        if cells is block.links
-        else pack_numbers(cells)
-    )
+    if column.type == TEXT:
+        return packed_texts(cells)
+    if cells is block.links:
+        return _packed_links(block)
+    return pack_numbers(cells)
 
 
 def _pack_block(block: RowBlock) -> bytes:

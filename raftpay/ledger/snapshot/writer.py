@@ -98,9 +98,14 @@ class LedgerSnapshot:
         self._v4_start = (
             None if tables.v4_start is None else Version4Part(*tables.v4_start, transfers.notes, pendings.open_count)
         )
-        version = CALLERS_VERSION + 1 if self._v4_start else ACCESS_VERSION if tables.access else ACCESS_VERSION - 1
         if tables.settings.values:
             version = SETTINGS_VERSION + 1
+        elif self._v4_start:
+            version = CALLERS_VERSION + 1
+        elif tables.access:
+            version = ACCESS_VERSION
+        else:
+            version = ACCESS_VERSION - 1
         self._head = LedgerHead(
             version=max(version, transfers.open.version + 1),
             sizes=window.sizes.replicated,

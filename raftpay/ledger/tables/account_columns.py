@@ -73,7 +73,9 @@ def index_ids(index: dict[str, int], ids: list[str], first: int) -> None:
 
 def move_to_own_pages(columns: Iterable["list[str] | array[int]"]) -> None:
     """Prepare columns that have reached LONG_ACCOUNTS for further growth."""
-    for column in columns if native.IS_COMPILED else ():
+    if not native.IS_COMPILED:
+        return
+    for column in columns:
         # The move needs address space for a moment. A column that stays where it is only grows more slowly.
         with suppress(MemoryError):
             native.applying.move_to_own_pages(column)

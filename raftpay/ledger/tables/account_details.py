@@ -154,7 +154,9 @@ class AccountDetails:
     def _pieces(self, first: int, last: int) -> Iterator[tuple[_Group | TableRef, int, int]]:
         """Yield each group that has some of the accounts [first, last), and the range of their places in it."""
         size = self.group_accounts
-        for number in range(first // size, -(-last // size)) if first < last else ():
+        if first >= last:
+            return
+        for number in range(first // size, (last - 1) // size + 1):
             yield self._groups[number], max(0, first - number * size), min(size, last - number * size)
 
     # ---- new accounts

@@ -37,14 +37,17 @@ _JOINED_HOLDS_MAX: Final = 512
 # After one command, ended holds are removed from parts with about this many holds in all, which takes milliseconds.
 _SHRUNK_HOLDS_MAX: Final = 65_536
 
+# The deadline that is stored for a hold without a timeout.
+NEVER: Final = 0
+
 
 def expiry_of(pending: LedgerRow) -> int:
-    """Return when the hold expires, in nanoseconds since the epoch, or 0 if it never does."""
+    """Return when the hold expires, in nanoseconds since the epoch, or NEVER."""
     return pending.expires_at or deadline(pending.timestamp, pending.timeout_s)
 
 
 def deadline(time: int, timeout_s: int) -> int:
-    return time + timeout_s * NANOSECONDS if timeout_s else 0
+    return time + timeout_s * NANOSECONDS if timeout_s else NEVER
 
 
 def status_after(flags: int) -> int:

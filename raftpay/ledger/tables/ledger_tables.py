@@ -8,8 +8,6 @@ the same tables in compiled code.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from raftpay.ledger.days import Calendar, day_number
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.flags import (
@@ -115,7 +113,7 @@ class LedgerTables:
         self.steps = 0
         self.on_progress: list[Callable[[], None]] = []
 
-    def step(self) -> None:
+    def count_work(self) -> None:
         """Count one unit of work, and periodically call the `on_progress` listeners. The count is not replicated."""
         self.steps += 1
         if not self.steps % _STEPS_PER_PROGRESS:
@@ -134,6 +132,10 @@ class LedgerTables:
     @property
     def calendar(self) -> Calendar:
         return Calendar.of(self.settings.values)
+
+    @property
+    def has_reached_version_4(self) -> bool:
+        return self.v4_start is not None
 
     @property
     def uses_cards(self) -> bool:
@@ -274,23 +276,43 @@ class LedgerTables:
         )
         self.transfers.newest[hold_id(hold.id)] = block.end - 1
 
-    def note(
-        self, kind: NoteKind, account: int, found: NoteDetails, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
+    def add_note(
+        self,
+        kind: NoteKind,
+        account: int,
+        details: NoteDetails,
+        metadata: str = "",
+        *,
+        transaction_id: str = "",
+        first_leg_row: int = NO_LINK,
     ) -> None:
         """Add a NOTE row, which records an account change or a transaction. It moves no money and is never rolled back.
 
-        For a transaction, `of` is the transaction's id and the row number of its first leg.
+        The last two arguments are for the note of a transaction.
         """
         transfers = self.transfers
-        (id_, link) = of
         row = len(transfers)
-        timestamp = max(transfers.last_timestamp, transfers.last_expiry_at)
-        reference = encode_note_details(found)
-        note = LedgerRow(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
-        transfers.open.extend([replace(note, caller=self.caller, metadata=metadata)])
+        note = LedgerRow(
+            row=row,
+            id=transaction_id,
+            debit=account,
+            credit=account,
+            amount=0,
+            timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),
+            code=kind,
+            flags=NOTE,
+            reference=encode_note_details(details),
+            link=first_leg_row,
+            target_id="",
+            target_amount=0,
+            timeout_s=0,
+            caller=self.caller,
+            metadata=metadata,
+        )
+        transfers.open.extend([note])
         transfers.notes += 1
-        if id_:
-            transfers.rows[id_] = row
+        if transaction_id:
+            transfers.rows[transaction_id] = row
 
     def _note_row(self, row: int, id_: str, flags: int, timestamp: int) -> None:
         transfers = self.transfers
