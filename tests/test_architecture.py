@@ -58,6 +58,21 @@ SUBPACKAGES = {
     "ledger": ["tables", "rules", "snapshot", "query"],
     "history": ["parquet", "index"],
 }
+# The modules and subpackages of each layer of the client, lowest first.
+CLIENT_LAYERS = [
+    "log ids in_doubt outcomes result_json",
+    "arguments",
+    "datetimes request_json routing",
+    "retries",
+    "connections",
+    "changes creation from_env",
+    "transactions",
+    "core",
+    "methods",
+    "async_client",
+    "blocking record_client",
+    "sync_client connection_reuse",
+]
 # The only packages that may import each outside library.
 LIBRARY_USERS = {
     "pysyncobj": {"raft"},
@@ -246,6 +261,19 @@ def test_a_subpackage_imports_no_higher_subpackage(modules, package):
         used = {name for module in modules.values() if module.name.startswith(part) for _, name in module.imports}
         assert used
         assert [name for name in used if name.startswith(tuple(parts[place + 1 :]))] == []
+
+
+def test_the_imports_of_the_client_run_one_way(modules: dict[str, Module]) -> None:
+    layer_of = {part: number for number, parts in enumerate(CLIENT_LAYERS) for part in parts.split()}
+    part_of = {name: name.split(".")[2] for name in modules if name.startswith("raftpay.client.")}
+
+    assert set(part_of.values()) == layer_of.keys()
+    assert [
+        f"{modules[importer].path}:{line}: imports {name}"
+        for importer, part in part_of.items()
+        for line, name in modules[importer].imports
+        if name in part_of and part_of[name] != part and layer_of[part_of[name]] >= layer_of[part]
+    ] == []
 
 
 def test_a_library_is_imported_only_by_the_packages_that_own_it(modules: dict[str, Module]) -> None:

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from raftpay.client.connections.connection import Connection, ReplyOrError, SilenceTimeouts
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Router
 from raftpay.client.core import ClientSession
 from raftpay.client.record_client import RecordClient
+from raftpay.client.routing import Router
 from raftpay.errors import Rejected
 from raftpay.protocol import Greeting, Operations
 from raftpay.wire.rpc import Params

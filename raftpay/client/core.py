@@ -26,6 +26,7 @@ from raftpay.client.arguments import (
     encode_ids,
     encode_params,
 )
+from raftpay.client.changes import ChangeStreamReader
 from raftpay.client.connections.attempts import send_with_retries
 from raftpay.client.connections.batchers import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
 from raftpay.client.connections.connection import Connection, SilenceTimeouts
@@ -34,12 +35,11 @@ from raftpay.client.connections.leader_probe import LeaderProbe
 from raftpay.client.connections.live_ledger import KnownLedger
 from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.read_routing import NodeDiscovery, tries_follower
-from raftpay.client.connections.routing import Destination, Router
+from raftpay.client.creation import EventCreation, add_reasons
 from raftpay.client.from_env import arguments_from_env
 from raftpay.client.in_doubt import InDoubtIds
-from raftpay.client.methods.changes import ChangeStreamReader
-from raftpay.client.methods.creation import EventCreation, add_reasons
 from raftpay.client.retries import RetryState
+from raftpay.client.routing import Destination, Router
 from raftpay.client.transactions import TransactionCreation
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.protocol import LookupRequest, Operation, Operations, Read, ReadRequest, Reply, RequestType, RetryKind

@@ -21,7 +21,7 @@ from raftpay.client.connections.batchers import (
     Spans,
 )
 from raftpay.client.core import ClientSession
-from raftpay.client.methods.creation import check_known
+from raftpay.client.creation import check_known
 from raftpay.client.methods.reports import check_closed
 from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes

@@ -19,7 +19,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.backoff import backoff_s
-from raftpay.client.connections.routing import Destination, Router
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import OPERATIONS, RetryKind, Welcome
 from raftpay.protocol.recovery import ANNOUNCED_METHODS, TIME_LEFT

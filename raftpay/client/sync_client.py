@@ -19,10 +19,10 @@ from raftpay.client.arguments import check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, ReadOptions
 from raftpay.client.blocking.direct import DirectCalls, result_of
 from raftpay.client.blocking.runner import ClientCall, LoopRunner
+from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
+from raftpay.client.creation import EventCreation
 from raftpay.client.datetimes import in_nanoseconds, time_bound
 from raftpay.client.from_env import arguments_from_env
-from raftpay.client.methods.changes import PAGE_EVENTS, changes_of, check_wait
-from raftpay.client.methods.creation import EventCreation
 from raftpay.client.methods.reads import items_of
 from raftpay.client.methods.reports import BalanceAggregator, first_page_query, later_pages
 from raftpay.client.outcomes import Outcome

@@ -22,7 +22,7 @@ from raftpay.client.arguments import (
     over_limit,
 )
 from raftpay.client.connections.batchers import CallResults, EventBatcher, Spans
-from raftpay.client.methods.creation import TIME_LEFT_S_MIN, EventCreation
+from raftpay.client.creation import TIME_LEFT_S_MIN, EventCreation
 from raftpay.client.outcomes import TRANSFER_RESULTS, Outcome, Outcomes
 from raftpay.errors import NotCommitted, ProtocolError, Rejected
 from raftpay.ledger import (

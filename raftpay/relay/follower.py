@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from raftpay.app.view_cache import ChangeEncoder
 from raftpay.client import AsyncClient
-from raftpay.client.methods.changes import PAGE_EVENTS, without_internal
+from raftpay.client.changes import PAGE_EVENTS, without_internal
 from raftpay.errors import ClientError, ConfigError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.futures import cancel_and_wait
 from raftpay.ledger import ChangePage

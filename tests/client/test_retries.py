@@ -3,8 +3,8 @@
 from random import Random
 
 from raftpay.client import retries
-from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.retries import Retry, RetryState
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import OutcomeUnknown
 from raftpay.protocol import RetryKind
 from raftpay.wire.rpc import RpcError

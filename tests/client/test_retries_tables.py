@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.retries import GiveUp, RetryState, is_final, leaves_no_trace
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import NotCommitted, OutcomeUnknown
 from raftpay.protocol import RetryKind, Welcome
 from raftpay.wire.rpc import LACKS_HISTORY, RpcError

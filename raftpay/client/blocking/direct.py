@@ -16,7 +16,7 @@ from raftpay.client.blocking.loan import Loan
 from raftpay.client.blocking.runner import ClientCall, LoopRunner, unknown_outcome
 from raftpay.client.connections.attempts import DirectAttempt
 from raftpay.client.connections.batchers import SHARED_BYTES_MAX
-from raftpay.client.methods.creation import EventCreation
+from raftpay.client.creation import EventCreation
 from raftpay.client.outcomes import Outcomes, ResultKind
 from raftpay.client.retries import ASK_AGAIN
 from raftpay.client.transactions import TransactionCreation

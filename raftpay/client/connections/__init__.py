@@ -1,1 +1,1 @@
-"""Gets a request to a node: routing.py chooses the node, and attempts.py sends it there until it has an answer."""
+"""The client's network I/O. Begin with attempts.py, which sends a request until it has an answer."""

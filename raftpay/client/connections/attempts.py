@@ -17,9 +17,9 @@ from raftpay.client.arguments import EventBatch
 from raftpay.client.connections.connection import Connection, OnReply, ReplyOrError, TokenRefusedError
 from raftpay.client.connections.live_ledger import COPY_SKIP_REASON
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.log import log
 from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import detached
 from raftpay.futures import resolve
 from raftpay.protocol import Welcome

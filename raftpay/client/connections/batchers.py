@@ -35,9 +35,9 @@ from raftpay.client.connections.attempts import DirectAttempt, Sent, send_with_r
 from raftpay.client.connections.connection import Connection, ReplyOrError
 from raftpay.client.connections.deadlines import DeadlineTimer
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, RetryState
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.protocol import LookupRequest, Operation, Read

@@ -22,7 +22,7 @@ from raftpay.backoff import backoff_s
 from raftpay.client.connections.connection import Connection
 from raftpay.client.connections.live_ledger import KnownClusters, greeting_of
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Router
+from raftpay.client.routing import Router
 from raftpay.errors import ProtocolError
 from raftpay.futures import cancel_and_wait
 from raftpay.protocol import Operations, Request, Welcome

@@ -20,9 +20,9 @@ from raftpay.client.connections.attempts import send_with_retries, with_time_lef
 from raftpay.client.connections.connection import Connection, ReplyOrError
 from raftpay.client.connections.deadlines import DeadlineTimer
 from raftpay.client.connections.pool import ConnectionPool
-from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.log import log
 from raftpay.client.retries import RetryState, is_final
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.futures import cancel_and_wait, resolve
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind, Scan

@@ -10,8 +10,8 @@ from raftpay.client.arguments import (
     invalid,
 )
 from raftpay.client.core import CallOptions, ClientCore, ReadOptions
+from raftpay.client.creation import check_known
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
-from raftpay.client.methods.creation import check_known
 from raftpay.client.outcomes import ACCESS_RESULTS
 from raftpay.errors import Rejected
 from raftpay.indicators import Samples

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from raftpay import protocol as rows
 from raftpay.client.arguments import check_address, check_deadline
+from raftpay.client.changes import PAGE_EVENTS, async_changes_of
 from raftpay.client.core import ClientCore, ReadOptions
 from raftpay.client.datetimes import in_nanoseconds, time_bound
-from raftpay.client.methods.changes import PAGE_EVENTS, async_changes_of
 from raftpay.errors import Rejected
 from raftpay.ledger import (
     AccountQuery,

@@ -12,7 +12,7 @@ from raftpay.client.arguments import (
     invalid,
 )
 from raftpay.client.core import ClientCore
-from raftpay.client.methods.creation import EventCreation, check_known
+from raftpay.client.creation import EventCreation, check_known
 from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
 from raftpay.errors import ClientError, OutcomeUnknown, Rejected

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftpay.app.views import ChangeView
-from raftpay.client.methods.changes import without_internal
+from raftpay.client.changes import without_internal
 from raftpay.errors import ClientError
 from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.feeds import HEARTBEAT_S, EncodedPage

@@ -12,7 +12,7 @@ from itertools import permutations
 from typing import Final
 
 from raftpay import AsyncClient, Transfer
-from raftpay.client.connections.routing import Router
+from raftpay.client.routing import Router
 from raftpay.config import CommitConfig, LimitsConfig, ScrubConfig
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay_lab.sim.faults.fault_plan import AT_THE_END_S, Fault

@@ -3,8 +3,8 @@
 from typing import Final
 
 from raftpay.client.connections.batchers import Batcher, SharedRequest
+from raftpay.client.creation import EventCreation
 from raftpay.client.in_doubt import InDoubtIds
-from raftpay.client.methods.creation import EventCreation
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import AtOnce, Given, ReadAs
 

@@ -16,8 +16,8 @@ from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
 from raftpay.client.connections.attempts import send_with_retries
 from raftpay.client.connections.pool import ConnectionPool
 from raftpay.client.connections.read_routing import NodeDiscovery
-from raftpay.client.connections.routing import Destination, Router
 from raftpay.client.retries import RetryState
+from raftpay.client.routing import Destination, Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.ledger import Change, ChangePage
 from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest, RetryKind

@@ -12,7 +12,6 @@ from enum import Enum
 from typing import Final, Protocol
 
 from raftpay.client.arguments import parse_address
-from raftpay.client.connections.live_ledger import KnownClusters
 from raftpay.client.log import log
 from raftpay.errors import Rejected
 from raftpay.protocol import Read, ReadRequest, Write
@@ -48,6 +47,16 @@ class RoutedRequest(Protocol):
     @property
     def is_between_rounds(self) -> bool:
         """Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet."""
+
+
+class MemberAddresses(Protocol):
+    """The addresses that the nodes' handshakes have named. KnownClusters explains them (connections/live_ledger.py)."""
+
+    members: list[str]
+    former: set[str]
+
+    @property
+    def serving(self) -> set[str]: ...
 
 
 class Router:
@@ -88,7 +97,7 @@ class Router:
         router.retries = self.retries
         return router
 
-    def follow(self, clusters: KnownClusters) -> None:
+    def follow(self, clusters: MemberAddresses) -> None:
         """Update the addresses to those of the current members, plus those that the user gave.
 
         Addresses that the user did not give are tried last. But if the user gave removed members, those are last
