@@ -156,7 +156,7 @@ def set_timer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch):
 @pytest.fixture
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry that is under way when the deadline passes turns "it did not happen" into "unknown", and rightly so."""
-    for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "FOLLOW_PAUSE_S"):
+    for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "WAIT_FOR_SEARCH_S"):
         monkeypatch.setattr(f"raftpay.client.retries.{name}", 3600.0)
 
 

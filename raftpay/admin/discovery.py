@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.admin.probe import TIMEOUT_S, ask, ask_all, probe
-from raftpay.client.connections.live_ledger import KnownClusters, greeting_of
+from raftpay.client.connections.live_ledger import KnownClusters, welcome_of
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import MemberList, NodeStatus, Operations, Request
 
@@ -192,7 +192,7 @@ def _unless_foreign(answer: _Answer, given: Sequence[_Answer]) -> _Answer:
     """Return the answer from an address that a node has named, unless its ledger is at none of the given addresses."""
     if answer.status is None:
         return answer
-    node = greeting_of(answer.status)
+    node = welcome_of(answer.status)
     for own in filter(None, (one.status for one in given)):
         is_same_ledger = not node.founding_id or own.founding_id in {node.founding_id, *filter(None, node.ancestors)}
         if is_same_ledger and own.cluster_id == answer.status.cluster_id:
@@ -251,9 +251,9 @@ def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> 
 def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
     """Group the addresses by cluster, with the primary first and then its standbys. Raises ConfigError."""
     known = KnownClusters()
-    nodes = {address: greeting_of(status) for address, status in statuses.items()}
+    nodes = {address: welcome_of(status) for address, status in statuses.items()}
     for address, node in nodes.items():
-        known.meet(address, node)
+        known.record_handshake(address, node)
     clusters: dict[int, list[str]] = {}
     main = None
     for address in sorted(nodes, key=lambda address: (known.rank(nodes[address]), not statuses[address].leads)):

@@ -97,7 +97,7 @@ class EventBatch(Struct, frozen=True, gc=False):
     # Whether these events must not share a request with the events of other calls.
     is_alone: bool
     # How many extra transfer rows the events may create in the ledger. These count towards BATCH_EVENTS_MAX too.
-    more: int = 0
+    extra_rows: int = 0
 
     def ids(self) -> list[str]:
         """Return the ids of the events. They are decoded on demand, because they are needed only after a failure."""
@@ -111,10 +111,15 @@ def ids_as_sent(events: object) -> list[str]:
     rest of an event is left out: it may be invalid, although an earlier call has sent the same id.
     """
     ids = []
-    for event in events if isinstance(events, list | tuple) else [events]:
+    if not isinstance(events, list | tuple):
+        events = [events]
+    for event in events:
         with contextlib.suppress(*_UNENCODABLE):
             id_ = getattr(event, "id", event)
-            ids += [id_] if isinstance(id_, str) else EventBatch(_ENCODER.encode([id_]), 1, False).ids()
+            if isinstance(id_, str):
+                ids.append(id_)
+            else:
+                ids += EventBatch(body=_ENCODER.encode([id_]), count=1, is_alone=False).ids()
     return ids
 
 
@@ -130,14 +135,14 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
     """Check and encode the events of one call, in order and in as few batches as the limits allow."""
     if type(events) is not list:
         events = listed(events, kind.name, kind.struct)
-    if len(events) == 1 and type(events[0]) is kind.struct is Transfer:
+    if len(events) == 1 and kind.struct is Transfer and type(transfer := events[0]) is Transfer:
         # This is a fast path for the most common call, a single plain transfer. Anything unusual falls through.
         try:
-            packed = command_codec.pack_transfers(events)
+            packed = command_codec.pack_transfers([transfer])
         except _UNENCODABLE:
             packed = None
-        if packed and not packed[1] & (_TIED | CONTINUING) and type(events[0].flags) is not AccountFlag:
-            return [EventBatch(packed[0], 1, False)]
+        if packed and not packed[1] & (_TIED | CONTINUING) and type(transfer.flags) is not AccountFlag:
+            return [EventBatch(body=packed[0], count=1, is_alone=False)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise invalid(f"{kind.name}[{index}]", f"found {type(events[index]).__name__}, expected {kind.struct.__name__}")
@@ -159,7 +164,7 @@ def _encode_some(
     """
     if not events:
         return []
-    body, is_tied, is_alone, more = _encode_checked(kind, events, first)
+    body, is_tied, is_alone, extra_rows = _encode_checked(kind, events, first)
     size_bytes = header_length(len(events)) + len(body)
     if is_part and is_tied:
         raise over_limit(
@@ -167,8 +172,8 @@ def _encode_some(
             f"more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
             "these share their fate within one request, so split the list into requests yourself",
         )
-    if size_bytes <= EVENTS_BYTES_MAX and len(events) + more <= BATCH_EVENTS_MAX:
-        return [EventBatch(body, len(events), is_alone, more)]
+    if size_bytes <= EVENTS_BYTES_MAX and len(events) + extra_rows <= BATCH_EVENTS_MAX:
+        return [EventBatch(body=body, count=len(events), is_alone=is_alone, extra_rows=extra_rows)]
     if size_bytes <= EVENTS_BYTES_MAX:
         middle = _split_point(kind, events, first)
         return [*_encode_some(kind, events[:middle], first), *_encode_some(kind, events[middle:], first + middle)]
@@ -198,7 +203,7 @@ def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -
 
 
 def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool, int]:
-    """Validate and encode accounts or transfers. Return the tuple (body, is_tied, is_alone, more); see EventBatch.
+    """Validate and encode accounts or transfers. Return the tuple (body, is_tied, is_alone, extra_rows).
 
     `is_tied` means that the events must stay in one request, because one of them is linked or imported. `is_alone` is
     true for imports, which cannot be mixed with other events. It is also true if the last event is LINKED, because its
@@ -220,8 +225,8 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
     if all_flags and kind.struct is Transfer:
         warn_of_account_flags(events)
     is_import = all_flags & kind.imported
-    more = successors_max(events) if all_flags & CONTINUING and kind.struct is Transfer else 0
-    return body, bool(is_import or all_flags & LINKED), bool(is_import or last_flags & LINKED), more
+    extra_rows = successors_max(events) if all_flags & CONTINUING and kind.struct is Transfer else 0
+    return body, bool(is_import or all_flags & LINKED), bool(is_import or last_flags & LINKED), extra_rows
 
 
 @cache
@@ -320,15 +325,17 @@ def encode_ids(operation: Operation[LookupRequest, Any], ids: Sequence[str], rea
     """Validate a lookup, and encode its ids as a batch that can share a request with other lookups."""
     if type(ids) is list and len(ids) == 1 and type(id_ := ids[0]) is str and id_.isascii() and read == "linearizable":
         # This is the most common lookup, and the test above has checked all that the decoder would.
-        return EventBatch(_ENCODER.encode(id_), 1, False)
+        return EventBatch(body=_ENCODER.encode(id_), count=1, is_alone=False)
     request = LookupRequest(listed(ids, "ids", str), read=read)
     encode_params(operation, request)
-    return EventBatch(_ENCODER.encode(request.ids)[header_length(len(ids)) :], len(ids), False)
+    return EventBatch(body=_ENCODER.encode(request.ids)[header_length(len(ids)) :], count=len(ids), is_alone=False)
 
 
 def header_length(count: int) -> int:
     """Return the size in bytes of the header of a msgpack array with `count` elements."""
-    return 1 if count < 16 else 3 if count < 65_536 else 5
+    if count < 16:
+        return 1
+    return 3 if count < 65_536 else 5
 
 
 def join_events(bodies: Sequence[bytes], count: int) -> bytes:

@@ -148,9 +148,9 @@ class ChangeStreamReader:
                 response = await send_with_retries(self._connections, retry_state, params)
             page = decode_value(Operations.packed_changes.reply_decoder, response.result).unpacked()
         except TimeoutError:
-            return retry_state.out_of_time(deadline_s)
+            return retry_state.timeout_error(deadline_s)
         except (ProtocolError, ValueError) as error:
-            return retry_state.not_understood(f"the answer cannot be read: {error}")
+            return retry_state.handle_unreadable_reply(f"the answer cannot be read: {error}")
         except ClientError as error:
             return error
         finally:

@@ -60,9 +60,9 @@ class _ReusableConnection(Connection):
         self._last_id = previous._last_id
         self._is_taken_over = True
 
-    def abort(self, why: str = "") -> None:
+    def abort(self, reason: str | None = None) -> None:
         if not self.closed.done():  # Otherwise the socket may be another client's.
-            super().abort(why)
+            super().abort(reason)
 
     def ask(
         self, method: str, params: Params, wait_s: float = 0.0, *, coalesces: bool = False, is_internal: bool = False
@@ -165,7 +165,7 @@ class _ReusingPool(ConnectionPool):
             await self._client.shared.nodes[address].connect(connection, tls.token)
         except BaseException:
             # Other clients may have met new members while this one had no connection.
-            self._client._router.follow(self.known.clusters)
+            self._client._router.update_addresses(self.known.clusters)
             raise
         return connection
 
@@ -211,11 +211,11 @@ class _SharingRouter(Router):
         self._shared = shared
         self._last_hint: str | None = None
 
-    def found_leader(self, address: str) -> None:
+    def record_leader(self, address: str) -> None:
         # A follower answers queries too, so success at the hinted node must not replace a newer hint.
         if address != self._last_hint:
             self._shared.leader = self._last_hint = address
-        super().found_leader(address)
+        super().record_leader(address)
 
     def take_hint(self) -> None:
         if self._shared.leader is not None and self._shared.leader != self._last_hint:

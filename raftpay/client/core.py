@@ -101,14 +101,14 @@ class ClientSession:
         self.process: Final = os.getpid()
         self._router = router
         timeouts = SilenceTimeouts(
-            silence_s_max,
-            SUSPICION_S,
-            on_silence=lambda silent: self.leader_probe.begin(silent),
+            silence_s_max=silence_s_max,
+            suspicion_s=SUSPICION_S,
+            on_silence=lambda silent: self.leader_probe.handle_silence(silent),
             ping=lambda silent: self.connections.chooser.ping(silent),
         )
         self.connections: Final = connect(timeouts)
         self.connections.chooser.on_greeting = self._follow
-        router.follow(self.connections.known.clusters)
+        router.update_addresses(self.connections.known.clusters)
         self.leader_probe: Final = LeaderProbe(self.connections, router)
         self.discovery: Final = NodeDiscovery(zone, self.connections, router)
         self.tail: Final = ChangeStreamReader(self.connections, router, self.discovery)
@@ -124,8 +124,8 @@ class ClientSession:
         self.finalizer.atexit = False
 
     def _follow(self, greeted: Connection) -> None:
-        self._router.follow(self.connections.known.clusters)
-        self.leader_probe.leave_if_follower(greeted)
+        self._router.update_addresses(self.connections.known.clusters)
+        self.leader_probe.switch_if_follower(greeted)
 
     def leader_connection(self) -> Connection | None:
         """Return the connection on which a write or a linearizable lookup would be sent at once. This only reads."""
@@ -383,7 +383,7 @@ class ClientCore:
         retry_state = RetryState(
             operation.name, operation.kind, self._router, destination, pinned=check_address(address)
         )
-        retry_state.faster_method, decoder = variant or ("", operation.reply_decoder)
+        retry_state.faster_method, decoder = variant or (None, operation.reply_decoder)
         is_spread = tries_follower(operation, retry_state, len(self._addresses), deadline_s)
         # A non-idempotent write has no id. To remember that it is in doubt, use its method and parameters as a key.
         action_keys = [f"{operation.name} {bytes(params).hex()}"] if is_action else []
@@ -394,9 +394,9 @@ class ClientCore:
             response = await session.send(retry_state, params, deadline_s, is_spread=is_spread, is_grouped=is_grouped)
             answer = decode_value(decoder, response.result)
         except TimeoutError:
-            raise retry_state.out_of_time(deadline_s) from None
+            raise retry_state.timeout_error(deadline_s) from None
         except ProtocolError as error:
-            raise retry_state.not_understood(f"the answer cannot be read: {error}") from error
+            raise retry_state.handle_unreadable_reply(f"the answer cannot be read: {error}") from error
         finally:
             if is_action and retry_state.may_have_happened:
                 self._in_doubt.add(action_keys)

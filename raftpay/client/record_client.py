@@ -99,10 +99,10 @@ class _RecordBatcher(LingerBatcher):
     """
 
     # Give a large batch its own request. If it shared one, the node would return no records for the other calls.
-    _alone_count = LINGER_EVENTS_MAX
+    _own_request_events_min = LINGER_EVENTS_MAX
 
-    def _share(self, calls: list[BatchedCall]) -> SharedRequest:
-        shared = super()._share(calls)
+    def _new_request(self, calls: list[BatchedCall]) -> SharedRequest:
+        shared = super()._new_request(calls)
         if any(call.batch.count == 1 for call in calls):
             shared.retry_state.faster_method = self._method + RECORDS_SUFFIX
         return shared
@@ -111,7 +111,7 @@ class _RecordBatcher(LingerBatcher):
         reply = decode_value(_DECODERS[self._method.removesuffix(REPEAT_SUFFIX)], response.result)
         items = reply.records.items if reply.records else [None] * count
         receipts = reply.receipts if isinstance(reply, _TransactionReply) else items
-        if not len(reply.numbers) == len(items) == len(receipts) == count:
+        if len(reply.numbers) != count or len(items) != count or len(receipts) != count:
             raise ProtocolError(f"{len(reply.numbers)} results came for {count} events")
         return [
             (reply.timestamp + start, reply.numbers[start:end], receipts[start:end], reply.records, items[start])
@@ -272,25 +272,25 @@ def _record_of(
     if leg_of:
         whole, place = leg_of
         id_ = id_ or leg_id(whole.id, place)
-        flags = LINKED * (place < len(whole.legs) - 1)
+        flags = LINKED if place < len(whole.legs) - 1 else 0
         transaction_id = whole.id
         metadata = whole.metadata | (metadata or {}) if whole.metadata else metadata
     return TransferRecord(
-        id_,
-        sent.debit_account,
-        sent.credit_account,
-        sent.amount or 0,
-        currency,
-        sent.code,
-        sent.reference,
-        flags,
-        "",
-        0,
-        time,
-        "",
-        dict(sorted(metadata.items())) if metadata else {},
-        by,
-        transaction_id,
-        sent.value_date,
+        id=id_,
+        debit_account=sent.debit_account,
+        credit_account=sent.credit_account,
+        amount=sent.amount or 0,
+        currency=currency,
+        code=sent.code,
+        reference=sent.reference,
+        flags=flags,
+        target_id="",
+        timeout_s=0,
+        timestamp=time,
+        pending_status="",
+        metadata=dict(sorted(metadata.items())) if metadata else {},
+        by=by,
+        transaction_id=transaction_id,
+        value_date=sent.value_date,
         refunded=0,
     )

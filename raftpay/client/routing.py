@@ -1,6 +1,6 @@
 """Chooses the node that a request goes to, from what the client knows of the members and the leader. It does no I/O.
 
-`Destination` says which nodes may answer. A scan for the leader first tries a follower (read_routing.py).
+`Destination` says which nodes may answer. A long query first tries a follower (connections/read_routing.py).
 A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. Every request
 tries the cluster that serves the ledger before the other site. retries.py decides what a failed attempt means.
 """
@@ -32,13 +32,17 @@ class Destination(Enum):
 
     @classmethod
     def of_read(cls, read: Read) -> "Destination":
-        return cls.LEADER if read == "linearizable" else cls.ANY_CLUSTER if read == "local" else cls.ANY_NODE
+        if read == "linearizable":
+            return cls.LEADER
+        return cls.ANY_CLUSTER if read == "local" else cls.ANY_NODE
 
     @classmethod
     def of_call(cls, operation: object, request: object, read: Read) -> "Destination":
         if isinstance(operation, Write):
             return cls.LEADER
-        return cls.of_read(read) if isinstance(request, ReadRequest) or read == "local" else cls.ANY_NODE
+        if isinstance(request, ReadRequest) or read == "local":
+            return cls.of_read(read)
+        return cls.ANY_NODE
 
 
 class RoutedRequest(Protocol):
@@ -64,87 +68,87 @@ class Router:
 
     def __init__(self, addresses: list[str], rng: random.Random) -> None:
         assert addresses, "checked where the client is made"
-        self._addresses = addresses[:ADDRESSES_MAX]
+        self.addresses = addresses[:ADDRESSES_MAX]
         self._given: Final = addresses
         # The addresses that are tried only after all others have been tried.
-        self._reserve: set[str] = set()
+        self._last_resort: set[str] = set()
         # The addresses of the cluster that serves the ledger, as far as the handshakes show.
         self._serving: set[str] = set()
         # Nodes are tried round-robin from this position. It starts at random, so that many clients spread their load.
-        self._turn = rng.randrange(len(self._addresses))
+        self._turn = rng.randrange(len(self.addresses))
         self.rng: Final = rng
         # Whether failed requests are retried. InMemoryClient turns this off, so that injected failures reach the test.
-        self.retries = True
+        self.allows_retries = True
         # The responsive nodes in the client's zone, which are tried first for requests that any node may answer.
         self.near: set[str] = set()
         # The node that last replied as leader or was named as leader, or None once that has proved wrong.
-        # Followers answer linearizable queries too, so one of them can stand in until leader_probe.py finds the leader.
+        # Followers answer linearizable queries too, so this may be one until leader_probe.py finds the leader.
         self.leader: str | None = None
-        # Called when `leader` has become a node that has only answered a query.
-        self.on_stand_in: Callable[[], None] = lambda: None
-        self._last_found: str | None = None
+        # Called when `leader` is set to a node that has only answered a query, and so may be a follower.
+        self.on_unverified_leader: Callable[[], None] = lambda: None
+        self._last_leader: str | None = None
         # The requests that have asked every node without finding the leader. Only the first of them keeps asking.
         self._searchers: dict[RoutedRequest, None] = {}
         # Callbacks that are each called once, when the leader is found.
-        self.on_found: dict[Callable[[], None], None] = {}
+        self.on_leader_found: dict[Callable[[], None], None] = {}
         # The requests in progress that may go to one particular node only, each with that node's address.
         self.pinned: dict[RoutedRequest, str] = {}
 
     def fresh_copy(self) -> "Router":
         """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
         router = Router(self._given, random.Random())
-        router._addresses = list(self._addresses)
-        router.retries = self.retries
+        router.addresses = list(self.addresses)
+        router.allows_retries = self.allows_retries
         return router
 
-    def follow(self, clusters: MemberAddresses) -> None:
+    def update_addresses(self, clusters: MemberAddresses) -> None:
         """Update the addresses to those of the current members, plus those that the user gave.
 
         Addresses that the user did not give are tried last. But if the user gave removed members, those are last
         instead.
         """
-        gone = clusters.former.intersection(self._given)
-        self._addresses = [one for one in self._addresses if one not in clusters.former]
+        given_but_removed = clusters.former.intersection(self._given)
+        self.addresses = [address for address in self.addresses if address not in clusters.former]
         for address in (*clusters.members, *self._given):
-            self._learn(address)
-        self._reserve = gone or set(clusters.members).difference(self._given)
+            self._try_add(address)
+        self._last_resort = given_but_removed or set(clusters.members).difference(self._given)
         self._serving = clusters.serving
 
-    def first_seeker(self, request: RoutedRequest) -> RoutedRequest:
+    def join_search(self, request: RoutedRequest) -> RoutedRequest:
         """Register a request as searching for the leader, and return the first such request, which does the asking."""
         self._searchers.setdefault(request)
         return next(iter(self._searchers))
 
-    def stop_seeking(self, request: RoutedRequest) -> None:
+    def leave_search(self, request: RoutedRequest) -> None:
         self._searchers.pop(request, None)
 
-    def found_leader(self, address: str) -> None:
+    def record_leader(self, address: str) -> None:
         """Record that the node at this address has just replied as leader, and wake the requests that wait for one."""
         self.leader = address
-        if self._last_found not in (address, None):
+        if self._last_leader is not None and self._last_leader != address:
             log(
                 logging.INFO,
                 "requests for the leader go to another node address=%s before=%s",
                 address,
-                self._last_found,
+                self._last_leader,
             )
-        self._last_found = address
+        self._last_leader = address
         self._wake_waiting()
 
-    def answered_query(self, address: str, failed: Container[str]) -> None:
+    def record_query_answer(self, address: str, failed: Container[str]) -> None:
         """Record that a node has answered a linearizable query, after the nodes in `failed` had not."""
         if address == self.leader:
-            self.found_leader(address)
+            self.record_leader(address)
         elif self.leader is None or self.leader in failed:
-            self.found_leader(address)
-            self.on_stand_in()
+            self.record_leader(address)
+            self.on_unverified_leader()
         else:
             self._wake_waiting()
 
     def _wake_waiting(self) -> None:
-        if self.on_found:
-            waiting = self.on_found
-            self.on_found = {}
+        if self.on_leader_found:
+            waiting = self.on_leader_found
+            self.on_leader_found = {}
             for resume in waiting:
                 resume()
 
@@ -152,14 +156,16 @@ class Router:
         """Return the address that a request should try next, or None if all addresses are in `tried`."""
         if wants_leader and self.leader is not None and self.leader not in tried:
             return self.leader
-        untried = [address for address in self._addresses if address not in tried]
+        untried = [address for address in self.addresses if address not in tried]
         near = [] if wants_leader else [address for address in untried if address in self.near]
-        usual = [address for address in untried if address not in self._reserve]
-        best = near or [address for address in usual if address in self._serving] or usual or untried
-        for _ in self._addresses:
-            self._turn = (self._turn + 1) % len(self._addresses)
-            if self._addresses[self._turn] in best:
-                return self._addresses[self._turn]
+        regular = [address for address in untried if address not in self._last_resort]
+        serving = [address for address in regular if address in self._serving]
+        # Take the best group that has a node left, and from it the next node in round-robin order.
+        best = near or serving or regular or untried
+        for _ in self.addresses:
+            self._turn = (self._turn + 1) % len(self.addresses)
+            if self.addresses[self._turn] in best:
+                return self.addresses[self._turn]
         return None
 
     def is_pinned_follower(self, address: str) -> bool:
@@ -167,14 +173,14 @@ class Router:
         return address != self.leader and address in self.pinned.values()
 
     def others(self, address: str) -> list[str]:
-        return [other for other in self._addresses if other != address]
+        return [other for other in self.addresses if other != address]
 
     def accept_leader_hint(self, address: str | None, *, by: str) -> None:
         """Record that the node `by` has named `address` as the leader.
 
         A hint that is missing, unusable or names `by` itself only tells the router that `by` is not the leader.
         """
-        if address is None or address == by or not self._learn(address):
+        if address is None or address == by or not self._try_add(address):
             self._forget_leader(by)
         else:
             self.leader = address
@@ -185,20 +191,21 @@ class Router:
 
     def prefer(self, addresses: Sequence[str]) -> None:
         """Set the addresses of the nearby nodes, which are preferred for requests that any node may answer."""
-        self.near = {address for address in addresses if self._learn(address)}
+        self.near = {address for address in addresses if self._try_add(address)}
 
-    def failed(self, address: str) -> None:
+    def record_failure(self, address: str) -> None:
         """Record that a node is unreachable or silent, and stop preferring it as the leader or as a nearby node."""
         self._forget_leader(address)
         self.near.discard(address)
 
-    def _learn(self, address: str) -> bool:
-        if address in self._addresses:
+    def _try_add(self, address: str) -> bool:
+        """Add the address if it is valid and there is room. Return whether it is now among the addresses."""
+        if address in self.addresses:
             return True
         try:
             parse_address(address)
         except Rejected:
             return False
-        if len(self._addresses) < ADDRESSES_MAX:
-            self._addresses.append(address)
-        return address in self._addresses
+        if len(self.addresses) < ADDRESSES_MAX:
+            self.addresses.append(address)
+        return address in self.addresses

@@ -33,11 +33,10 @@ from raftpay.ledger import (
     Transaction,
     TransactionRecord,
     Transfer,
-    TransferFlag,
     TransferRecord,
 )
 from raftpay.ledger.command_codec import encode_transactions, scan_transactions
-from raftpay.ledger.flags import CONTINUING, FORCED, PENDING, POST, TAKE_REST
+from raftpay.ledger.flags import CLOSING, CLOSING_DEBIT, CONTINUING, FORCED, PENDING, POST, TAKE_REST
 from raftpay.ledger.spent_ids import RetryAdvice, repeat_sentence, retry_advice
 from raftpay.ledger.system_rows import successors_max
 from raftpay.protocol import Operations
@@ -130,7 +129,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
 class TransactionBatcher(EventBatcher):
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
         timestamp, numbers, receipts = decode_value(Operations.create_transactions.reply_decoder, response.result)
-        if not len(numbers) == len(receipts) == count:
+        if len(numbers) != count or len(receipts) != count:
             raise ProtocolError(f"{len(numbers)} results came for {count} transactions")
         return [(timestamp, numbers[start:end], receipts[start:end]) for start, end in spans]
 
@@ -165,7 +164,8 @@ def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
             check_fields(event, f"transactions[{index}].")
         raise
     if weight <= BATCH_EVENTS_MAX and len(encoded) <= EVENTS_BYTES_MAX:
-        return [EventBatch(encoded[header_length(len(events)) :], len(events), False, weight - len(events))]
+        body = encoded[header_length(len(events)) :]
+        return [EventBatch(body=body, count=len(events), is_alone=False, extra_rows=weight - len(events))]
     if len(events) == 1:
         raise over_limit(f"transactions[{first}]", f"{weight} legs in {len(encoded)} bytes do not fit into a request")
     size = min(len(events) // 2, max(1, len(events) * BATCH_EVENTS_MAX // weight))
@@ -176,7 +176,7 @@ def closing_legs(transaction_id: str, *, account_id: str, credit_account: str) -
     """Return the legs that pay out an account's balance and close it. They fail if the account is frozen."""
     return [
         Transfer("", account_id, credit_account, None, flags=TAKE_REST),
-        Transfer("", account_id, credit_account, 0, flags=PENDING | TransferFlag.CLOSING_DEBIT.value),
+        Transfer("", account_id, credit_account, 0, flags=PENDING | CLOSING_DEBIT),
         Transfer("", "", "", None, flags=POST | FORCED, target_id=f"{transaction_id}/1"),
     ]
 
@@ -239,5 +239,5 @@ def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None =
 
 def _leg_for_hold(leg: Transfer, hold: TransferRecord) -> Transfer:
     # Drop FORCED for a hold with a closing flag, because a forced post would close its account permanently.
-    is_closing = hold.flags & (TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
+    is_closing = hold.flags & CLOSING
     return replace(leg, target_id=hold.id, flags=leg.flags & ~FORCED if is_closing else leg.flags)

@@ -124,7 +124,7 @@ class AsyncInMemoryClient(_LedgerControls, AsyncClient):
         super().__init__([_ADDRESS])
         self.ledger = InMemoryLedger() if ledger is None else ledger
         self._make_pool = partial(_Pool, self.ledger)
-        self._router.retries = False
+        self._router.allows_retries = False
 
 
 class InMemoryClient(_LedgerControls, Client):

@@ -79,6 +79,9 @@ _LONG_HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5}
 # A node that requires certificates sends a TLS alert, which begins with this byte, to a client without TLS.
 _TLS_ALERT: Final = 0x15
 _FIELD: Final = re.compile(r"([a-z_][\w.\[\]]*): ")
+_UNKNOWN_FIELD: Final = re.compile(
+    r"^\S+: (object contains unknown field|expected array of at most length|invalid enum value)"
+)
 _REASONS: Final = {
     "invalid": "state",
     "too_large": "limit",
@@ -122,6 +125,16 @@ class RpcError(Struct, frozen=True):
     field: str = ""
     # If a change feed cursor was lost in a restore, this is the cursor and sequence number of the last surviving event.
     rewind: tuple[str, int] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_unsupported(self) -> bool:
+        """Whether the node's release is too old for the method or for one of its fields.
+
+        Released nodes report an unknown field only in their message, so this is the one place that looks for it there.
+        """
+        if self.code == "invalid":
+            return _UNKNOWN_FIELD.search(self.message) is not None
+        return self.code == "method_not_found"
 
 
 class RpcResponse(Struct, array_like=True, tag=1, frozen=True):

@@ -352,7 +352,7 @@ async def test_a_node_that_refuses_the_connection_says_why() -> None:
 
 @pytest.mark.unhurried
 async def test_while_no_node_leads_one_call_asks_on_and_the_others_follow_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "FOLLOW_PAUSE_S", 60.0)
+    monkeypatch.setattr(retries, "WAIT_FOR_SEARCH_S", 60.0)
 
     async with peers() as (node,), AsyncClient([node.address]) as client:
         node.usual = refuse("unavailable")

@@ -21,7 +21,7 @@ from raftpay import (
 )
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.connections import batchers
-from raftpay.client.connections.batchers import BatchedCall, take_together
+from raftpay.client.connections.batchers import BatchedCall, pop_calls_for_request
 from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
 from tests.client.peer import Arrival, Peer, hang_up_after, node_and_client, peers, refuse, stay_silent
 from tests.client.samples import transfer
@@ -454,13 +454,13 @@ async def test_calls_are_taken_in_order_and_within_the_limits() -> None:
             calls.append(BatchedCall(EventBatch(b"", count, is_alone, more), is_alone, 1, 1, loop.create_future()))
         for call in calls:
             if dice.random() < 0.1:
-                call.done.cancel()
+                call.future.cancel()
         queue, groups = deque(calls), []
-        while group := take_together(queue):
+        while group := pop_calls_for_request(queue):
             groups.append(group)
 
-        assert [call for group in groups for call in group] == [c for c in calls if not c.done.done()]
-        assert all(sum(c.batch.count + c.batch.more for c in group) <= BATCH_EVENTS_MAX for group in groups)
+        assert [call for group in groups for call in group] == [c for c in calls if not c.future.done()]
+        assert all(sum(c.batch.count + c.batch.extra_rows for c in group) <= BATCH_EVENTS_MAX for group in groups)
         assert all(len(group) == 1 for group in groups if any(call.is_alone for call in group))
 
 

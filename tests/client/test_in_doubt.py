@@ -44,7 +44,7 @@ EXCEEDS_CREDITS = int(CreateTransferResult.EXCEEDS_CREDITS)
 @pytest.fixture(autouse=True)
 def one_attempt_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """A deadline then comes in a pause. In the middle of an attempt it would leave in doubt what was to be refused."""
-    for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "FOLLOW_PAUSE_S", "BUSY_PAUSE_S", "BUSY_PAUSE_S_MAX"):
+    for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "WAIT_FOR_SEARCH_S", "BUSY_PAUSE_S", "BUSY_PAUSE_S_MAX"):
         monkeypatch.setattr(retries, name, 100.0)
 
 
@@ -199,7 +199,7 @@ async def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_
         call.cancel()
 
         with pytest.raises(ClientError):
-            shared.joined()
+            shared.prepare_attempt()
 
 
 async def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
@@ -211,7 +211,7 @@ async def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> No
         (shared,) = batcher._in_flight
 
         gone.cancel()
-        shared.joined()
+        shared.prepare_attempt()
 
         assert batcher.is_in_flight(["t1"])
         waiting.cancel()
@@ -293,8 +293,8 @@ def test_a_client_that_has_lost_count_is_in_doubt_about_everything() -> None:
 async def test_calls_that_end_together_do_not_look_through_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of 8,000 calls of one request that heard of their deadline looked who else was waiting."""
     looks = []
-    waited_for = SharedRequest.waited_for
-    monkeypatch.setattr(SharedRequest, "waited_for", lambda shared: looks.append(1) or waited_for(shared))
+    waiting_calls = SharedRequest.waiting_calls
+    monkeypatch.setattr(SharedRequest, "waiting_calls", lambda shared: looks.append(1) or waiting_calls(shared))
 
     async with node_and_client() as (node, client):
         # Connected before the deadline runs.

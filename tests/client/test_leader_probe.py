@@ -152,7 +152,7 @@ async def test_closing_ends_an_inquiry() -> None:
 def test_the_others_are_asked_often_while_an_election_may_end_and_seldom_later() -> None:
     timeouts = SilenceTimeouts(60, SUSPICION_S, on_silence=print, ping=print)
 
-    pauses_s = [timeouts.next_look_s(silent_s) for silent_s in (0.1, SUSPICION_S, 1.0, 2.0, 59.9)]
+    pauses_s = [timeouts.next_check_s(silent_s) for silent_s in (0.1, SUSPICION_S, 1.0, 2.0, 59.9)]
 
     assert pauses_s == pytest.approx([0.3, 0.1, 0.1, 0.4, 0.1])
 

@@ -117,7 +117,7 @@ async def test_an_idle_client_outlives_all_the_nodes_that_it_was_given_and_tells
 def test_nothing_is_learned_from_a_copy_or_through_a_tunnel():
     clusters = KnownClusters()
 
-    clusters.meet("copy:1", replace(PROMOTED, is_copy=True, members=("copy:1",)))
-    clusters.meet("tunnel:1", replace(FIRST, members=("node:1",)))
+    clusters.record_handshake("copy:1", replace(PROMOTED, is_copy=True, members=("copy:1",)))
+    clusters.record_handshake("tunnel:1", replace(FIRST, members=("node:1",)))
 
     assert (clusters.members, clusters.is_live(FIRST)) == ([], True)

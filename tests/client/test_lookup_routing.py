@@ -101,10 +101,10 @@ async def test_a_node_that_refuses_lookups_is_left():
 def test_no_client_of_a_gateway_draws_the_others_back_to_a_follower():
     shared = SharedSockets(Path("unused"), lambda _: False)
     quick, slow = (_SharingRouter(["follower:1", "leader:1"], shared) for _ in range(2))
-    slow.answered_query("follower:1", ())
+    slow.record_query_answer("follower:1", ())
 
-    quick.found_leader("leader:1")
-    slow.answered_query("follower:1", ())
+    quick.record_leader("leader:1")
+    slow.record_query_answer("follower:1", ())
     slow.take_hint()
 
     assert slow.leader == "leader:1"

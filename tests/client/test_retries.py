@@ -13,7 +13,7 @@ from raftpay.wire.rpc import RpcError
 def round_in_vain(retry_state: RetryState) -> float:
     """Returns the pause after it."""
     retry_state.resume()
-    retry = retry_state.unreachable("refused")
+    retry = retry_state.handle_unreachable("refused")
     assert isinstance(retry, Retry)
     return retry.pause_s
 
@@ -29,9 +29,9 @@ def two_seekers() -> list[RetryState]:
 def test_others_leave_the_search_to_the_first_but_not_for_ever() -> None:
     first, other = two_seekers()
 
-    rests = [other.try_extend_pause() for _ in range(retries.FOLLOW_PAUSES_MAX)]
+    rests = [other.try_extend_pause() for _ in range(retries.WAITS_FOR_SEARCH_MAX)]
 
-    assert rests == [True] * (retries.FOLLOW_PAUSES_MAX - 1) + [False]
+    assert rests == [True] * (retries.WAITS_FOR_SEARCH_MAX - 1) + [False]
     assert not first.try_extend_pause()
 
 
@@ -39,7 +39,7 @@ def test_others_search_while_a_silent_node_holds_up_the_first() -> None:
     first, other = two_seekers()
 
     first.resume()
-    first.sent()
+    first.record_sent()
 
     assert not other.try_extend_pause()
 
@@ -67,11 +67,11 @@ def test_pauses_are_short_for_as_long_as_an_election_takes_and_longer_in_an_outa
 def test_an_error_quotes_the_living_node_and_counts_the_dead_ones() -> None:
     addresses = [f"127.0.0.1:{port}" for port in (7201, 7202, 7203)]
     retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, Router(addresses, Random(1)), Destination.LEADER)
-    retry_state.refused(RpcError("unavailable", "n3 knows no leader that is ready"))
-    retry_state.unreachable("Connection refused")
-    retry_state.unreachable("Connection refused")
+    retry_state.handle_error_reply(RpcError("unavailable", "n3 knows no leader that is ready"))
+    retry_state.handle_unreachable("Connection refused")
+    retry_state.handle_unreachable("Connection refused")
 
-    said = str(retry_state.out_of_time(1))
+    said = str(retry_state.timeout_error(1))
 
     assert "2 of 3 nodes cannot be reached, so a majority may be down" in said
     assert "answered unavailable: n3 knows no leader that is ready" in said
@@ -80,18 +80,18 @@ def test_an_error_quotes_the_living_node_and_counts_the_dead_ones() -> None:
 def test_a_rejection_after_a_lost_attempt_says_that_retrying_will_not_help() -> None:
     router = Router(["127.0.0.1:7201"], Random(1))
     retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, router, Destination.LEADER)
-    retry_state.lost("the node closed the connection")
+    retry_state.handle_lost_reply("the node closed the connection")
 
-    error = retry_state.refused(RpcError("forbidden", "its access was revoked", reason="token")).error
+    error = retry_state.handle_error_reply(RpcError("forbidden", "its access was revoked", reason="token")).error
 
     assert error.rejection.code == "token"
 
 
 def test_a_write_whose_answer_cannot_be_read_may_have_happened_whatever_came_before() -> None:
     unsent, refused = two_seekers()
-    refused.sent()
-    refused.refused(RpcError("overloaded", "busy"))
+    refused.record_sent()
+    refused.handle_error_reply(RpcError("overloaded", "busy"))
 
     for retry_state in (unsent, refused):
         assert not retry_state.may_have_happened
-        assert isinstance(retry_state.not_understood("garbage"), OutcomeUnknown)
+        assert isinstance(retry_state.handle_unreadable_reply("garbage"), OutcomeUnknown)

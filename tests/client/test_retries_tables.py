@@ -55,9 +55,9 @@ def error_of(failure):
 
 def fail(request, failure):
     if failure in UNSENT:
-        return getattr(request, failure)(failure)
-    request.sent()
-    return request.lost(failure) if failure == "lost" else request.refused(error_of(failure))
+        return getattr(request, f"handle_{failure}")(failure)
+    request.record_sent()
+    return request.handle_lost_reply(failure) if failure == "lost" else request.handle_error_reply(error_of(failure))
 
 
 @pytest.mark.parametrize("failure", NEXT_STEPS)
@@ -74,8 +74,8 @@ def test_the_next_step_after_a_failure(failure):
             assert expected == ("same" if request.address == address else "other")
             assert (decision.pause_s > 0) == (expected == "same")
         assert request.is_rejected == (expected == "Rejected")
-        assert request.last_failure.startswith(address)
-        assert f"last from {request.last_failure}" in str(request.closed())
+        assert request.failures.latest.startswith(address)
+        assert f"last from {request.failures.latest}" in str(request.client_closed_error())
         assert not request.try_abandon(), "no attempt is open"
 
 
@@ -85,8 +85,8 @@ def test_a_failure_means_the_same_outside_the_retries(failure):
     error = error_of(failure)
     pipelined = request_of(RetryKind.IDEMPOTENT)
 
-    pipelined.sent()
-    pipelined.failed_ahead(error)
+    pipelined.record_sent()
+    pipelined.record_pipelined_failure(error)
 
     assert pipelined.may_have_happened == (failure in UNCERTAIN)
     assert leaves_no_trace("create_transfers", error) == (of_write not in ("OutcomeUnknown", "Rejected"))
@@ -107,7 +107,7 @@ def test_an_outcome_is_unknown_exactly_if_some_attempt_of_a_write_was_uncertain(
 
             decision = fail(request, failure)
 
-            error = request.out_of_time(1)
+            error = request.timeout_error(1)
             assert type(error) is (OutcomeUnknown if is_unknown else NotCommitted), failures
             assert ("with the same ids" in str(error)) == (kind is RetryKind.IDEMPOTENT)
             if isinstance(decision, GiveUp):
@@ -121,7 +121,7 @@ def test_a_request_for_one_node_gives_up_at_any_failure_but_a_slow_lookup_of_its
 
         assert isinstance(fail(request, failure), GiveUp) == (failure != "unresolved"), failure
         assert request.address == ADDRESSES[1]
-        assert f"last from {request.last_failure} (" in str(request.closed())
+        assert f"last from {request.failures.latest} (" in str(request.client_closed_error())
 
 
 @pytest.mark.parametrize(("first", "gives_up"), [("method_not_found", True), ("unavailable", False)])
@@ -146,7 +146,7 @@ def test_each_round_asks_every_node_once_and_then_pauses_for_what_was_lacking_in
         *at_once, last = round_.values()
         assert max(retry.pause_s for retry in at_once) == 0 < last.pause_s
         assert last.seeks_leader == (not last.awaits_history) == (first == "not_leader")
-    assert request.router.first_seeker("another request") == "another request"
+    assert request.router.join_search("another request") == "another request"
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_each_round_asks_every_node_once_and_then_pauses_for_what_was_lacking_in
 )
 def test_a_leader_that_fails_one_request_is_forgotten_for_all(failure, is_kept):
     request = request_of(RetryKind.IDEMPOTENT)
-    request.router.found_leader(request.address)
+    request.router.record_leader(request.address)
 
     fail(request, failure)
 
@@ -167,8 +167,8 @@ def test_a_success_shows_the_leader_only_if_the_request_looked_for_it(destinatio
 
     request.begin()
     assert request.router.is_pinned_follower(ADDRESSES[1]) == bool(pinned)
-    request.sent()
-    request.succeeded()
+    request.record_sent()
+    request.record_success()
     request.end()
 
     assert (request.router.leader == request.address) == (destination is Destination.LEADER and not pinned)
@@ -187,7 +187,7 @@ def test_a_success_shows_the_leader_only_if_the_request_looked_for_it(destinatio
 def test_the_longest_pauses_of_a_read_that_needs_no_leader_while_another_request_seeks_one(failure, pauses_s):
     request = request_of(RetryKind.QUERY, Destination.ANY_NODE)
     request.router.rng.uniform = max
-    request.router.first_seeker(request_of(RetryKind.IDEMPOTENT))
+    request.router.join_search(request_of(RetryKind.IDEMPOTENT))
 
     found_s = [pause_s for _ in range(3 * len(pauses_s)) if (pause_s := fail(request, failure).pause_s)]
 
@@ -195,12 +195,12 @@ def test_the_longest_pauses_of_a_read_that_needs_no_leader_while_another_request
 
 
 @pytest.mark.parametrize(("has_standing", "is_named"), list(product([False, True], repeat=2)))
-@pytest.mark.parametrize("faster", ["", "packed_changes", "balance_with_currency"])
+@pytest.mark.parametrize("faster", [None, "packed_changes", "balance_with_currency"])
 def test_a_faster_method_goes_only_to_a_node_that_knows_it(faster, has_standing, is_named):
     request = request_of(RetryKind.QUERY)
     request.faster_method = faster
-    is_known = {"": False, "packed_changes": has_standing, "balance_with_currency": is_named}[faster]
+    is_known = {None: False, "packed_changes": has_standing, "balance_with_currency": is_named}[faster]
 
-    chosen = request.method_for(Welcome(standing="live" * has_standing, methods=(faster,) * is_named))
+    chosen = request.choose_method(Welcome(standing="live" * has_standing, methods=(faster,) * is_named))
 
     assert chosen == request.chosen_method == (faster if is_known else request.method)

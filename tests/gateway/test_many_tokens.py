@@ -95,7 +95,7 @@ def test_a_connection_with_an_open_request_stays_and_its_former_client_cannot_cl
         await former.units()
         end = (await poller.changes_page("end")).cursor
         poll = asyncio.create_task(poller.changes_page(end, wait_s=30))
-        await until(lambda: any(one._held for one in poller._session.connections._open.values()))
+        await until(lambda: any(one._long_polls for one in poller._session.connections._open.values()))
         await former.close()
 
         assert await payer.create_accounts([Account("awaited", "EUR")])

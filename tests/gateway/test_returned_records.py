@@ -118,8 +118,10 @@ def test_a_write_and_its_repeat_take_one_trip_and_say_what_a_lookup_says(secure,
 @pytest.mark.parametrize("is_announced", [True, False])
 def test_a_past_balance_takes_one_trip_unless_the_node_is_older(secure, admin, trips, monkeypatch, is_announced):
     if not is_announced:
-        method_for = RetryState.method_for
-        monkeypatch.setattr(RetryState, "method_for", lambda s, node: method_for(s, structs.replace(node, methods=())))
+        choose_method = RetryState.choose_method
+        monkeypatch.setattr(
+            RetryState, "choose_method", lambda s, node: choose_method(s, structs.replace(node, methods=()))
+        )
     web, own = payer(secure, admin, is_limited=True)
     first, _ = (web.pay(f"{own}{amount}", f"{own}a", f"{own}b", amount) for amount in (5, 7))
     web.get(f"/v1/accounts/{own}b/balance")

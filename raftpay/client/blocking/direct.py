@@ -17,8 +17,8 @@ from raftpay.client.blocking.runner import ClientCall, LoopRunner, unknown_outco
 from raftpay.client.connections.attempts import DirectAttempt
 from raftpay.client.connections.batchers import SHARED_BYTES_MAX
 from raftpay.client.creation import EventCreation
+from raftpay.client.error_messages import ASK_AGAIN
 from raftpay.client.outcomes import Outcomes, ResultKind
-from raftpay.client.retries import ASK_AGAIN
 from raftpay.client.transactions import TransactionCreation
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.protocol import LookupRequest, Operation, Read, Reply

@@ -63,12 +63,12 @@ class Loan:
         """Send a request unless the connection is busy or has ended, and note in `attempt` how far it got."""
         attempt.thread_id = real_thread_id()
         patience_s = min(deadline_s, SUSPICION_S)
-        method = with_time_left(method, self._connection.epoch, deadline_s)
+        method = with_time_left(method, self._connection.welcome, deadline_s)
         try:
             if self._holder.setdefault(0, attempt) is attempt and self._is_usable():
                 self._failure = "a call was interrupted"
                 attempt.address = self._connection.address
-                attempt.message_id = self._connection.next_message_id()
+                attempt.message_id = self._connection.take_message_id()
                 failure = self._socket.send(encode_request(attempt.message_id, method, params))
                 self._failure = failure or self._await_response(attempt, patience_s)
         finally:
@@ -182,7 +182,7 @@ class Lender:
             with contextlib.suppress(OSError):
                 self._unreturned = Loan(session, connection)
                 self.loan = self._unreturned
-            session.connections.chooser.recall = self.recall
+            session.connections.chooser.run_exclusively = self.recall
             self.is_wanted = False
 
     def recall(self, work: Callable[[], None]) -> None:

@@ -23,8 +23,8 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from raftpay.client.async_client import CLOSED, AsyncClient
 from raftpay.client.blocking.loan import Lender, Loan
+from raftpay.client.error_messages import SEND_AGAIN
 from raftpay.client.log import LogQueue
-from raftpay.client.retries import SEND_AGAIN
 from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.futures import cancel_and_wait
 from raftpay.wire.loop_thread import Join, new_loop, patched_by, real_lock, real_thread_id, start_thread
@@ -112,7 +112,7 @@ class _Job(Protocol):
     def start(self) -> None:
         """Start the job. This is called on the event loop's thread."""
 
-    def refuse(self, error: ClientError) -> None:
+    def fail(self, error: ClientError) -> None:
         """Fail the job instead of starting it. This may be called from any thread."""
 
 
@@ -202,7 +202,7 @@ class LoopRunner:
         try:
             start_thread("raftpay-client", self._work)
         except RuntimeError as error:
-            self._refuse_all(f"the client cannot start its thread: {error}")
+            self._fail_all(f"the client cannot start its thread: {error}")
 
     def _call_soon(self, callback: Callable[[], None]) -> None:
         loop = self._loop
@@ -212,11 +212,11 @@ class LoopRunner:
             except RuntimeError:
                 return  # The loop was closed in the meantime.
 
-    def _refuse_all(self, problem: str = "") -> None:
+    def _fail_all(self, problem: str | None = None) -> None:
         with contextlib.suppress(IndexError):
             while True:
                 if (job := self._inbox.popleft()) is not None:
-                    job.refuse(NotCommitted(problem, SEND_AGAIN) if problem else Rejected(CLOSED, code="usage"))
+                    job.fail(NotCommitted(problem, SEND_AGAIN) if problem else Rejected(CLOSED, code="usage"))
 
     # The methods below run in the background thread.
 
@@ -227,12 +227,12 @@ class LoopRunner:
             _running[self] = None
             try:
                 if self._is_closed:
-                    self._refuse_all()
+                    self._fail_all()
                 else:
                     with self._log.collecting(), contextlib.closing(new_loop()) as loop:
                         loop.run_until_complete(self._serve())
             except OSError as error:
-                self._refuse_all(f"the client cannot start its event loop: {error}")
+                self._fail_all(f"the client cannot start its event loop: {error}")
             finally:
                 del _running[self]
                 self._thread_id = 0
@@ -269,7 +269,7 @@ class LoopRunner:
             try:
                 job = self._inbox.popleft()
             except IndexError:
-                return  # Another thread has just emptied the inbox, in `_refuse_all`.
+                return  # Another thread has just emptied the inbox, in `_fail_all`.
             if job is None:
                 self._loop = None
                 # Stop one loop iteration later, so that the calls that were just started begin to run first.
@@ -298,12 +298,15 @@ class _CrossThreadCall(Generic[T]):
         try:
             self._task = self._begin(self._call)
         except TypeError as error:  # The caller's arguments do not match the method's signature.
-            self.refuse(error)
+            self.fail(error)
         else:
             self._task.add_done_callback(self._end)
 
-    def refuse(self, error: BaseException | None) -> None:
+    def fail(self, error: BaseException) -> None:
         self._error = error
+        self._wake_caller()
+
+    def _wake_caller(self) -> None:
         self.has_ended = True
         self._waiter.wake()
 
@@ -313,10 +316,13 @@ class _CrossThreadCall(Generic[T]):
 
     def _end(self, task: asyncio.Task[T]) -> None:
         self._task = None
-        error = unknown_outcome("the client was closed before the call ended") if task.cancelled() else task.exception()
-        if error is None:
+        if task.cancelled():
+            self.fail(unknown_outcome("the client was closed before the call ended"))
+        elif (error := task.exception()) is not None:
+            self.fail(error)
+        else:
             self._value = task.result()
-        self.refuse(error)
+            self._wake_caller()
 
     def wait(self, timeout_s: float) -> T:
         if not self._waiter.wait(timeout_s) and not self.has_ended:
@@ -353,7 +359,7 @@ class _ForkPause:
         self.begun.wake()
         self.over.wait(FORK_TIMEOUT_S)
 
-    def refuse(self, error: ClientError) -> None:
+    def fail(self, error: ClientError) -> None:
         self.begun.wake()
 
 
@@ -366,7 +372,9 @@ _exiting: Final[set[int]] = set()
 
 
 def _others_running() -> list[LoopRunner]:
-    return [one for one in list(_running) if one._process == os.getpid() and one._thread_id != real_thread_id()]
+    return [
+        runner for runner in list(_running) if runner._process == os.getpid() and runner._thread_id != real_thread_id()
+    ]
 
 
 def _before_fork() -> None:

@@ -1,7 +1,9 @@
-"""Combines the events or lookups of concurrent client calls into shared requests.
+"""Combines concurrent calls of the client into shared requests to a node.
 
-Calls queue while earlier requests are in flight, and then share the next request. There is one batcher for each kind of
+A *call* is what the application makes. It has ids to look up, or *events*: accounts, transfers or transactions. Calls
+queue while earlier requests are in flight, and then share the next *request*. There is one batcher for each kind of
 event, and one for each kind of lookup and `read` mode.
+
 1. A call's events stay together. A call gets its own request if it could affect other calls, because it has IMPORTED
    events or its last event is LINKED.
 2. Each call has its own deadline. A shared request is retried as long as one of its calls is waiting.
@@ -9,8 +11,8 @@ event, and one for each kind of lookup and `read` mode.
 4. A long list is sent in parts, and a part can be sent before the previous one is answered (pipelined). The node keeps
    their order. A pipelined part that fails is retried only after the previous part has its results.
 5. No call joins a request that was already sent. So a lookup sees all earlier writes, and stays linearizable.
-6. A request that waits for history delays no other call. It is set aside, and no longer counts as in flight. If it is
-   shared, it is halved until the calls that need no history have their results.
+6. A cluster that is still fetching its history refuses the requests that need it. Such a request is *set aside*: it no
+   longer counts as in flight, and so delays no other. It is halved until its calls that need no history have succeeded.
 7. A request whose callers have all given up counts as in flight until its attempt ends. Otherwise impatient callers
    would send a slow node ever more requests.
 8. Once a node has said that it cannot answer in time, the calls that have little time left fail early. Otherwise the
@@ -31,12 +33,13 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec import Raw, Struct
 
 from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, EventBatch, join_events
-from raftpay.client.connections.attempts import DirectAttempt, Sent, send_with_retries, try_send
+from raftpay.client.connections.attempts import DirectAttempt, SentRequest, send_with_retries, try_send
 from raftpay.client.connections.connection import Connection, ReplyOrError
 from raftpay.client.connections.deadlines import DeadlineTimer
 from raftpay.client.connections.pool import ConnectionPool
+from raftpay.client.error_messages import ASK_AGAIN, SEND_AGAIN, too_busy_for
 from raftpay.client.in_doubt import InDoubtIds
-from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, RetryState
+from raftpay.client.retries import RetryState
 from raftpay.client.routing import Destination, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
@@ -45,12 +48,12 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 
 # With two requests in flight, the next travels while the cluster works on the first. More would only shrink batches.
 REQUESTS_IN_FLIGHT_MAX: Final = 2
-# Once this many requests wait for history, shared ones stay whole, because each is sent about once a second.
+# Once this many requests are set aside, none is halved any more, because each is retried about once a second.
 SET_ASIDE_MAX: Final = 1024
-# A request that waits for history is not sent again this shortly before its deadline, or in the last quarter of a short
-# one. Otherwise the deadline could end an attempt before its refusal arrives, and leave the outcome unknown.
+# A call that is set aside is not retried with less time left than this, or than a quarter of its deadline if that is
+# shorter. The deadline could pass before the refusal arrives, which would leave the outcome unknown.
 LAST_ATTEMPT_S: Final = 0.5
-# A busy cluster ends calls at most this long before their deadline, and only in its second half.
+# By rule 8, a call fails early if it has at most this much time left, and has used up half of its deadline.
 SHED_S: Final = 1.0
 # If more events than this are queued, new calls are refused at once.
 WAITING_EVENTS_MAX: Final = 1_000_000
@@ -63,9 +66,9 @@ CallResults = tuple[Any, ...]
 # The start and end position of each call's events within a shared request.
 Spans = Iterable[tuple[int, int]]
 ResultsT = TypeVar("ResultsT")
-_ARRAY_OF_ONE: Final = join_events((), 1)
-_end_of: Final = attrgetter("ends_s")
-_count_of: Final = attrgetter("batch.count")
+_HEADER_OF_ONE_ITEM: Final = join_events(bodies=(), count=1)
+_ends_s_of: Final = attrgetter("ends_s")
+_event_count_of: Final = attrgetter("batch.count")
 
 
 class BatchedCall(Struct, eq=False):
@@ -77,13 +80,14 @@ class BatchedCall(Struct, eq=False):
     deadline_s: float
     # When the call's deadline expires, on the event loop's clock.
     ends_s: float
-    done: asyncio.Future[Any]
+    # Gets the results or the error. It is cancelled if the caller gives up.
+    future: asyncio.Future[Any]
     # The request that carries the call, or None while the call is queued.
-    shared: "SharedRequest | None" = None
+    request: "SharedRequest | None" = None
 
     def fail(self, error: ClientError) -> None:
-        if not self.done.done():
-            self.done.set_exception(error)
+        if not self.future.done():
+            self.future.set_exception(error)
 
 
 class SharedRequest(Struct, eq=False):
@@ -95,24 +99,30 @@ class SharedRequest(Struct, eq=False):
     # The number of calls whose callers are still waiting.
     waiting_count: int
     event_count: int = 0
-    # The task that connects and retries. None while the first attempt, sent on an open connection, has not failed.
+    # The task that connects and retries. A request that succeeds at once on an open connection needs none.
     task: asyncio.Task[None] | None = None
     # The connection and message id of the first attempt, or None if no connection was open to send it at once.
-    sent: Sent | None = None
-    # For a request sent before the previous one was answered: a retry waits here until that one has its results.
-    turn: asyncio.Future[None] | None = None
+    first_attempt: SentRequest | None = None
+    # Only a pipelined request has this future. Its retry must wait until the previous part has its results (rule 4).
+    previous_succeeded: asyncio.Future[None] | None = None
     _ids: frozenset[str] | None = None
 
-    def joined(self) -> bytes:
-        """Return the events of all calls that still wait, as one msgpack array. Raises ClientError if none waits."""
-        if len(self.calls) == 1 and (call := self.calls[0]).batch.count == 1 and not call.done.done():
-            self.event_count = 1
-            self.retry_state.ends_s = call.ends_s
-            return _ARRAY_OF_ONE + call.batch.body
+    def prepare_attempt(self) -> bytes:
+        """Drop the calls whose callers have given up, and return the events of the others as one msgpack array.
+
+        This also updates the request's count of events and its deadline. Raises ClientError if no call is left.
+        """
+        if len(self.calls) == 1:
+            call = self.calls[0]
+            # A fast path for the most common request.
+            if call.batch.count == 1 and not call.future.done():
+                self.event_count = 1
+                self.retry_state.ends_s = call.ends_s
+                return _HEADER_OF_ONE_ITEM + call.batch.body
         event_count = 0
         bodies = []
         for call in self.calls:
-            if not call.done.done():
+            if not call.future.done():
                 event_count += call.batch.count
                 bodies.append(call.batch.body)
         if len(bodies) < len(self.calls):
@@ -120,14 +130,14 @@ class SharedRequest(Struct, eq=False):
                 # `ids` caches its result. Call it now, so that it includes the calls that are dropped below.
                 self.ids()
             if not bodies:
-                raise self.retry_state.closed()
-            self.calls = self.waited_for()
+                raise self.retry_state.client_closed_error()
+            self.calls = self.waiting_calls()
         self.event_count = event_count
-        self.retry_state.ends_s = min(map(_end_of, self.calls))
+        self.retry_state.ends_s = min(map(_ends_s_of, self.calls))
         return join_events(bodies, event_count)
 
-    def waited_for(self) -> list[BatchedCall]:
-        return [call for call in self.calls if not call.done.done()]
+    def waiting_calls(self) -> list[BatchedCall]:
+        return [call for call in self.calls if not call.future.done()]
 
     def ids(self) -> frozenset[str]:
         """Return the ids of all events that this request has carried in any attempt."""
@@ -136,19 +146,20 @@ class SharedRequest(Struct, eq=False):
         return self._ids
 
 
-def take_together(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[BatchedCall]:
+def pop_calls_for_request(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[BatchedCall]:
     """Pop as many calls from the front of the queue as fit into one request. Calls that gave up are discarded."""
     taken: list[BatchedCall] = []
-    count = size_bytes = 0
+    row_count = 0
+    size_bytes = 0
     while queue:
         call = queue[0]
-        if call.done.done():
+        if call.future.done():
             queue.popleft()
             continue
-        count += call.batch.count + call.batch.more
+        row_count += call.batch.count + call.batch.extra_rows
         size_bytes += len(call.batch.body)
-        is_full = count > BATCH_EVENTS_MAX or size_bytes > size_bytes_max
-        if taken and (is_full or call.is_alone):
+        would_overflow = row_count > BATCH_EVENTS_MAX or size_bytes > size_bytes_max
+        if taken and (would_overflow or call.is_alone):
             break
         taken.append(queue.popleft())
         if call.is_alone:
@@ -164,11 +175,11 @@ class Batcher(ABC, Generic[ResultsT]):
 
     _requests_max = REQUESTS_IN_FLIGHT_MAX
     _size_bytes_max = EVENTS_BYTES_MAX
-    # A call with at least this many events gets its own request.
-    _alone_count = inf
+    # A call with at least this many events gets its own request. By default, no call has that many.
+    _own_request_events_min = inf
     _destination = Destination.LEADER
     # The advice that ends the error message of a call that was never sent.
-    _advice = SEND_AGAIN
+    _unsent_advice = SEND_AGAIN
 
     def __init__(
         self,
@@ -193,13 +204,13 @@ class Batcher(ABC, Generic[ResultsT]):
         # All unfinished calls, queued or sent.
         self._calls: dict[BatchedCall, None] = {}
         self._deadlines = DeadlineTimer(self._expire_due)
-        self._is_flush_due = False
+        self._is_flush_scheduled = False
         # True if the last request had one call and none was queued. The next call is then sent without waiting.
         self._has_single_caller = False
 
     @abstractmethod
-    def _params(self, joined: bytes) -> Sequence[object]:
-        """Return the parameters of a request that carries `joined`, a msgpack array of events or ids."""
+    def _params(self, items: bytes) -> Sequence[object]:
+        """Return the parameters of a request that carries `items`, a msgpack array of events or ids."""
 
     @abstractmethod
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[ResultsT]:
@@ -211,16 +222,44 @@ class Batcher(ABC, Generic[ResultsT]):
             raise NotCommitted(
                 f"{self._method}: {self._waiting_events} events are waiting in this client already, and the limit is "
                 f"{WAITING_EVENTS_MAX}",
-                f"{self._advice}, when other calls have finished",
+                f"{self._unsent_advice}, when other calls have finished",
             )
         call = self._new_call(batch, deadline_s)
-        if self._has_single_caller and not self._active_count and not self._queue:
+        if self._has_single_caller and self._active_count == 0 and not self._queue:
             self._start([call])
         else:
             self._queue.append(call)
-            if not self._is_flush_due:
+            if not self._is_flush_scheduled:
                 self._flush_soon()
         return call
+
+    async def finish(self, call: BatchedCall) -> ResultsT:
+        """Wait for the results of a call's events, and return them. Raises ClientError."""
+        if call.request is not None:
+            # A pipelined call is passed to this method only after the previous one has succeeded.
+            previous_succeeded = call.request.previous_succeeded
+            if previous_succeeded is not None and not previous_succeeded.done():
+                previous_succeeded.set_result(None)
+        try:
+            results: ResultsT = await call.future
+            return results
+        except BaseException:
+            self._withdraw(call)
+            # The future holds the exception, whose traceback refers to the call. Replace it to break that cycle.
+            call.future = self._loop.create_future()
+            call.future.cancel()
+            raise
+        finally:
+            del self._calls[call]
+            # The call and its request refer to each other. Break that cycle, so that the events are freed at once.
+            call.request = None
+
+    def drop(self, call: BatchedCall) -> None:
+        """End a call without waiting for its results."""
+        call.future.cancel()
+        self._withdraw(call)
+        del self._calls[call]
+        call.request = None
 
     def request_for(self, batch: EventBatch) -> tuple[str, Sequence[object]]:
         """Return the method and the parameters that carry one call alone. Any thread may call this."""
@@ -232,85 +271,57 @@ class Batcher(ABC, Generic[ResultsT]):
         if type(reply) is not RpcResponse or reply.error is not None:
             return None
         try:
-            return self._results(reply, attempt.batch.count, ((0, attempt.batch.count),))[0]
+            count = attempt.batch.count
+            (results,) = self._results(reply, count, spans=((0, count),))
+            return results
         except ProtocolError:
             return None
 
     def adopt(self, attempt: DirectAttempt, deadline_s: float) -> BatchedCall:
-        """Like `send`, for a call that began in its caller's thread. What was sent there is its first attempt."""
+        """Like `send`, but continue a blocking call whose first attempt was made in its caller's thread."""
         if not attempt.is_sent:
             return self.send(attempt.batch, deadline_s)
         call = self._new_call(attempt.batch, deadline_s, spent_s=attempt.spent_s)
-        shared = self._share([call])
-        shared.event_count = attempt.batch.count
-        shared.retry_state.address = attempt.address
-        shared.retry_state.sent()
-        attempt.on_reply = partial(self._first_attempt_ended, shared)
+        request = self._new_request([call])
+        request.event_count = attempt.batch.count
+        request.retry_state.address = attempt.address
+        request.retry_state.record_sent()
+        attempt.on_reply = partial(self._handle_first_reply, request)
         if attempt.reply is not None:
             attempt.on_reply(attempt.reply)
         return call
 
-    def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
-        """Send a call without waiting for the results of the call `before`. It takes effect only after `before`.
+    def send_ahead(self, batch: EventBatch, deadline_s: float, previous_call: BatchedCall) -> BatchedCall | None:
+        """Pipeline a call: send it without waiting for the results of the previous call, to take effect after it.
 
-        This works only while `before` is on its first attempt and the batcher has no other work. Otherwise nothing is
-        sent, and None is returned. Pass the new call to `finish` if `before` succeeds, and to `drop` if it fails.
+        This works only while the previous call is on its first attempt and the batcher has no other work. Otherwise
+        it returns None. Pass the new call to `finish` if the previous one succeeds, and to `drop` if that fails.
         """
-        last = before.shared
-        if last is None or last.sent is None or last.task is not None or self._queue or list(self._in_flight) != [last]:
+        previous = previous_call.request
+        if previous is None or previous.first_attempt is None:
             return None
-        (connection, number) = last.sent
+        is_retrying = previous.task is not None
+        has_other_work = bool(self._queue) or list(self._in_flight) != [previous]
+        if is_retrying or has_other_work:
+            return None
+        connection, previous_message_id = previous.first_attempt
         call = self._new_call(batch, deadline_s)
-        shared = self._share([call])
-        shared.retry_state.address = connection.address
-        shared.turn = self._loop.create_future()
-        self._attempt(shared, connection, (*self._params(shared.joined()), number))
+        request = self._new_request([call])
+        request.retry_state.address = connection.address
+        request.previous_succeeded = self._loop.create_future()
+        params = self._params(request.prepare_attempt())
+        self._send_first_attempt(request, connection, (*params, previous_message_id))
         return call
-
-    async def finish(self, call: BatchedCall) -> ResultsT:
-        """Wait for the results of a call's events, and return them. Raises ClientError."""
-        if call.shared is not None and call.shared.turn is not None and not call.shared.turn.done():
-            call.shared.turn.set_result(None)
-        try:
-            share: ResultsT = await call.done
-            return share
-        except BaseException:
-            self._leave(call)
-            # The exception's traceback refers to the call, so the call must not keep the exception.
-            call.done = self._loop.create_future()
-            call.done.cancel()
-            raise
-        finally:
-            del self._calls[call]
-            # The call and its request refer to each other. Break that cycle, so that the events are freed at once.
-            call.shared = None
-
-    def drop(self, call: BatchedCall) -> None:
-        call.done.cancel()
-        self._leave(call)
-        del self._calls[call]
-        call.shared = None
-
-    def _new_call(self, batch: EventBatch, deadline_s: float, spent_s: float = 0.0) -> BatchedCall:
-        is_alone = batch.is_alone or batch.count >= self._alone_count
-        ends_s = self._loop.time() + deadline_s - spent_s
-        call = BatchedCall(batch, is_alone, deadline_s, ends_s, self._loop.create_future())
-        self._calls[call] = None
-        self._deadlines.add(call.ends_s)
-        self._waiting_events += batch.count
-        return call
-
-    @property
-    def _active_count(self) -> int:
-        """The number of requests that count towards the limit on requests in flight."""
-        return len(self._in_flight) - len(self._set_aside)
 
     def is_in_flight(self, ids: list[str]) -> bool:
         """Return whether any of these ids is in an unfinished request that may already have taken effect."""
         in_flight = list(self._in_flight)  # Copy the dict, because the blocking client calls this from another thread.
-        # The ids of a request that nobody waits for are in `_in_doubt`, where a later refusal can settle them.
-        awaited = (shared for shared in in_flight if shared.waiting_count)
-        return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in awaited)
+        for request in in_flight:
+            if request.waiting_count == 0:
+                continue  # Its ids are in `_in_doubt` already, from which a later refusal can remove them.
+            if request.retry_state.may_have_happened and request.ids().intersection(ids):
+                return True
+        return False
 
     def mark_all_in_doubt(self) -> None:
         """Record the ids of all unfinished calls in `in_doubt`, after a fork or after the event loop was closed."""
@@ -320,165 +331,202 @@ class Batcher(ABC, Generic[ResultsT]):
     async def close(self) -> None:
         """Fail every waiting call, with an error that says whether the call may have taken effect."""
         self._deadlines.close()
-        tasks = [shared.task for shared in self._in_flight if shared.task is not None]
+        tasks = [request.task for request in self._in_flight if request.task is not None]
         for call in self._queue:
-            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", self._advice))
-        for shared in list(self._in_flight):
-            self._fail(shared, shared.retry_state.closed())
-            self._abandon(shared)
+            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", self._unsent_advice))
+        for request in list(self._in_flight):
+            self._fail(request, request.retry_state.client_closed_error())
+            self._abandon(request)
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    # From the queue to the results.
+
+    def _new_call(self, batch: EventBatch, deadline_s: float, spent_s: float = 0.0) -> BatchedCall:
+        is_alone = batch.is_alone or batch.count >= self._own_request_events_min
+        ends_s = self._loop.time() + deadline_s - spent_s
+        call = BatchedCall(
+            batch=batch, is_alone=is_alone, deadline_s=deadline_s, ends_s=ends_s, future=self._loop.create_future()
+        )
+        self._calls[call] = None
+        self._deadlines.add(ends_s)
+        self._waiting_events += batch.count
+        return call
+
+    @property
+    def _active_count(self) -> int:
+        """The number of requests that count towards the limit on requests in flight."""
+        return len(self._in_flight) - len(self._set_aside)
 
     def _flush_soon(self) -> None:
         """Send the queued calls in the next loop iteration, so that tasks that woke together share one request."""
         if self._active_count < self._requests_max:
-            self._is_flush_due = True
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_flush_due = False
+        self._is_flush_scheduled = False
         while self._queue and self._active_count < self._requests_max:
-            if calls := take_together(self._queue, self._size_bytes_max):
+            if calls := pop_calls_for_request(self._queue, self._size_bytes_max):
                 self._start(calls)
 
     def _start(self, calls: list[BatchedCall]) -> None:
-        shared = self._share(calls)
-        self._attempt(shared, self._connections.ready(shared.retry_state.address), self._params(shared.joined()))
+        request = self._new_request(calls)
+        connection = self._connections.ready(request.retry_state.address)
+        self._send_first_attempt(request, connection, self._params(request.prepare_attempt()))
 
-    def _share(self, calls: list[BatchedCall]) -> SharedRequest:
+    def _new_request(self, calls: list[BatchedCall]) -> SharedRequest:
         retry_state = RetryState(self._method, self._operation.kind, self._router, self._destination)
-        shared = SharedRequest(calls, retry_state, len(calls))
-        self._in_flight[shared] = None
+        request = SharedRequest(calls=calls, retry_state=retry_state, waiting_count=len(calls))
+        self._in_flight[request] = None
         for call in calls:
             self._waiting_events -= call.batch.count
-            call.shared = shared
-        return shared
+            call.request = request
+        return request
 
-    def _attempt(self, shared: SharedRequest, connection: Connection | None, params: Sequence[object]) -> None:
-        shared.sent = try_send(connection, shared.retry_state, params, partial(self._first_attempt_ended, shared))
-        if shared.sent is None:
-            shared.task = self._loop.create_task(self._carry(shared, None))
+    def _send_first_attempt(
+        self, request: SharedRequest, connection: Connection | None, params: Sequence[object]
+    ) -> None:
+        on_reply = partial(self._handle_first_reply, request)
+        request.first_attempt = try_send(connection, request.retry_state, params, on_reply)
+        if request.first_attempt is None:
+            request.task = self._loop.create_task(self._retry(request, first_reply=None))
 
-    def _first_attempt_ended(self, shared: SharedRequest, reply: ReplyOrError) -> None:
+    def _handle_first_reply(self, request: SharedRequest, reply: ReplyOrError) -> None:
         """Hand out the results if a request's first attempt succeeded, or else start a task that retries it."""
-        if shared not in self._in_flight:
-            return
+        if request not in self._in_flight:
+            return  # It was abandoned meanwhile.
         if isinstance(reply, RpcResponse) and reply.error is None:
-            shared.retry_state.succeeded()
-            self._settle(shared, reply)
-            self._end(shared)
-        elif shared.turn is None:
-            shared.task = self._loop.create_task(self._carry(shared, reply))
+            request.retry_state.record_success()
+            self._deliver_results(request, reply)
+            self._end_request(request)
+        elif request.previous_succeeded is None:
+            request.task = self._loop.create_task(self._retry(request, reply))
         else:
-            shared.retry_state.failed_ahead(reply.error if isinstance(reply, RpcResponse) else None)
-            shared.task = self._loop.create_task(self._carry(shared, None))
+            # This is a pipelined request, which may have failed only because the previous one has.
+            error = reply.error if isinstance(reply, RpcResponse) else None
+            request.retry_state.record_pipelined_failure(error)
+            request.task = self._loop.create_task(self._retry(request, first_reply=None))
 
-    async def _carry(self, shared: SharedRequest, reply: ReplyOrError | None) -> None:
+    async def _retry(self, request: SharedRequest, first_reply: ReplyOrError | None) -> None:
+        """Send the request until it succeeds or fails for good. `first_reply` is a failure not yet handled."""
         try:
-            if shared.turn is not None:
-                await shared.turn
-                shared.retry_state.resume()
+            if request.previous_succeeded is not None:
+                await request.previous_succeeded
+                request.retry_state.resume()
             response = await send_with_retries(
                 self._connections,
-                shared.retry_state,
-                lambda: self._params(shared.joined()),
-                reply,
-                await_history=partial(self._await_history, shared),
-                shed=partial(self._shed, shared),
+                request.retry_state,
+                make_params=lambda: self._params(request.prepare_attempt()),
+                reply=first_reply,
+                await_history=partial(self._await_history, request),
+                shed_load=partial(self._shed_load, request),
             )
-            self._settle(shared, response)
+            self._deliver_results(request, response)
         except ClientError as error:
-            if shared.retry_state.is_rejected and len(shared.calls) > 1:
-                self._split(shared)
+            if request.retry_state.is_rejected and len(request.calls) > 1:
+                self._requeue_separately(request)
             else:
-                self._fail(shared, error)
+                self._fail(request, error)
         finally:
-            self._end(shared)
+            self._end_request(request)
 
-    async def _await_history(self, shared: SharedRequest, pause_s: float) -> None:
+    def _deliver_results(self, request: SharedRequest, response: RpcResponse) -> None:
+        """Distribute the results to the calls, in the order in which their events were sent."""
+        count = request.event_count
+        calls = request.calls
+        if len(calls) == 1:
+            spans: Spans = ((0, count),)
+        else:
+            boundaries = accumulate(map(_event_count_of, calls), initial=0)
+            spans = pairwise(boundaries)
+        try:
+            results = self._results(response, count, spans)
+        except ProtocolError as error:
+            self._fail(request, request.retry_state.handle_unreadable_reply(f"the answer cannot be read: {error}"))
+            return
+        for index, call in enumerate(calls):
+            if not call.future.done():
+                call.future.set_result(results[index])
+
+    # Refusals, deadlines and the end of a request.
+
+    async def _await_history(self, request: SharedRequest, pause_s: float) -> None:
         """Pause a request that was refused for lack of history, and let the other calls go on without it."""
-        self._set_aside.add(shared)
-        if self._queue and not self._is_flush_due:
+        self._set_aside.add(request)
+        if self._queue and not self._is_flush_scheduled:
             self._flush_soon()
-        if len(shared.waited_for()) > 1 and len(self._set_aside) < SET_ASIDE_MAX:
-            self._halve(shared)
+        if len(request.waiting_calls()) > 1 and len(self._set_aside) < SET_ASIDE_MAX:
+            self._halve(request)  # This cancels the current task, which ends at the next line.
         await asyncio.sleep(pause_s)
-        while ending := [call.done for call in shared.waited_for() if self._is_about_to_expire(call)]:
-            await asyncio.wait(ending)
-
-    def _shed(self, refused: SharedRequest) -> None:
-        now_s = self._loop.time()
-        for call in (*refused.calls, *self._queue):
-            if call.done.done() or call.ends_s - now_s > min(SHED_S, call.deadline_s / 2):
-                continue
-            if call.shared is refused:
-                call.fail(refused.retry_state.too_late(call.deadline_s))
-            else:
-                problem = f"{self._method}: the cluster is too busy to answer within {call.deadline_s:g} s (never sent)"
-                call.fail(NotCommitted(problem, self._advice))
+        # Let the calls that have too little time for another attempt expire first.
+        while expiring := [call.future for call in request.waiting_calls() if self._is_about_to_expire(call)]:
+            await asyncio.wait(expiring)
 
     def _is_about_to_expire(self, call: BatchedCall) -> bool:
         return call.ends_s - self._loop.time() < min(LAST_ATTEMPT_S, call.deadline_s / 4)
 
-    def _halve(self, shared: SharedRequest) -> None:
+    def _halve(self, request: SharedRequest) -> None:
         """Replace a request that is set aside by two that are sent at once, each with half of its calls."""
-        calls = shared.waited_for()
+        calls = request.waiting_calls()
         middle = len(calls) // 2
         for half in (calls[:middle], calls[middle:]):
-            self._waiting_events += sum(map(_count_of, half))
-            part = self._share(half)
-            if shared.retry_state.may_have_happened:
+            # `_new_request` expects queued calls, and subtracts their events again.
+            self._waiting_events += sum(map(_event_count_of, half))
+            part = self._new_request(half)
+            if request.retry_state.may_have_happened:
                 part.retry_state.mark_in_doubt()
             self._set_aside.add(part)
-            self._attempt(part, self._connections.ready(part.retry_state.address), self._params(part.joined()))
-        if shared.retry_state.may_have_happened:
-            self._in_doubt.add(shared.ids())
-        self._abandon(shared)
+            connection = self._connections.ready(part.retry_state.address)
+            self._send_first_attempt(part, connection, self._params(part.prepare_attempt()))
+        if request.retry_state.may_have_happened:
+            self._in_doubt.add(request.ids())
+        self._abandon(request)
 
-    def _fail(self, shared: SharedRequest, error: ClientError) -> None:
+    def _shed_load(self, refused: SharedRequest) -> None:
+        """Fail the calls that have little time left, in the refused request and in the queue (rule 8)."""
+        now_s = self._loop.time()
+        for call in (*refused.calls, *self._queue):
+            has_enough_time = call.ends_s - now_s > min(SHED_S, call.deadline_s / 2)
+            if has_enough_time or call.future.done():
+                continue
+            if call.request is refused:
+                call.fail(refused.retry_state.overload_error(call.deadline_s))
+            else:
+                problem = f"{self._method}: {too_busy_for(call.deadline_s)} (never sent)"
+                call.fail(NotCommitted(problem, self._unsent_advice))
+
+    def _fail(self, request: SharedRequest, error: ClientError) -> None:
         """Fail all calls of a request. Each gets its own copy of the error, because a traceback belongs to one task."""
-        if shared.retry_state.may_have_happened:
+        if request.retry_state.may_have_happened:
             # Record the ids as in doubt now. Another call may send one of them before these callers wake up.
-            self._in_doubt.add(shared.ids())
-        for call in shared.calls:
+            self._in_doubt.add(request.ids())
+        for call in request.calls:
             call.fail(copy(error))
 
-    def _split(self, shared: SharedRequest) -> None:
+    def _requeue_separately(self, request: SharedRequest) -> None:
         """Requeue the calls of a rejected shared request to be sent one by one, so that only the invalid call fails."""
-        if shared.retry_state.may_have_happened:
+        if request.retry_state.may_have_happened:
             # An earlier attempt may have taken effect. The new requests will not know that, so record its ids here.
-            self._in_doubt.add(shared.ids())
-        for call in reversed(shared.waited_for()):
+            self._in_doubt.add(request.ids())
+        for call in reversed(request.waiting_calls()):
             call.is_alone = True
-            call.shared = None
+            call.request = None
             self._waiting_events += call.batch.count
             self._queue.appendleft(call)
 
-    def _settle(self, shared: SharedRequest, response: RpcResponse) -> None:
-        """Distribute the results to the calls, in the order in which their events were sent."""
-        try:
-            count = shared.event_count
-            calls = shared.calls
-            spans = ((0, count),) if len(calls) == 1 else pairwise(accumulate(map(_count_of, calls), initial=0))
-            shares = self._results(response, count, spans)
-        except ProtocolError as error:
-            self._fail(shared, shared.retry_state.not_understood(f"the answer cannot be read: {error}"))
-            return
-        for place, call in enumerate(calls):
-            if not call.done.done():
-                call.done.set_result(shares[place])
-
-    def _end(self, shared: SharedRequest) -> None:
-        self._forget(shared)
-        self._has_single_caller = len(shared.calls) == 1 and not self._queue
-        if self._queue and not self._is_flush_due:
+    def _end_request(self, request: SharedRequest) -> None:
+        self._forget(request)
+        self._has_single_caller = len(request.calls) == 1 and not self._queue
+        if self._queue and not self._is_flush_scheduled:
             self._flush_soon()
 
-    def _forget(self, shared: SharedRequest) -> None:
-        self._in_flight.pop(shared, None)
-        self._set_aside.discard(shared)
-        shared.task = None  # A cancelled task keeps its traceback, which refers to the request.
+    def _forget(self, request: SharedRequest) -> None:
+        self._in_flight.pop(request, None)
+        self._set_aside.discard(request)
+        request.task = None  # A cancelled task keeps its traceback, which refers to the request.
 
     def _expire_due(self, now_s: float) -> float:
+        """Fail the calls whose deadline has passed, and return the next deadline."""
         next_s = inf
         for call in self._calls:
             if call.ends_s <= now_s:
@@ -488,52 +536,56 @@ class Batcher(ABC, Generic[ResultsT]):
         return next_s
 
     def _expire(self, call: BatchedCall) -> None:
-        if call.shared is not None:
-            call.fail(call.shared.retry_state.out_of_time(call.deadline_s))
+        if call.request is not None:
+            call.fail(call.request.retry_state.timeout_error(call.deadline_s))
             return
         call.fail(
             NotCommitted(
                 f"{self._method}: not sent within {call.deadline_s:g} s: {self._waiting_events} events wait behind "
                 f"{self._active_count} unanswered requests",
-                self._advice,
+                self._unsent_advice,
             )
         )
 
-    def _leave(self, call: BatchedCall) -> None:
-        """Clean up after a call that failed or was cancelled. If it is queued, `take_together` discards it later."""
-        if call.done.done() and not call.done.cancelled():
+    def _withdraw(self, call: BatchedCall) -> None:
+        """Clean up after a call that failed or was cancelled. A queued one is discarded when its turn comes."""
+        if call.future.done() and not call.future.cancelled():
             # A caller that is cancelled just as its call fails never reads the exception. Read it, or asyncio logs it.
-            call.done.exception()
-        shared = call.shared
-        if shared is None:
+            call.future.exception()
+        request = call.request
+        if request is None:
             self._waiting_events -= call.batch.count
             return
-        if shared.retry_state.may_have_happened:
+        if request.retry_state.may_have_happened:
             self._in_doubt.add(call.batch.ids())
-        shared.waiting_count -= 1
-        if shared.waiting_count or shared not in self._in_flight:
+        request.waiting_count -= 1
+        if request.waiting_count > 0 or request not in self._in_flight:
             return
-        # A pipelined part is not kept, because after a failure it would wait for a turn that never comes.
-        if shared.turn is not None or not shared.retry_state.try_abandon():
-            self._abandon(shared)
+        # Nobody waits any more, but an attempt in flight may run to its end (rule 7). A pipelined one may not: after a
+        # failure it would wait for `previous_succeeded`, which nobody will set.
+        is_pipelined = request.previous_succeeded is not None
+        if is_pipelined or not request.retry_state.try_abandon():
+            self._abandon(request)
 
-    def _abandon(self, shared: SharedRequest) -> None:
-        if shared.task is not None:
-            shared.task.cancel()
-        self._end(shared)
+    def _abandon(self, request: SharedRequest) -> None:
+        if request.task is not None:
+            request.task.cancel()
+        self._end_request(request)
 
 
 class EventBatcher(Batcher[CallResults]):
-    def _params(self, joined: bytes) -> Sequence[object]:
-        return (joined,)
+    """Batches writes. A reply has the timestamp of the first event, and each further event is one nanosecond later."""
+
+    def _params(self, items: bytes) -> Sequence[object]:
+        return (items,)
 
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
-        timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
-        if len(numbers) != count:
-            raise ProtocolError(f"{len(numbers)} results came for {count} events")
+        timestamp, result_numbers = decode_value(self._operation.reply_decoder, response.result)
+        if len(result_numbers) != count:
+            raise ProtocolError(f"{len(result_numbers)} results came for {count} events")
         if count == 1:
-            return [(timestamp, numbers)]
-        return [(timestamp + start, numbers[start:end]) for start, end in spans]
+            return [(timestamp, result_numbers)]
+        return [(timestamp + start, result_numbers[start:end]) for start, end in spans]
 
 
 class LingerBatcher(EventBatcher):
@@ -545,7 +597,7 @@ class LingerBatcher(EventBatcher):
     _linger_timer: asyncio.TimerHandle | None = None
 
     def _flush_soon(self) -> None:
-        if not self._active_count or self._waiting_events >= LINGER_EVENTS_MAX:
+        if self._active_count == 0 or self._waiting_events >= LINGER_EVENTS_MAX:
             super()._flush_soon()
         elif self._linger_timer is None:
             self._linger_timer = self._loop.call_later(LINGER_S, self._flush)
@@ -556,12 +608,12 @@ class LingerBatcher(EventBatcher):
             self._linger_timer = None
         super()._flush()
 
-    def _end(self, shared: SharedRequest) -> None:
+    def _end_request(self, request: SharedRequest) -> None:
         # Send the next request before the callers of this one wake up, so that the cluster works while they do.
-        self._forget(shared)
-        if self._queue and not self._active_count and not self._is_flush_due:
+        self._forget(request)
+        if self._queue and self._active_count == 0 and not self._is_flush_scheduled:
             self._flush()
-        super()._end(shared)
+        super()._end_request(request)
 
 
 # The most bytes of ids in a shared lookup, about 100 UUIDs. Every node accepts a message of 4096 bytes, however it is
@@ -577,7 +629,7 @@ class LookupBatcher(Batcher[list[Any]]):
     # Lookups go to several nodes. The limit on requests in flight is high, so that one silent node does not use it up.
     _requests_max = 8
     _size_bytes_max = SHARED_BYTES_MAX
-    _advice = ASK_AGAIN
+    _unsent_advice = ASK_AGAIN
 
     def __init__(
         self, operation: Operation[LookupRequest, Any], connections: ConnectionPool, router: Router, read: Read
@@ -586,8 +638,8 @@ class LookupBatcher(Batcher[list[Any]]):
         self._read = read
         self._destination = Destination.of_read(read)
 
-    def _params(self, joined: bytes) -> Sequence[object]:
-        return Raw(joined), self._read
+    def _params(self, items: bytes) -> Sequence[object]:
+        return Raw(items), self._read
 
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[list[Any]]:
         records = decode_value(self._operation.reply_decoder, response.result)

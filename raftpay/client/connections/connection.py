@@ -1,11 +1,12 @@
 """The client's connection to one node. Retries are decided elsewhere (retries.py).
 
-Responses are matched to requests by message id, so they may arrive in any order. A stopped process keeps its sockets
-open for ever, so a connection counts as lost if nothing arrives for `silence_s_max` while a response is due. After a
-shorter silence, leader_probe.py already asks another node whether there is a new leader. Halfway, the
-client repeats its handshake: a node that answers it is only slow, as with a slow synchronous backup.
+A connection begins with a handshake. The client sends a `Greeting`, and the node's `Welcome` says which ledger it
+serves (ledger_choice.py). Responses are matched to requests by message id, so they may arrive in any order.
 
-Each connection begins with a greeting, a handshake in which the node says which ledger it serves (ledger_choice.py).
+A stopped process keeps its sockets open for ever. So a watchdog times the node's silence while a response is due:
+1. After `suspicion_s`, leader_probe.py asks another node whether there is a new leader.
+2. After half of `silence_s_max`, the client repeats its handshake as a ping. A node that answers it is only slow.
+3. After `silence_s_max`, the connection counts as lost.
 """
 
 import asyncio
@@ -35,19 +36,21 @@ from raftpay.wire.rpc import (
 # The size limit of a response. It fits the longest linked chain, even if every event has the largest metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
-_TICK_S: Final = 0.001
-# An election is usually over before a leader has been silent for _ELECTION_S. Until then, look this often for its end.
+_CHECK_DELAY_S_MIN: Final = 0.001
+# An election is usually over before a leader has been silent for _ELECTION_S. Until then, check more often.
 _ELECTION_S: Final = 1.2
-_ELECTION_LOOK_S: Final = 0.1
-# A node that has answered nothing but handshakes for this many times `silence_s_max` is sent no more of them.
+_ELECTION_CHECK_S: Final = 0.1
+# Pings keep a slow connection open for at most this many times `silence_s_max`.
 _PINGED_SILENCES_MAX: Final = 4
+# A node sends an error with this message id to say why it closes the connection.
+_CONNECTION_ERROR_ID: Final = 0
 _GREET: Final = Operations.greet.name
 
 # The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
 ReplyOrError = RpcResponse | ConnectionError
 OnReply = Callable[[ReplyOrError], None]
-# Is told of a request that is sent, with its method and its callback. Returns the callback to use instead.
-Track = Callable[["Connection", str, OnReply], OnReply]
+# A hook that gets the method and the callback of each request, and may wrap the callback (LedgerChooser.track).
+TrackRequest = Callable[["Connection", str, OnReply], OnReply]
 
 
 class TokenRefusedError(ConnectionError):
@@ -68,26 +71,28 @@ class SilenceTimeouts:
 
     # After this much silence the connection counts as lost.
     silence_s_max: float
-    # `on_silence` is called with the connection after this long without data, and then as `next_look_s` says.
+    # `on_silence` is called with the connection after this long without data, and then as `next_check_s` says.
     suspicion_s: float
     on_silence: Callable[["Connection"], None]
     # `ping` is called halfway through `silence_s_max`, and sends a handshake.
     ping: Callable[["Connection"], None]
 
-    def next_look_s(self, silent_s: float) -> float:
-        """Return how soon to look again at a node that has been silent for this long."""
+    def next_check_s(self, silent_s: float) -> float:
+        """Return how soon to check again on a node that has been silent for this long."""
         if silent_s < self.suspicion_s:
             next_s = self.suspicion_s - silent_s
+        elif silent_s < _ELECTION_S:
+            next_s = _ELECTION_CHECK_S
         else:
-            next_s = _ELECTION_LOOK_S if silent_s < _ELECTION_S else self.suspicion_s
+            next_s = self.suspicion_s
         # A rounding error can leave a remainder so small that the loop's clock would never pass it.
-        return max(_TICK_S, min(next_s, self.silence_s_max - silent_s))
+        return max(_CHECK_DELAY_S_MIN, min(next_s, self.silence_s_max - silent_s))
 
 
 class Connection(asyncio.Protocol):
     """One TCP connection to a node. ConnectionPool creates it, and it may be used only from its event loop."""
 
-    def __init__(self, address: str, timeouts: SilenceTimeouts, track: Track) -> None:
+    def __init__(self, address: str, timeouts: SilenceTimeouts, track: TrackRequest) -> None:
         self.address: Final = address
         self._loop = asyncio.get_running_loop()
         self.loop_time: Final = self._loop.time
@@ -97,27 +102,31 @@ class Connection(asyncio.Protocol):
         # `connection_made` sets the transport before any other method is called.
         self._transport: asyncio.Transport
         self._last_id = 0
+        # The encoded requests that wait to be written together.
         self._coalesced: list[bytes] = []
         # The callbacks of unanswered requests, by message id. Even if its caller gave up, a request stays here until
         # its response arrives or the connection closes.
         self._unanswered: dict[int, OnReply] = {}
         # A timer for each long poll, by message id. The node's silence does not count until the poll's wait is over.
-        self._held: dict[int, asyncio.TimerHandle] = {}
+        self._long_polls: dict[int, asyncio.TimerHandle] = {}
         # The loop time at which the node's current silence began: when it last sent bytes, or a response became due.
         self._heard_at = 0.0
-        # The same without the replies to handshakes, and the message id of the latest handshake.
+        # Like `_heard_at`, but the reply to a handshake does not count.
         self.served_at = 0.0
-        self._greeting_id = 0
-        # The largest request since no response was due.
-        self._request_bytes = 0
+        # The message id of the latest handshake.
+        self._greeting_id: int | None = None
+        # The size of the largest request since the connection last had no response due.
+        self._largest_request_bytes = 0
         self._watchdog: asyncio.TimerHandle | None = None
-        # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
-        self._close_reason = ""
+        # Why the connection is closing: our own reason, or the one that the node has sent.
+        self._close_reason: str | None = None
+        # True if the node has closed this connection because it has too many.
+        self.was_turned_away = False
         self.is_open = False
         # True while a blocking caller may be using the socket (loan.py).
         self.is_lent = False
         # The node's latest handshake reply, which says which ledger it serves.
-        self.epoch = Welcome(is_open=False)
+        self.welcome = Welcome(is_open=False)
         # The id in the node's cluster file, once `identify` has learned it.
         self.cluster_id: str | None = None
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
@@ -144,26 +153,27 @@ class Connection(asyncio.Protocol):
             raise ConnectionError("a blocking call is using the connection")
         if len(self._unanswered) >= UNANSWERED_MAX:
             raise ConnectionError(f"{UNANSWERED_MAX} requests are unanswered on this connection")
-        data = encode_request(self.next_message_id(), method, params)
+        message_id = self.take_message_id()
+        data = encode_request(message_id, method, params)
         if method == _GREET:
-            self._greeting_id = self._last_id
+            self._greeting_id = message_id
         elif not is_internal:
             on_reply = self._track(self, method, on_reply)
         if wait_s:
-            self._held[self._last_id] = self._loop.call_later(wait_s, self._fall_due, self._last_id)
+            self._long_polls[message_id] = self._loop.call_later(wait_s, self._end_long_poll_wait, message_id)
         else:
-            self._expect()
-        self._unanswered[self._last_id] = on_reply
-        self._request_bytes = max(self._request_bytes, len(data))
+            self._start_timing_silence()
+        self._unanswered[message_id] = on_reply
+        self._largest_request_bytes = max(self._largest_request_bytes, len(data))
         if not coalesces:
             self._transport.write(data)
         else:
             if not self._coalesced:
                 self._loop.call_soon(self._write_coalesced)
             self._coalesced.append(data)
-        return self._last_id
+        return message_id
 
-    def next_message_id(self) -> int:
+    def take_message_id(self) -> int:
         self._last_id = self._last_id % MESSAGE_ID_MAX + 1
         return self._last_id
 
@@ -172,21 +182,21 @@ class Connection(asyncio.Protocol):
         return not self._unanswered and not self._decoder.part_bytes and not self._transport.is_closing()
 
     def lend(self) -> LentSocket:
-        """Stop using the socket of this idle connection, and return it. Raises OSError."""
+        """Stop using the socket of this idle connection, and return it for a blocking caller. Raises OSError."""
         socket = LentSocket(self._transport)
         self.is_lent = True
         return socket
 
     def adopt(self, message_id: int, on_reply: OnReply, *, silent_s: float) -> None:
-        """Await the response to a request that a borrower sent `silent_s` ago."""
+        """Await the response to a request that a blocking caller sent on the lent socket `silent_s` ago."""
         if not self.is_open:
-            on_reply(ConnectionError(self._close_reason))
+            on_reply(ConnectionError(self._close_reason or ""))
             return
         self._unanswered[message_id] = on_reply
         self._heard_at = self.served_at = self._loop.time() - silent_s
         if self._watchdog is not None:
             self._watchdog.cancel()
-        self._watch_after(max(0.0, self._timeouts.suspicion_s - silent_s))
+        self._schedule_silence_check(max(0.0, self._timeouts.suspicion_s - silent_s))
 
     @property
     def coalesced_count(self) -> int:
@@ -198,18 +208,6 @@ class Connection(asyncio.Protocol):
         self._coalesced = []
         if not self._transport.is_closing():
             self._transport.write(b"".join(coalesced))
-
-    def _expect(self) -> None:
-        """Start timing the node's silence, unless a response is already due on this connection."""
-        if len(self._unanswered) == len(self._held):
-            self._heard_at = self.served_at = self._loop.time()
-            self._request_bytes = 0
-            if self._watchdog is None:
-                self._watch_after(self._timeouts.suspicion_s)
-
-    def _fall_due(self, number: int) -> None:
-        self._expect()
-        del self._held[number]
 
     def ask(
         self, method: str, params: Params, wait_s: float = 0.0, *, coalesces: bool = False, is_internal: bool = False
@@ -227,10 +225,12 @@ class Connection(asyncio.Protocol):
         if isinstance(reply, ConnectionError):
             raise copy(reply)  # The original would form a reference cycle with this frame.
         if reply.error is not None:
-            raise (TokenRefusedError if reply.error.code == "forbidden" else ConnectionError)(reply.error.message)
+            if reply.error.code == "forbidden":
+                raise TokenRefusedError(reply.error.message)
+            raise ConnectionError(reply.error.message)
         return decode_value(operation.reply_decoder, reply.result)
 
-    def tell(self, operation: Operation[RequestType, Any], request: RequestType) -> None:
+    def notify(self, operation: Operation[RequestType, Any], request: RequestType) -> None:
         """Send a request and ignore its reply. If it cannot be sent, close the connection, so nothing overtakes it."""
         try:
             self.request(operation.name, request, lambda _: None)
@@ -239,20 +239,25 @@ class Connection(asyncio.Protocol):
 
     async def log_in(self, token: str) -> None:
         """Authenticate this connection with a token. Raises TokenRefusedError, ConnectionError or ProtocolError."""
-        await self._begin(Operations.log_in, Token(str(token)))
+        await self._fetch_or_close(Operations.log_in, Token(str(token)))
 
     async def greet(self, greeting: Greeting) -> Welcome:
         """Tell the node which ledger the client knows, and return which ledger the node serves."""
-        self.epoch = await self._begin(Operations.greet, greeting)
-        return self.epoch
+        self.welcome = await self._fetch_or_close(Operations.greet, greeting)
+        return self.welcome
 
     async def identify(self) -> str:
         """Return the node's cluster id. Call this after `greet`."""
         if self.cluster_id is None:
-            self.cluster_id = self.epoch.cluster_id or (await self._begin(Operations.status, Request())).cluster_id
+            if self.welcome.cluster_id:
+                self.cluster_id = self.welcome.cluster_id
+            else:
+                # An older release names the id only in its status.
+                status = await self._fetch_or_close(Operations.status, Request())
+                self.cluster_id = status.cluster_id
         return self.cluster_id
 
-    async def _begin(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
+    async def _fetch_or_close(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
         """Send a login or handshake request, and return its reply. Any failure closes the connection."""
         try:
             return await self.fetch(operation, request, is_internal=True)
@@ -267,16 +272,13 @@ class Connection(asyncio.Protocol):
         """The node's IP address and port, which identify it whatever host name was used to reach it."""
         return self._transport.get_extra_info("peername")
 
-    @property
-    def was_turned_away(self) -> bool:
-        """Whether the node has closed this connection for lack of room."""
-        return self._close_reason.startswith("overloaded: ")
-
-    def abort(self, why: str = "") -> None:
+    def abort(self, reason: str | None = None) -> None:
         """Close the connection immediately. Its unanswered requests fail with ConnectionError."""
         self.is_open = False
-        self._close_reason = self._close_reason or why
+        self._close_reason = self._close_reason or reason
         self._transport.abort()
+
+    # The callbacks of asyncio.Protocol.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The cast is needed because uvloop's transports do not inherit from asyncio's.
@@ -287,63 +289,88 @@ class Connection(asyncio.Protocol):
         self._heard_at = self._loop.time()
         try:
             for message in self._decoder.feed(data):
-                self._take(message)
+                self._handle_message(message)
         except ProtocolError as error:
             self.abort(f"its answer broke the protocol: {error}")
 
     def connection_lost(self, error: Exception | None) -> None:
         # The client gives no reason if it closes a connection that it no longer needs.
-        is_loss = self.is_open or bool(self._close_reason)
+        is_unexpected = self.is_open or bool(self._close_reason)
         self.is_open = False
         if self._watchdog is not None:
             self._watchdog.cancel()
             self._watchdog = None
-        while self._held:
-            self._held.popitem()[1].cancel()
-        why = self._close_reason or (str(error) if error else "the node closed the connection")
-        if is_loss:
+        for timer in self._long_polls.values():
+            timer.cancel()
+        self._long_polls.clear()
+        if self._close_reason:
+            reason = self._close_reason
+        elif error is not None:
+            reason = str(error)
+        else:
+            reason = "the node closed the connection"
+        if is_unexpected:
             log(
                 logging.INFO,
                 "connection lost address=%s unanswered=%d reason=%s",
                 self.address,
                 len(self._unanswered),
-                why,
+                reason,
             )
         unanswered = self._unanswered
         self._unanswered = {}
         for on_reply in unanswered.values():
-            on_reply(ConnectionError(why))
+            on_reply(ConnectionError(reason))
         resolve(self.closed, None)
 
-    def _take(self, message: RpcRequest | RpcResponse) -> None:
+    def _handle_message(self, message: RpcRequest | RpcResponse) -> None:
         if isinstance(message, RpcRequest):
             raise ProtocolError("a node sent a request")
         on_reply = self._unanswered.pop(message.message_id, None)
         if on_reply is None:
-            if message.message_id == 0 and message.error is not None:
+            if message.message_id == _CONNECTION_ERROR_ID and message.error is not None:
                 self._close_reason = f"{message.error.code}: {message.error.message}"
+                self.was_turned_away = message.error.code == "overloaded"
                 # The node is about to close the connection. A write that is sent now would be in doubt for no reason.
                 self.abort()
                 return
             raise ProtocolError(f"a node answered request {message.message_id}, which is not open")
-        if message.message_id in self._held:
-            self._held.pop(message.message_id).cancel()
+        if message.message_id in self._long_polls:
+            self._long_polls.pop(message.message_id).cancel()
         if message.message_id != self._greeting_id:
             self.served_at = self._heard_at
         on_reply(message)
 
-    def _watch_after(self, delay_s: float) -> None:
-        self._watchdog = self._loop.call_later(delay_s, self._watch, self._loop.time() + delay_s)
+    # The watchdog.
 
-    def _watch(self, due_s: float) -> None:
+    def _start_timing_silence(self) -> None:
+        """Start timing the node's silence, unless a response is already due on this connection."""
+        is_response_due = len(self._unanswered) > len(self._long_polls)
+        if not is_response_due:
+            self._heard_at = self.served_at = self._loop.time()
+            self._largest_request_bytes = 0
+            if self._watchdog is None:
+                self._schedule_silence_check(self._timeouts.suspicion_s)
+
+    def _end_long_poll_wait(self, message_id: int) -> None:
+        """From now on, the response to this long poll is due like any other."""
+        self._start_timing_silence()
+        del self._long_polls[message_id]
+
+    def _schedule_silence_check(self, delay_s: float) -> None:
+        self._watchdog = self._loop.call_later(delay_s, self._check_silence, self._loop.time() + delay_s)
+
+    def _check_silence(self, due_s: float) -> None:
         """Check whether the node has been silent for too long, and schedule the next check."""
         self._watchdog = None
-        if len(self._unanswered) == len(self._held):
+        is_response_due = len(self._unanswered) > len(self._long_polls)
+        if not is_response_due:
             return
         timeouts = self._timeouts
         now_s = self._loop.time()
         # If this check is late, the process was held up, and a response may be waiting unread. That is no silence.
-        self._heard_at = min(now_s, self._heard_at + max(0.0, now_s - due_s))
+        late_s = max(0.0, now_s - due_s)
+        self._heard_at = min(now_s, self._heard_at + late_s)
         silent_s = now_s - self._heard_at
         if silent_s >= timeouts.silence_s_max:
             self.abort(f"no byte came for {timeouts.silence_s_max:g} s")
@@ -353,10 +380,14 @@ class Connection(asyncio.Protocol):
         if silent_s >= timeouts.suspicion_s:
             log(logging.DEBUG, "waiting for a node address=%s silent_s=%.1f", self.address, silent_s)
             timeouts.on_silence(self)
-        self._watch_after(timeouts.next_look_s(silent_s))
+        self._schedule_silence_check(timeouts.next_check_s(silent_s))
 
     def _is_ping_due(self, silent_s: float) -> bool:
         limit_s = self._timeouts.silence_s_max
-        carrying_s = self._request_bytes / SLOW_LINK_BYTES_S
-        is_hopeless = self._loop.time() - self.served_at > _PINGED_SILENCES_MAX * limit_s + carrying_s
-        return silent_s >= limit_s / 2 and self._greeting_id not in self._unanswered and not is_hopeless
+        is_ping_in_flight = self._greeting_id in self._unanswered
+        if silent_s < limit_s / 2 or is_ping_in_flight:
+            return False
+        # Stop pinging a node that answers nothing else, so that the connection times out in the end.
+        transmission_s = self._largest_request_bytes / SLOW_LINK_BYTES_S
+        unserved_s = self._loop.time() - self.served_at
+        return unserved_s <= _PINGED_SILENCES_MAX * limit_s + transmission_s

@@ -1,4 +1,4 @@
-"""The client's time limits: one timer for the deadlines of many calls, and a timeout for a node's part of a dial."""
+"""The client's time limits: one timer for the deadlines of many calls, and a timeout for connecting to a node."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from typing import Final
 
 # Scan for calls past their deadline at most this often, because there may be very many calls.
 EXPIRE_EVERY_S: Final = 0.01
-# A dial takes fewer turns of the event loop than this.
+# The steps of a NodeTimeout. Connecting needs fewer turns of the event loop, so it succeeds even if each turn is slow.
 _STEP_COUNT: Final = 16
 
 
@@ -23,6 +23,7 @@ class DeadlineTimer:
         self._expire = expire
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        # The earliest deadline so far. Any deadline is earlier than `inf`.
         self._due_s = inf
 
     def add(self, ends_s: float) -> None:
@@ -47,13 +48,15 @@ class DeadlineTimer:
         now_s = max(self._loop.time(), self._due_s)
         self._timer = None
         self._due_s = inf
-        self.add(max(self._expire(now_s), self._loop.time() + EXPIRE_EVERY_S))
+        next_deadline_s = self._expire(now_s)
+        self.add(max(next_deadline_s, self._loop.time() + EXPIRE_EVERY_S))
 
 
 class NodeTimeout:
-    """Like `asyncio.timeout`, but without the time for which this process kept the loop from running.
+    """Like `asyncio.timeout`, but it does not blame the node for time in which this process was stalled.
 
-    The time is counted in short steps, so a garbage collection or a wait for the interpreter's lock uses up only one.
+    It counts down in short steps, each with its own timer. A stall, such as a garbage collection, uses up only one
+    step, however long it lasts.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -63,7 +66,7 @@ class NodeTimeout:
 
     async def __aenter__(self) -> None:
         await self._timeout.__aenter__()
-        self._step()
+        self._count_down()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -71,10 +74,10 @@ class NodeTimeout:
         self._timer.cancel()
         await self._timeout.__aexit__(kind, error, trace)
 
-    def _step(self) -> None:
+    def _count_down(self) -> None:
         loop = asyncio.get_running_loop()
         if self._steps_left:
             self._steps_left -= 1
-            self._timer = loop.call_later(self._step_s, self._step)
+            self._timer = loop.call_later(self._step_s, self._count_down)
         else:
-            self._timeout.reschedule(loop.time())
+            self._timeout.reschedule(loop.time())  # Time out now.

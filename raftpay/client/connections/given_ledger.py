@@ -1,4 +1,4 @@
-"""Tells the nodes of the ledger that a client was given from those of a foreign cluster.
+"""Decides whether a node has the ledger that the user meant, or belongs to a *foreign* cluster.
 
 An address can lead anywhere. Behind a forwarded port, a follower names its leader as 127.0.0.1:7201, where a local
 cluster may listen. And the port of a stopped node may be taken by another cluster. So every handshake is checked:
@@ -8,17 +8,22 @@ cluster may listen. And the port of a stopped node may be taken by another clust
 3. Once the client has met a live ledger, a node at a given address must share an ancestor with it. That ends when no
    node of that ledger answers any more, because a development cluster may have been made anew on the same ports.
 
-Nodes before release 0.4.0 name no bootstrap id in their handshake, so only rule 1 applies to them and to their hints.
+Rules 2 and 3 know a cluster by its bootstrap id (`founding_id`). Its *ancestors* are the clusters that it was restored
+from. Nodes before release 0.4.0 name neither, so only rule 1 applies to them and to the addresses that they name.
 live_ledger.py chooses among the clusters that pass.
 """
 
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Final
 
 from raftpay.errors import ConfigError
 from raftpay.protocol import Welcome
 from raftpay.protocol.ledger_state import LedgerState, state_of
+
+# The bootstrap id of an empty node, and of an ancestor that an early release did not record.
+_UNKNOWN_ID: Final = 0
 
 
 class BoundAddresses(list[str]):
@@ -29,15 +34,15 @@ class BoundAddresses(list[str]):
         self.cluster_id = cluster_id
         self.path = path.absolute()
 
-    def follow_file(self, found_id: str) -> None:
-        """Accept the id that a node has named if the file has it by now, as after a new `raftpay up`."""
-        if found_id == self.cluster_id:
+    def reread_file(self, node_cluster_id: str) -> None:
+        """Accept a node's different cluster id if the file has changed to that id, as after a new `raftpay up`."""
+        if node_cluster_id == self.cluster_id:
             return
         from raftpay.config import load  # noqa: PLC0415 - most programs need no TOML reader
 
         with contextlib.suppress(ConfigError):
-            if found_id == load(self.path).cluster_id:
-                self.cluster_id = found_id
+            if node_cluster_id == load(self.path).cluster_id:
+                self.cluster_id = node_cluster_id
 
 
 class GivenLedger:
@@ -47,15 +52,16 @@ class GivenLedger:
         # The bootstrap ids of the clusters that have passed.
         self.accepted_ids: set[int] = set()
         # The bootstrap ids of the first live ledger and of its ancestors.
-        self._line: set[int] = set()
+        self._ancestry: set[int] = set()
         # The given addresses whose nodes are too old to name a bootstrap id.
-        self._unidentified: set[str] = set()
+        self._old_node_addresses: set[str] = set()
 
     def foreign_reason(self, node: Welcome, *, is_given: bool) -> str | None:
         """Return why this node must get no request, or None if it may."""
-        if node.founding_id in self.accepted_ids or not self.accepted_ids.isdisjoint(node.ancestors):
+        if node.founding_id in self.accepted_ids or self.accepted_ids.intersection(node.ancestors):
             return None
-        if not node.standing or self._unidentified:
+        # An old node cannot be checked, and neither can an address that an old node may have named.
+        if _is_old_release(node) or self._old_node_addresses:
             return None
         if not is_given:
             return "another node has named this address, but the node there does not have the ledger that was given"
@@ -68,27 +74,35 @@ class GivenLedger:
 
     def _is_unrelated(self, node: Welcome) -> bool:
         """Return whether the node's ledger is known to share no ancestor with the first live ledger."""
-        line = _line_of(node)
-        # An empty node has the id 0, and so has an ancestor that an early release did not record.
-        return bool(self._line) and 0 not in line | self._line and line.isdisjoint(self._line)
+        ancestry = _ancestry_of(node)
+        if not self._ancestry or _UNKNOWN_ID in ancestry or _UNKNOWN_ID in self._ancestry:
+            return False
+        return ancestry.isdisjoint(self._ancestry)
 
     def accept(self, address: str, node: Welcome, *, is_given: bool) -> None:
         """Record the handshake of a node that is not foreign."""
-        if is_given and not node.standing:
-            self._unidentified.add(address)
+        if is_given and _is_old_release(node):
+            self._old_node_addresses.add(address)
         else:
-            self._unidentified.discard(address)
-        if not node.founding_id:
+            self._old_node_addresses.discard(address)
+        if node.founding_id == _UNKNOWN_ID:
             return
-        if not self._line and node.is_open and not node.is_copy and state_of(node) is LedgerState.LIVE:
-            self._line = _line_of(node)
+        is_live = node.is_open and not node.is_copy and state_of(node) is LedgerState.LIVE
+        if is_live and not self._ancestry:
+            # This is the first live ledger. The clusters that passed before must now pass rule 3 too.
+            self._ancestry = _ancestry_of(node)
             self.accepted_ids.clear()
         self.accepted_ids.add(node.founding_id)
 
     def allow_new_ledger(self) -> None:
         """Let the next live ledger at a given address take the place of the first one."""
-        self._line = set()
+        self._ancestry = set()
 
 
-def _line_of(node: Welcome) -> set[int]:
+def _ancestry_of(node: Welcome) -> set[int]:
     return {node.founding_id, *node.ancestors}
+
+
+def _is_old_release(node: Welcome) -> bool:
+    """Return whether the node runs a release before 0.4.0, whose handshake has no `standing` either."""
+    return not node.standing

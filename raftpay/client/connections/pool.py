@@ -5,7 +5,7 @@ import contextlib
 import random
 from collections.abc import Callable, Sequence
 from copy import copy
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.backoff import backoff_s
 from raftpay.client.connections.connection import (
@@ -27,11 +27,19 @@ from raftpay.wire.tls import OutgoingTls
 CONNECT_TIMEOUT_S: Final = 1.0
 # How long a request that could go to another node waits for a connection. The dial goes on without it.
 HEAD_START_S: Final = 0.1
-# The same for the node that is said to lead. The others could only name it again, and each would cost a handshake.
+# It waits longer for the supposed leader. The other nodes would only point back to it, and each costs a handshake.
 LEADER_HEAD_START_S: Final = 0.4
 # The first and the longest pause before dialling a node again that was too slow or too full to accept the client.
 REDIAL_PAUSE_S: Final = 0.1
 REDIAL_PAUSE_S_MAX: Final = 1.0
+
+
+class _Redial(NamedTuple):
+    """The backoff of an address that was too slow or too full."""
+
+    failure_count: int
+    # The loop time of the next dial.
+    due_s: float
 
 
 class ConnectionPool:
@@ -49,64 +57,73 @@ class ConnectionPool:
         self._timeouts = timeouts
         self._secure = secure
         self._open: dict[str, Connection] = {}
+        # The dials in progress. A dial returns its error instead of raising it, because nobody may be waiting for it.
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
         # The addresses that were too slow or full to connect and have not connected since, each with its last error.
-        self._overdue: dict[str, OSError] = {}
-        # For each address that was too slow or too full: how often in a row, and the loop time of its next dial.
-        self._redials: dict[str, tuple[int, float]] = {}
+        self._dial_errors: dict[str, OSError] = {}
+        self._redials: dict[str, _Redial] = {}
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self.known: Final = known
-        self.chooser: Final = LedgerChooser(known, given, self._open, self._overdue, self._begin_dial)
+        self.chooser: Final = LedgerChooser(known, given, self._open, self._dial_errors, self._begin_dial)
         self.is_closed = False
 
     def ready(self, address: str) -> Connection | None:
         """Return the connection to this address, or None if it must first be opened or its ledger must be checked."""
-        connection = self._greeted(address)
-        return None if connection is None or self.chooser.is_suspect(connection.epoch) else connection
+        connection = self._usable_connection(address)
+        if connection is None or self.chooser.may_be_outdated(connection.welcome):
+            return None
+        return connection
 
-    def _greeted(self, address: str) -> Connection | None:
+    def _usable_connection(self, address: str) -> Connection | None:
+        """Return the connection to this address if it is open and needs no new handshake."""
         connection = self._open.get(address)
         if connection is None or not connection.is_open or self.known.lineage is None:
             return None
         if self.chooser.foreign_reason(connection) is not None:
             return None
-        return None if connection.epoch.is_copy and self.known.is_foreign_copy(connection.epoch) else connection
+        if connection.welcome.is_copy and self.known.is_foreign_copy(connection.welcome):
+            return None
+        return connection
 
-    async def connect(self, address: str, *, has_choice: bool = False, is_leader: bool = False) -> Connection:
+    async def connect(self, address: str, *, has_other_nodes: bool = False, is_leader: bool = False) -> Connection:
         """Return an open connection to this address. Raises OSError if none can be opened.
 
-        Pass `has_choice` if the caller will try other nodes and then this one again. A silent address then delays only
-        the first such call, by HEAD_START_S. Later calls dial it again, but raise at once until it has connected.
+        Pass `has_other_nodes` if the caller can try other nodes meanwhile. A silent address then delays only the first
+        such call, by HEAD_START_S. Later calls dial it again, but raise at once until it has connected.
         """
-        connection = self._greeted(address)
+        connection = self._usable_connection(address)
         if connection is not None:
             return connection
         if self.is_closed:
             raise ConnectionError("the client was closed")
         task = self._begin_dial(address)
-        patience_s = self._patience_s(address, is_leader=is_leader) if has_choice else None
+        wait_s = self._dial_wait_s(address, is_leader=is_leader) if has_other_nodes else None
         # Several requests may wait for this task. With a plain `await`, cancelling one of them would cancel the task.
-        if patience_s:
-            with contextlib.suppress(TimeoutError):
-                async with NodeTimeout(patience_s):
-                    await asyncio.wait({task})
+        if wait_s is None or wait_s == 0:
+            await asyncio.wait({task}, timeout=wait_s)
         else:
-            await asyncio.wait({task}, timeout=patience_s)
+            with contextlib.suppress(TimeoutError):
+                async with NodeTimeout(wait_s):
+                    await asyncio.wait({task})
         if task.cancelled():
             raise ConnectionError("the client was closed")
-        dialled = task.result() if task.done() else self._overdue.setdefault(address, ConnectionError("no answer yet"))
-        if isinstance(dialled, OSError):
+        if task.done():
+            outcome = task.result()
+        else:
+            outcome = self._dial_errors.setdefault(address, ConnectionError("no answer yet"))
+        if isinstance(outcome, OSError):
             # Raise a copy for each waiting request, because a traceback belongs to one task.
-            raise type(dialled)(*dialled.args)
-        return dialled
+            raise type(outcome)(*outcome.args)
+        return outcome
 
-    def _patience_s(self, address: str, *, is_leader: bool) -> float | None:
-        """Return how long a request that has a choice waits for this address, or None to wait for the dial's end."""
+    def _dial_wait_s(self, address: str, *, is_leader: bool) -> float | None:
+        """Return how long a request that could go elsewhere waits for this dial, or None to wait until it ends."""
         connection = self._open.get(address)
-        error = self._overdue.get(address)
-        # These two nodes are not silent. The reply to this dial must reach the request, however long it takes.
-        if (connection is not None and connection.is_open) or isinstance(error, TokenRefusedError):
+        error = self._dial_errors.get(address)
+        is_connected = connection is not None and connection.is_open
+        if is_connected or isinstance(error, TokenRefusedError):
+            # The node is known to answer, and the request needs that answer, however long it takes.
             return None
         if error is not None:
             return 0.0
@@ -115,25 +132,29 @@ class ConnectionPool:
     def _begin_dial(self, address: str) -> asyncio.Task[Connection | OSError]:
         task = self._opening.get(address)
         if task is None:
-            task = self._opening[address] = asyncio.create_task(self._dial(address))
+            task = asyncio.create_task(self._dial_with_backoff(address))
+            self._opening[address] = task
             task.add_done_callback(lambda _: self._opening.pop(address, None))
         return task
 
-    async def _dial(self, address: str) -> Connection | OSError:
-        failure_count, due_s = self._redials.pop(address, (0, 0.0))
-        if failure_count:
-            await asyncio.sleep(due_s - self._loop.time())
-        dialled = await self._try_dial(address)
-        if isinstance(dialled, DialTimeoutError | NodeFullError):
+    async def _dial_with_backoff(self, address: str) -> Connection | OSError:
+        failure_count = 0
+        redial = self._redials.pop(address, None)
+        if redial is not None:
+            failure_count = redial.failure_count
+            await asyncio.sleep(redial.due_s - self._loop.time())
+        outcome = await self._connect_and_greet(address)
+        if isinstance(outcome, DialTimeoutError | NodeFullError):
             pause_s = backoff_s(failure_count, REDIAL_PAUSE_S, REDIAL_PAUSE_S_MAX, self._rng.uniform)
-            self._redials[address] = failure_count + 1, self._loop.time() + pause_s
-        if not isinstance(dialled, OSError):
-            self._overdue.pop(address, None)
-        elif address in self._overdue or address in self._redials:
-            self._overdue[address] = dialled
-        return dialled
+            self._redials[address] = _Redial(failure_count=failure_count + 1, due_s=self._loop.time() + pause_s)
+        if not isinstance(outcome, OSError):
+            self._dial_errors.pop(address, None)
+        elif address in self._dial_errors or address in self._redials:
+            # Only slow or full addresses are recorded. One that fails quickly delays nobody.
+            self._dial_errors[address] = outcome
+        return outcome
 
-    async def _try_dial(self, address: str) -> Connection | OSError:
+    async def _connect_and_greet(self, address: str) -> Connection | OSError:
         try:
             tls = None if self._secure is None else self._secure()
             connection = self._open.get(address)
@@ -162,11 +183,13 @@ class ConnectionPool:
         self.is_closed = True
         self.chooser.close()
         await cancel_and_wait(*self._opening.values())
-        open_ones = list(self._open.values())
-        for connection in open_ones:
+        connections = list(self._open.values())
+        for connection in connections:
             connection.abort()
-        for connection in open_ones:
+        for connection in connections:
             await connection.closed
         self._open.clear()
         # Break the reference cycle with the session.
-        self._timeouts = SilenceTimeouts(0.0, 0.0, lambda _: None, lambda _: None)
+        self._timeouts = SilenceTimeouts(
+            silence_s_max=0.0, suspicion_s=0.0, on_silence=lambda _: None, ping=lambda _: None
+        )

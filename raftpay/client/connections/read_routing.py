@@ -38,14 +38,17 @@ DEADLINE_S_MIN: Final = 2.0
 # At most this many grouped queries go to a follower in one write.
 GROUP_SIZE_MAX: Final = 32
 
-# How a query to a follower ends. None means that the follower was given up, and TimeoutError that the deadline passed.
-_Ending = ReplyOrError | TimeoutError | None
+# How a query to a follower ends. None means that the follower failed a probe, and TimeoutError that time ran out.
+_QueryOutcome = ReplyOrError | TimeoutError | None
 
 
 def tries_follower(operation: object, retry_state: RetryState, given_count: int, deadline_s: float) -> bool:
+    """Return whether a request goes to a follower first. `given_count` is how many addresses the user gave."""
     # A user who gives a single address wants exactly that node or proxy.
-    has_choice = not retry_state.is_pinned and given_count > 1 and deadline_s >= DEADLINE_S_MIN
-    return isinstance(operation, Scan) and retry_state.destination is Destination.LEADER and has_choice
+    if retry_state.is_pinned or given_count == 1:
+        return False
+    would_load_leader = isinstance(operation, Scan) and retry_state.destination is Destination.LEADER
+    return would_load_leader and deadline_s >= DEADLINE_S_MIN
 
 
 class FollowerReads:
@@ -57,12 +60,11 @@ class FollowerReads:
         self._loop = asyncio.get_running_loop()
         # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
-        # The queries that await a reply, by the address of the follower that was asked, each with the end of its
-        # deadline.
-        self._waiting: defaultdict[str, dict[asyncio.Future[_Ending], float]] = defaultdict(dict)
+        # For the address of each follower: the queries that await its reply, and the loop time at which each expires.
+        self._waiting: defaultdict[str, dict[asyncio.Future[_QueryOutcome], float]] = defaultdict(dict)
         self._deadlines = DeadlineTimer(self._expire_due)
-        self._watches: dict[str, asyncio.Task[None]] = {}
-        self._have_answered: set[str] = set()
+        self._watchdogs: dict[str, asyncio.Task[None]] = {}
+        self._recently_answered: set[str] = set()
 
     async def renew(self, addresses: Sequence[str]) -> None:
         """Probe the followers at these addresses, and from now on use those that keep up with the leader."""
@@ -83,23 +85,24 @@ class FollowerReads:
         With `is_grouped`, the queries of one loop iteration go to the same follower together, so that it asks the
         leader only once whether it is current. Raises TimeoutError if there is no response at the loop time `ends_s`.
         """
-        connection = (is_grouped and self._try_join()) or self._choose()
+        connection = self._connection_with_open_group() if is_grouped else None
+        if connection is None:
+            connection = self._choose_least_busy()
         if connection is None:
             return None
         address = connection.address
-        answer: asyncio.Future[_Ending] = self._loop.create_future()
+        answer: asyncio.Future[_QueryOutcome] = self._loop.create_future()
         waiting = self._waiting[address]
         waiting[answer] = ends_s
         self._deadlines.add(ends_s)
-        if address not in self._watches:
-            self._watches[address] = self._loop.create_task(self._watch(address))
+        if address not in self._watchdogs:
+            self._watchdogs[address] = self._loop.create_task(self._watch(address))
         try:
-            method = with_time_left(
-                retry_state.method_for(connection.epoch), connection.epoch, ends_s - self._loop.time()
-            )
+            method = retry_state.choose_method(connection.welcome)
+            method = with_time_left(method, connection.welcome, ends_s - self._loop.time())
             coalesces = is_grouped or len(waiting) > 1
             connection.request(method, params, partial(resolve, answer), coalesces=coalesces)
-            retry_state.sent()
+            retry_state.record_sent()
             reply = await answer
         except ConnectionError:
             reply = None
@@ -108,9 +111,11 @@ class FollowerReads:
         if isinstance(reply, TimeoutError):
             raise TimeoutError
         if isinstance(reply, RpcResponse) and (reply.error is None or is_final(reply.error)):
-            self._have_answered.add(address)
+            self._recently_answered.add(address)
             # After "forbidden", ask the leader: the follower may not have applied a recent grant of access yet.
-            return None if reply.error is not None and reply.error.code == "forbidden" else reply
+            if reply.error is not None and reply.error.code == "forbidden":
+                return None
+            return reply
         log(
             logging.DEBUG, "retrying method=%s reason=%s: this follower lags or has failed", retry_state.method, address
         )
@@ -119,16 +124,21 @@ class FollowerReads:
 
     async def close(self) -> None:
         self._deadlines.close()
-        await cancel_and_wait(*self._watches.values())
+        await cancel_and_wait(*self._watchdogs.values())
 
-    def _try_join(self) -> Connection | None:
-        """Return the connection that `_choose` returned last, if its queries are unwritten and have room for more."""
-        connection = self._connections.ready(self.addresses[-1]) if self.addresses else None
-        return connection if connection is not None and 0 < connection.coalesced_count < GROUP_SIZE_MAX else None
+    def _connection_with_open_group(self) -> Connection | None:
+        """Return the connection that was chosen last, if it is about to write a group of queries that is not full."""
+        if not self.addresses:
+            return None
+        connection = self._connections.ready(self.addresses[-1])
+        if connection is not None and 0 < connection.coalesced_count < GROUP_SIZE_MAX:
+            return connection
+        return None
 
-    def _choose(self) -> Connection | None:
+    def _choose_least_busy(self) -> Connection | None:
+        """Choose a follower, and move it to the end of the list so that equals take turns. Drop disconnected ones."""
         while self.addresses:
-            address = min(self.addresses, key=lambda one: len(self._waiting[one]))
+            address = min(self.addresses, key=lambda follower: len(self._waiting[follower]))
             self.addresses.remove(address)
             if (connection := self._connections.ready(address)) is not None:
                 self.addresses.append(address)
@@ -136,6 +146,7 @@ class FollowerReads:
         return None
 
     def _expire_due(self, now_s: float) -> float:
+        """End the queries whose deadline has passed, and return the next deadline."""
         next_s = inf
         for waiting in self._waiting.values():
             for answer, ends_s in waiting.items():
@@ -152,12 +163,13 @@ class FollowerReads:
         """
         waiting = self._waiting[address]
         while waiting:
-            self._have_answered.discard(address)
+            self._recently_answered.discard(address)
             await asyncio.sleep(QUIET_S)
-            if waiting and address not in self._have_answered and not await self._try_probe(address):
+            is_quiet = bool(waiting) and address not in self._recently_answered
+            if is_quiet and not await self._try_probe(address):
                 for answer in waiting:
                     resolve(answer, None)
-        del self._watches[address]
+        del self._watchdogs[address]
 
     async def _try_probe(self, address: str) -> bool:
         """Return whether the follower keeps up, by checking that it answers an empty linearizable lookup in time."""
@@ -166,7 +178,7 @@ class FollowerReads:
             if self._connections.chooser.foreign_reason(connection) is not None:
                 return False
             async with asyncio.timeout(LAG_S_MAX):
-                reply = await connection.ask(Operations.lookup_accounts.name, LookupRequest([]))
+                reply = await connection.ask(Operations.lookup_accounts.name, LookupRequest(ids=[]))
         except OSError:
             return False
         return isinstance(reply, RpcResponse) and reply.error is None
@@ -188,7 +200,7 @@ class NodeDiscovery:
         self._connections = connections
         self._router = router
         self._loop = asyncio.get_running_loop()
-        self._next_s = float("-inf")
+        self._next_refresh_s: float | None = None
         self._asking: asyncio.Task[None] | None = None
         self.followers: Final = FollowerReads(connections, router.rng)
         self._wants_followers = False
@@ -200,24 +212,27 @@ class NodeDiscovery:
     def refresh(self, *, for_followers: bool = False) -> None:
         """Start refreshing the member list in the background, unless that was done within REFRESH_EVERY_S."""
         self._wants_followers |= for_followers
-        if (self._zone or for_followers) and self._loop.time() >= self._next_s:
-            self._next_s = self._loop.time() + REFRESH_EVERY_S
-            self._asking = self._loop.create_task(self._ask())
+        if not self._zone and not for_followers:
+            return
+        if self._next_refresh_s is None or self._loop.time() >= self._next_refresh_s:
+            self._next_refresh_s = self._loop.time() + REFRESH_EVERY_S
+            self._asking = self._loop.create_task(self._discover())
 
-    async def _ask(self) -> None:
+    async def _discover(self) -> None:
         retry_state = RetryState(Operations.members.name, RetryKind.QUERY, self._router, Destination.ANY_NODE)
         # If the refresh fails, keep using what is already known until the next refresh.
         with contextlib.suppress(ClientError, ProtocolError, TimeoutError):
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
-                response = await send_with_retries(self._connections, retry_state, Request)
-            listed = decode_value(Operations.members.reply_decoder, response.result)
+                response = await send_with_retries(self._connections, retry_state, make_params=Request)
+            member_list = decode_value(Operations.members.reply_decoder, response.result)
             # Skip members that the cluster itself cannot reach, because asking them would fail or hang.
-            members = [member for member in listed.members if member.connected]
+            members = [member for member in member_list.members if member.connected]
             near = [member for member in members if self._zone and member.zone == self._zone]
             self._router.prefer([member.client for member in near])
             if self._wants_followers:
-                healthy = {one.client for one in near or members if one.name != listed.leader and not one.sickness}
-                await self.followers.renew([address for address in self._router.others("") if address in healthy])
+                followers = [member for member in near or members if member.name != member_list.leader]
+                healthy = {follower.client for follower in followers if not follower.sickness}
+                await self.followers.renew([address for address in self._router.addresses if address in healthy])
 
     async def close(self) -> None:
         await cancel_and_wait(self._asking)

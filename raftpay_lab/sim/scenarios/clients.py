@@ -15,7 +15,7 @@ import msgspec
 
 from raftpay.client import AsyncClient, ClientError, NotCommitted, Rejected
 from raftpay.client.arguments import TRANSFER_EVENTS
-from raftpay.client.retries import RESTORED_ADVICE
+from raftpay.client.error_messages import RESTORED_ADVICE
 from raftpay.client.routing import Router
 from raftpay.ledger.types import Account, Transaction, Transfer
 from raftpay_lab.sim.checks.client_history import ClientHistory, legs_of

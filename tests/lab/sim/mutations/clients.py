@@ -27,7 +27,14 @@ MUTANTS: Final = (
         "parts-wait",
         "order",
         "a client sends a part of a list again before the one before has its results",
-        (ReadAs(SharedRequest, "turn", lambda shared: shared.turn and AtOnce(), within=Batcher._carry),),
+        (
+            ReadAs(
+                SharedRequest,
+                "previous_succeeded",
+                lambda shared: shared.previous_succeeded and AtOnce(),
+                within=Batcher._retry,
+            ),
+        ),
         first=186,
     ),
 )
