@@ -50,12 +50,12 @@ from raftpay.wire.rpc import array_length
 AccountsUsed = Callable[[Any], Iterable[str]] | None
 
 
-class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _TransactionOutline(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A partly decoded transaction. Its conditions and metadata stay encoded, because they are slow to decode."""
 
     id: str
     legs: list[Transfer] = []
-    conditions: msgspec.Raw = msgspec.Raw(b"\x90")
+    conditions: msgspec.Raw = msgspec.Raw(b"\x90")  # The encoding of an empty array.
     metadata: msgspec.Raw = msgspec.Raw()
     reverses: str = ""
 
@@ -64,8 +64,8 @@ class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return array_length(memoryview(self.conditions)) > 0
 
 
-class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransactions.__struct_config__.tag):
-    events: list[_Outline]
+class _TransactionOutlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransactions.__struct_config__.tag):
+    events: list[_TransactionOutline]
 
 
 class _AccountOutline(Account, frozen=True, array_like=True, gc=False):
@@ -78,26 +78,27 @@ class _AccountOutlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateA
     events: list[_AccountOutline]
 
 
-_account_outlines: Final = msgspec.msgpack.Decoder(_AccountOutlines).decode
-_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
-_conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
+_decode_account_outlines: Final = msgspec.msgpack.Decoder(_AccountOutlines).decode
+_decode_batch: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _TransactionOutlines).decode
+_decode_conditions: Final = msgspec.msgpack.Decoder(list[Condition]).decode
 # This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
 # some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
-_OF_PAY: Final = re.compile(
+_PAY_COMMAND_ID: Final = re.compile(
     rf"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{{24}}|[0-9a-f]{{{FILE_HASH_LENGTH}}}:\d+:\d+$"
 )
-# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). The first group is an account
-# id, and only that account's owner may use the transfer id. The owner may also use it for a zero transfer between the
-# internal accounts in which `raftpay pay` records its files.
-_OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
+# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). Such an id names an account,
+# and only that account's owner may use it. The owner may also use it for a zero transfer between the internal accounts
+# in which `raftpay pay` records its files.
+_ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 # Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled screening
 # leaves all such ids to this module.
 RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
-_REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
+# The internal accounts in which `raftpay pay` records its files. Any caller may open them.
+_PAY_ACCOUNTS: Final = (Account(id=FILES_ACCOUNT, currency=NO_CURRENCY), Account(id=RUNS_ACCOUNT, currency=NO_CURRENCY))
 _USES_CREDIT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
 _IMPORTED_HOLD: Final = IMPORTED | PENDING
 # A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
-_TRIAL: Final = LINKED | PENDING
+_UNDOABLE: Final = LINKED | PENDING
 
 
 def scope_refusal(name: str, prefix: str, complaint: str) -> str:
@@ -106,16 +107,19 @@ def scope_refusal(name: str, prefix: str, complaint: str) -> str:
 
 def transfers_in(request: CheckedRequest) -> list[Transfer]:
     """Return the transfers of a request, or the legs of its transactions as the ledger would record them."""
-    batch = _batch_of(request.encoded)
+    batch = _decode_batch(request.encoded)
     assert not isinstance(batch, CreateAccounts)
     if isinstance(batch, CreateTransfers):
         return batch.events
-    # Mark every leg of a conditional transaction as LINKED, because a failed condition undoes even the last leg.
-    return [
-        replace(leg, flags=leg.flags | LINKED) if event.has_conditions else leg
-        for event in batch.events
-        for leg in complete_legs(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
-    ]
+    transfers: list[Transfer] = []
+    for transaction in batch.events:
+        # An overlong id is cut to one character over the limit, because each leg gets a copy of it.
+        legs = complete_legs(transaction.id[: ID_LENGTH_MAX + 1], transaction.legs, None)
+        if transaction.has_conditions:
+            # Mark every leg as LINKED, because a failed condition undoes even the last one.
+            legs = (replace(leg, flags=leg.flags | LINKED) for leg in legs)
+        transfers += legs
+    return transfers
 
 
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
@@ -123,7 +127,7 @@ def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
     # A reversal counts as LEGS_MAX events, so a request with a lower count cannot contain one.
     if request.event_count < LEGS_MAX or not request.is_transactions:
         return []
-    events = _batch_of(request.encoded).events
+    events = _decode_batch(request.encoded).events
     return [(event.id, event.reverses) for event in events if event.reverses and event.has_conditions]
 
 
@@ -133,14 +137,9 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
     The accounts of a post, void or reversal come from its target, and are checked in ledger/rules/permissions.py.
     """
     for event in events:
-        if message := _OF_MESSAGE.fullmatch(event.id):
-            yield message[1]
-            is_plain = event.flags in (0, LINKED)
-            if is_plain and (event.debit_account, event.credit_account, event.amount) == (
-                FILES_ACCOUNT,
-                RUNS_ACCOUNT,
-                0,
-            ):
+        if iso_id := _ISO_MESSAGE_ID.fullmatch(event.id):
+            yield iso_id["account"]
+            if _only_records_file(event):
                 continue
         if not event.flags & HAS_TARGET:
             yield event.debit_account
@@ -150,16 +149,23 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
             yield event.credit_account
 
 
-def used_by_transactions(request: _Outlines) -> Iterator[str]:
+def _only_records_file(transfer: Transfer) -> bool:
+    """Return whether this is a plain transfer of nothing between the internal accounts of `raftpay pay`."""
+    is_internal = transfer.debit_account == FILES_ACCOUNT and transfer.credit_account == RUNS_ACCOUNT
+    return is_internal and transfer.amount == 0 and transfer.flags in (0, LINKED)
+
+
+def used_by_transactions(request: _TransactionOutlines) -> Iterator[str]:
     for event in request.events:
-        if message := _OF_MESSAGE.fullmatch(event.id):
-            yield message[1]
+        if iso_id := _ISO_MESSAGE_ID.fullmatch(event.id):
+            yield iso_id["account"]
         yield from used_by_transfers(event.legs)
-        yield from {condition.account_id: None for condition in _conditions_in(event.conditions)}
+        # A dict drops the duplicates, and keeps the order.
+        yield from {condition.account_id: None for condition in _decode_conditions(event.conditions)}
 
 
 def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
-    return (event.id for event in request.events if event not in _REGISTER)
+    return (event.id for event in request.events if event not in _PAY_ACCOUNTS)
 
 
 # The types are Any because they vary by operation.
@@ -174,13 +180,13 @@ def filter_own_accounts(reply: object, prefix: str) -> object:
     """Drop the ledger's internal accounts from a page of accounts. Their ids can start with the caller's prefix too."""
     if not isinstance(reply, Page):
         return reply
-    items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_in_prefix(one.id, prefix)]
-    return Page(items, reply.cursor)
+    items = [item for item in reply.items if not isinstance(item, AccountRecord) or is_in_prefix(item.id, prefix)]
+    return Page(items=items, cursor=reply.cursor)
 
 
 def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
-    if transfer.debit_account == FILES_ACCOUNT and (message := _OF_MESSAGE.fullmatch(transfer.id)):
-        return is_in_prefix(message[1], prefix)
+    if transfer.debit_account == FILES_ACCOUNT and (iso_id := _ISO_MESSAGE_ID.fullmatch(transfer.id)):
+        return is_in_prefix(iso_id["account"], prefix)
     return is_in_prefix(transfer.debit_account, prefix) or is_in_prefix(transfer.credit_account, prefix)
 
 
@@ -194,37 +200,44 @@ def scope_violation(
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
         if request.doubtful is not None:
-            return ""
-        request = _batch_of(request.encoded) if request.is_transfers else _accounts_of(request)
-    foreign = next((name for name in dict.fromkeys(uses(request)) if not is_in_prefix(name, prefix)), None)
-    if foreign is not None:
-        used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
-        return f"{operation.name} {used}"
+            return ""  # Compiled code has made these checks already.
+        request = _decode_batch(request.encoded) if request.is_transfers else _accounts_of(request)
+    for account_id in dict.fromkeys(uses(request)):
+        if not is_in_prefix(account_id, prefix):
+            used = f"uses {account_id!r}" if account_id else "does not name the account that it uses"
+            return f"{operation.name} {used}"
     if operation is Operations.create_accounts:
-        return _overdraft_violation(event for event in request.events if event not in _REGISTER)
+        return _overdraft_violation(event for event in request.events if event not in _PAY_ACCOUNTS)
     if operation is Operations.create_transfers:
-        return next(filter(None, map(_transfer_violation, request.events)), "")
+        return _transfers_violation(request.events)
     if operation is Operations.create_transactions:
-        # A transaction's id is wrapped in a dummy transfer, so that the checks for transfer ids apply to it.
-        events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
-        return next(filter(None, map(_transfer_violation, events)), "")
+        for transaction in request.events:
+            if violation := _id_violation(transaction.id) or _transfers_violation(transaction.legs):
+                return violation
     return ""
 
 
 def _accounts_of(request: CheckedRequest) -> object:
-    """Decode a batch of accounts, but skip their metadata unless it could tell one of them from those of _REGISTER."""
-    batch = _account_outlines(request.encoded)
-    has_register = any(event.id in (FILES_ACCOUNT, RUNS_ACCOUNT) for event in batch.events)
-    return _batch_of(request.encoded) if has_register else batch
+    """Decode a batch of accounts. Skip their metadata, unless one must be compared in full with _PAY_ACCOUNTS."""
+    batch = _decode_account_outlines(request.encoded)
+    has_pay_account = any(event.id in (FILES_ACCOUNT, RUNS_ACCOUNT) for event in batch.events)
+    return _decode_batch(request.encoded) if has_pay_account else batch
 
 
-def _transfer_violation(event: Transfer) -> str:
-    if _OF_PAY.match(event.id):
-        return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
-    if event.id.startswith(MARK_PREFIX):
-        return f"ids like {event.id!r} are reserved for the nodes: begin yours with a name of your own"
-    if event.flags & _IMPORTED_HOLD == _IMPORTED_HOLD:
-        return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"
+def _transfers_violation(transfers: Iterable[Transfer]) -> str:
+    for transfer in transfers:
+        if violation := _id_violation(transfer.id):
+            return violation
+        if (transfer.flags & _IMPORTED_HOLD) == _IMPORTED_HOLD:
+            return f"{transfer.id!r} is an imported hold, which only a payer for all accounts may place"
+    return ""
+
+
+def _id_violation(id_: str) -> str:
+    if _PAY_COMMAND_ID.match(id_):
+        return f"ids like {id_!r} are those of `raftpay pay`: begin yours with a name of your own"
+    if id_.startswith(MARK_PREFIX):
+        return f"ids like {id_!r} are reserved for the nodes: begin yours with a name of your own"
     return ""
 
 
@@ -256,31 +269,35 @@ class TransferVisibility:
 
         Only targets that the caller may see are included.
         """
-        named = ((event, self._known[event.target_id]) for event in self._new if self._is_visible(event.target_id))
-        return [
-            (event, target)
-            for event, target in named
-            if (target.pending_status == "pending" if event.flags & TARGETS_HOLD else not target.pending_status)
-        ]
+        targets = []
+        for event in self._new:
+            if not self._is_visible(event.target_id):
+                continue
+            target = self._known[event.target_id]
+            is_open_hold = target.pending_status == "pending"
+            is_payment = not target.pending_status
+            is_right_kind = is_open_hold if event.flags & TARGETS_HOLD else is_payment
+            if is_right_kind:
+                targets.append((event, target))
+        return targets
 
-    def credited_in_trial(self) -> list[str]:
+    def reversibly_credited(self) -> list[str]:
         """Return the other callers' accounts that this request credits reversibly, by a hold or a linked transfer."""
-        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & HAS_TARGET)
-        credited = [event.credit_account for event in trials]
-        # Add the accounts that linked reversals would credit: those that the original transfers debited.
-        credited += [
-            target.debit_account for event, target in self.targets() if event.flags & (LINKED | TARGETS_HOLD) == LINKED
+        credited = [
+            event.credit_account for event in self._new if event.flags & _UNDOABLE and not event.flags & HAS_TARGET
         ]
+        for event, target in self.targets():
+            is_linked_reversal = event.flags & LINKED and not event.flags & TARGETS_HOLD
+            if is_linked_reversal:
+                credited.append(target.debit_account)  # A reversal credits the account that its target debited.
         return [name for name in credited if not is_in_prefix(name, self._prefix)]
 
     @staticmethod
     def complaint_about_credits(accounts: Iterable[tuple[str, int]]) -> str:
         """Return an error message if one of these accounts must not get a reversible credit, else "".
 
-        Each account is given as its id and its flags.
-
         That applies to an account whose credits must not exceed its debits. A caller could find out its balance for
-        free, by trying credits and undoing them.
+        free, by trying credits and undoing them. Each account is given as its id and its flags.
         """
         for account_id, flags in accounts:
             if flags & LIMITS_CREDITS:

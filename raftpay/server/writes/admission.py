@@ -15,7 +15,7 @@ Invariants:
 - A stage writes nothing, so each refusal here means that the write had no effect.
 - No write waits for missing history. It is refused at once, and so delays no other.
 
-Only the entries that begin an epoch take another way (epoch_changer.py), and those that no client has requested.
+Two kinds of entry bypass these stages: those that begin an epoch (epoch_changer.py), and those that no client sent.
 """
 
 import asyncio
@@ -87,22 +87,25 @@ class Admission:
             return
         for stage in self.stages:
             if not stage.try_pass(write):
-                self._wait(write, self.stages[self.stages.index(stage) :])
+                remaining_stages = self.stages[self.stages.index(stage) :]
+                self._wait(write, remaining_stages)
                 return
         self._enqueue(write)
 
     def refuse_all(self, message: str) -> None:
-        """Refuse the writes that wait. Each leaves its queue at its next turn, without another step."""
+        """Refuse the writes that wait. Each stays in its queue until its next turn, but is not checked any further."""
         for write in list(self._waiting):
             if write.call.is_open:
                 write.call.refuse(UNAVAILABLE, message)
 
     def _wait(self, write: QueuedWrite, stages: Sequence[Stage]) -> None:
+        """Put the write into the queue of its connection, from where it passes these stages."""
         call = write.call
         limits = self._limits
         scheduler = self._scheduler
-        has_place = scheduler.counts.has_room(call.caller.name, 1, limits.queue_requests_max)
-        if not (has_place and scheduler.sizes.has_room(call.caller.name, call.size_bytes, limits.queue_bytes_max)):
+        fits_by_count = scheduler.counts.has_room(call.caller.name, 1, limits.queue_requests_max)
+        fits_by_size = scheduler.sizes.has_room(call.caller.name, call.size_bytes, limits.queue_bytes_max)
+        if not (fits_by_count and fits_by_size):
             call.refuse(OVERLOADED, "too many writes wait for old transfers to be read; try again later")
             return
         write.arrived_s = self._loop.time()
@@ -123,18 +126,21 @@ class Admission:
                 write.call.refuse(UNAVAILABLE, f"nothing was written, because this node could not check it: {error}")
         del self._waiting[write]
         if write.call.is_open:
-            # The scheduler would answer an exception with "not executed", although the write may be in the log.
+            # An exception here must stop the node. If it reached the scheduler, the client would be told "not
+            # executed", although the write may be in the log.
             self._raft.call_guarded(self._enqueue, write)
 
     def _check(self, stage: Stage, write: QueuedWrite) -> Slices[None]:
+        if not self._raft.is_ready:
+            write.call.refuse(UNAVAILABLE, LEADER_CHANGED)
+            return
         term = self._raft.term
-        was_ready = self._raft.is_ready
-        for step in stage.check(write) if was_ready else ():
+        for step in stage.check(write):
             assert not isinstance(step, LongWork), "that would let the connection's later writes pass"
             yield step
             if not write.call.is_open:
                 return
-        if write.call.is_open and not (was_ready and self._raft.term == term):
+        if write.call.is_open and self._raft.term != term:
             write.call.refuse(UNAVAILABLE, LEADER_CHANGED)
 
     def _run_job(self, job: DiskJob, then: Callable[[], None]) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 from raftpay.errors import ClockError
 from raftpay.ledger import TIME_MAX, Ledger
 
+# The speed of the ledger's time, relative to real time, while it is ahead of the cluster's time.
 _PACE: Final = 0.9
 # While the cluster's time is unknown, callers check again after this many seconds.
 _UNKNOWN_S: Final = 1.0
@@ -20,25 +21,25 @@ _UNKNOWN_S: Final = 1.0
 class CommandTime:
     """Hands out strictly increasing timestamps for the commands that this node proposes.
 
-    `cluster_ns` returns the cluster's time or raises ClockError. `steady_s` is a monotonic clock.
+    `cluster_ns` returns the cluster's time or raises ClockError. `monotonic_s` is a monotonic clock.
     """
 
-    def __init__(self, ledger: Ledger, cluster_ns: Callable[[], int], steady_s: Callable[[], float]) -> None:
+    def __init__(self, ledger: Ledger, cluster_ns: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
         self._ledger = ledger
         self._cluster_ns = cluster_ns
-        self._steady_s = steady_s
+        self._monotonic_s = monotonic_s
         # The latest timestamp handed out or seen in the ledger, and the monotonic time at which it was recorded here.
-        self._last = 0
-        self._last_s = steady_s()
+        self._last_ns = 0
+        self._recorded_s = monotonic_s()
 
     def now(self) -> int:
         """Return the timestamp that a command would get now. Raises ClockError."""
-        if self._ledger.time > self._last:
+        if self._ledger.time > self._last_ns:
             # Continue from the ledger's later timestamp, which another leader has handed out.
-            self._last = self._ledger.time
-            self._last_s = self._steady_s()
-        passed_ns = int((self._steady_s() - self._last_s) * _PACE * 1e9)
-        return max(self._cluster_ns(), self._last + 1 + passed_ns)
+            self._last_ns = self._ledger.time
+            self._recorded_s = self._monotonic_s()
+        passed_ns = int((self._monotonic_s() - self._recorded_s) * _PACE * 1e9)
+        return max(self._cluster_ns(), self._last_ns + 1 + passed_ns)
 
     def wait_s(self, until: int) -> float:
         """Return how many seconds must pass, at least, before a command can get the timestamp `until`.
@@ -50,19 +51,19 @@ class CommandTime:
         except ClockError:
             return _UNKNOWN_S
 
-    def take(self, events: int, *, is_still: bool = False) -> int:
+    def take(self, event_count: int, *, ignores_clock: bool = False) -> int:
         """Reserve timestamps for a command, one nanosecond per event, and return the first. Raises ClockError.
 
-        With `is_still`, the first timestamp is one nanosecond after the previous command's last, whatever the time is.
+        With `ignores_clock`, the first timestamp is one nanosecond after the previous command's last.
         """
         time = self.now()
-        if is_still:
-            time = self._last + 1
-        if time > TIME_MAX - events:
+        if ignores_clock:
+            time = self._last_ns + 1
+        if time > TIME_MAX - event_count:
             raise ClockError(
                 f"the time is {time} ns after 1970, but the ledger's limit is {TIME_MAX} (the year 2262): correct the "
                 "nodes' clocks"
             )
-        self._last = time + max(1, events) - 1
-        self._last_s = self._steady_s()
+        self._last_ns = time + max(1, event_count) - 1
+        self._recorded_s = self._monotonic_s()
         return time

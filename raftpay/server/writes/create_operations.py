@@ -25,8 +25,34 @@ class CreateOperations:
         self._reads = reads
 
     def create_accounts(self, call: Call, request: CheckedRequest) -> None:
-        if not (request.is_dated and self._refuses_dates(call)):
-            self._group_commit.submit(call, request)
+        if request.is_dated and self._try_refuse_dates(call):
+            return
+        self._group_commit.submit(call, request)
+
+    def create_transfers(self, call: Call, request: CheckedRequest) -> None:
+        if not self._try_refuse(call, request):
+            self._submit(call, request)
+
+    def create_transactions(self, call: Call, request: CheckedRequest) -> None:
+        if not self._try_refuse(call, request):
+            self._submit(ReceiptCall(call, request, self._ledger, self._reads), request)
+
+    def _submit(self, call: Call, request: CheckedRequest) -> None:
+        access = self._ledger.access
+        # The verdict of the compiled screening is final only on a ready leader, whose ledger is current.
+        is_fully_checked = request.doubtful == [] and self._raft.is_ready
+        prefix = ""
+        if access and not is_fully_checked:
+            prefix = with_current_rights(call.caller, access).accounts
+        self._group_commit.submit(call, request, prefix=prefix)
+
+    def _try_refuse(self, call: Call, request: CheckedRequest) -> bool:
+        """Refuse the call if its caller lacks a right that the request needs, and return whether it was refused."""
+        if request.is_repeat:
+            self._check_loss_is_open()
+        if request.is_forced and self._try_refuse_force(call):
+            return True
+        return request.is_dated and self._try_refuse_dates(call)
 
     def _check_loss_is_open(self) -> None:
         if not any(loss.is_open for loss in losses_of(self._machine.epoch, self._ledger.settings)):
@@ -35,26 +61,7 @@ class CreateOperations:
                 "it as an ordinary request with the same id, whose refusal is final"
             )
 
-    def create_transfers(self, call: Call, request: CheckedRequest) -> None:
-        if not self._refuses(call, request):
-            self._submit(call, request)
-
-    def create_transactions(self, call: Call, request: CheckedRequest) -> None:
-        if not self._refuses(call, request):
-            self._submit(ReceiptCall(call, request, self._ledger, self._reads), request)
-
-    def _submit(self, call: Call, request: CheckedRequest) -> None:
-        access = self._ledger.access
-        is_screened = request.doubtful == [] and self._raft.is_ready
-        prefix = with_current_rights(call.caller, access).accounts if access and not is_screened else ""
-        self._group_commit.submit(call, request, prefix=prefix)
-
-    def _refuses(self, call: Call, request: CheckedRequest) -> bool:
-        if request.is_repeat:
-            self._check_loss_is_open()
-        return (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call))
-
-    def _refuses_force(self, call: Call) -> bool:
+    def _try_refuse_force(self, call: Call) -> bool:
         if not may_force(call.caller, self._ledger.access):
             call.refuse(
                 FORBIDDEN,
@@ -63,7 +70,7 @@ class CreateOperations:
             )
         return not call.is_open
 
-    def _refuses_dates(self, call: Call) -> bool:
+    def _try_refuse_dates(self, call: Call) -> bool:
         """Refuse the call if its caller lacks the right to send value dates, and return whether it was refused.
 
         Even today's date is refused. Otherwise a request could succeed, and its retry be forbidden after midnight.

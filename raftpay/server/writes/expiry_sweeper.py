@@ -52,9 +52,15 @@ class ExpirySweeper:
         if self._is_closed or self._proposer.in_flight:
             return
         is_disputed = bool(self._raft.dispute)
-        idle_ns = _SYNCHRONOUS_INTERVAL_NS if self._machine.synchronous_term else _IDLE_INTERVAL_NS
-        next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else idle_ns)
-        due_ns = min(self._ledger.next_expiry or next_sample, next_sample)
+        if is_disputed:
+            interval_ns = _DISPUTED_INTERVAL_NS
+        elif self._machine.synchronous_term:
+            interval_ns = _SYNCHRONOUS_INTERVAL_NS
+        else:
+            interval_ns = _IDLE_INTERVAL_NS
+        due_ns = self._ledger.time + interval_ns
+        if next_expiry := self._ledger.next_expiry:
+            due_ns = min(due_ns, next_expiry)
         if self._timer is not None and self._due_ns <= due_ns:
             # Keep the timer, although it will fire too early. That is cheaper than setting it again after each command.
             return
@@ -63,7 +69,8 @@ class ExpirySweeper:
         if not self._raft.is_ready and not is_disputed:
             self._set_timer(_READY_S, due_ns=0)
         elif self._lifecycle.missing_payments:
-            # A missing payment may have captured the hold. And a log that grew would compact away the evidence.
+            # This ledger may lack payments, and one of them may have captured the hold. Sweeps would also make the
+            # log grow, until compaction removes the entries that show what is missing.
             self._set_timer(_RETRY_S, due_ns=0)
         elif self._ledger.account_count:
             wait_s = self._proposer.time.wait_s(due_ns)

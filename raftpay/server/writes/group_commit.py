@@ -6,9 +6,9 @@ and this module decides when it leaves. In this order:
 1. Room: the queue refuses a write that does not fit, and one that has waited for `request_timeout_s`, or whose
    caller will have given up before it is committed.
 2. Throttle: the expensive writes of some callers stay in the queue for now (`WriteThrottle`).
-3. The log must have room for another command. It must have none in flight if the history gate has to check again,
-   and none that is overdue, whose callers may have sent the same writes again in other requests. A repeat of a request
-   in flight waits for that one in any case.
+3. Commands in flight: the log must have room for another. A write also waits for those in flight if it repeats one of
+   their requests, or if the history gate has to check it again. All writes wait while a command is overdue, because
+   its callers may have sent the same writes again in other requests.
 4. Pause: while sealing is behind, only a few small writes go.
 5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
 6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
@@ -27,6 +27,7 @@ from typing import Final
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.errors import ClockError, LedgerClosedError, NotLeaderError
 from raftpay.ledger import AuditEvent
+from raftpay.raft.role import RaftRole
 from raftpay.replica.replica import Replica
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.load.payment_priority import PaymentPriority
@@ -60,8 +61,8 @@ _DEADLINE_INTERVAL_S: Final = 0.02
 _THROTTLE_INTERVAL_S: Final = 0.02
 # A write whose connection is closed is still logged within this time, because a script may send one and exit.
 _LOST_WAIT_S: Final = 0.5
-# While more waits than one command can take, a write must have this share of its wait to spare. A busy node reads its
-# sockets late, so a caller gives up earlier than the node knows, and an answer that is just in time would be wasted.
+# While the queue holds more than one command can take, a write needs a margin before its caller's deadline: this share
+# of the time that it has waited. A busy node reads its sockets late, so a caller gives up earlier than the node thinks.
 _BACKLOG_MARGIN: Final = 0.5
 
 STOPPING: Final = "this node is stopping; nothing was written, use another one"
@@ -78,75 +79,10 @@ TARGET_ENDED: Final = (
     "a transfer that this request targets has just changed, and this node may lack its history. Nothing was written: "
     "send it again, with the same ids"
 )
-OUTGROWN: Final = "this request takes {} bytes in the log, expected at most {}. Nothing was written: send less at once"
+TOO_LARGE_FOR_LOG: Final = (
+    "this request takes {} bytes in the log, expected at most {}. Nothing was written: send less at once"
+)
 NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by themselves once space is freed"
-
-
-class WriteDeadlines:
-    """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log.
-
-    `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present. A write in the
-    log also gets the time in which a slow link carries what is in flight.
-    """
-
-    def __init__(
-        self,
-        queue: WriteQueue,
-        proposer: CommandProposer,
-        timeout_s: float,
-        extra_s: Callable[[], float],
-        on_checked: Callable[[], None],
-    ) -> None:
-        self._extra_s = extra_s
-        self._queue = queue
-        self._proposer = proposer
-        self._timeout_s = timeout_s
-        self._on_checked = on_checked
-        self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start(self, write: QueuedWrite) -> None:
-        write.queued_s = self._loop.time()
-        if self._timer is None:
-            self._timer = self._loop.call_at(self._deadline_s(write), self._refuse_overdue)
-
-    def _deadline_s(self, write: QueuedWrite) -> float:
-        return write.queued_s + self._timeout_s
-
-    @property
-    def has_overdue_command(self) -> bool:
-        now = self._loop.time()
-        return any(
-            batch and self._deadline_s(batch[0]) < now and self._deadline_s(batch[0]) + self._extra_s() < now
-            for batch in self._proposer.in_flight.values()
-        )
-
-    def cancel(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _refuse_overdue(self) -> None:
-        self._timer = None
-        extra_s = self._extra_s()
-        now = self._loop.time() - extra_s
-        limit = f"{self._timeout_s} s (request_timeout_s)"
-        deadlines: list[float] = []
-        size_bytes = sum(write.request.size_bytes for batch in self._proposer.in_flight.values() for write in batch)
-        carrying_s = size_bytes / SLOW_LINK_BYTES_S
-        for write in self._proposer.unanswered_writes():
-            if (deadline_s := self._deadline_s(write) + carrying_s) > now:
-                deadlines.append(deadline_s)
-            else:
-                write.call.refuse(UNKNOWN, f"in the log, but not committed within {limit}; it may still be")
-        for write in self._queue.take_if(lambda queued: self._deadline_s(queued) <= now):
-            write.call.refuse(UNAVAILABLE, f"waited {limit} for its place in the log; nothing was written")
-        if (queued_s := self._queue.oldest_queued_s) is not None:
-            deadlines.append(queued_s + self._timeout_s)
-        if deadlines:
-            # Look again within `timeout_s` in any case, because the target may speed up.
-            due_s = max(min(deadlines), now + _DEADLINE_INTERVAL_S) + extra_s
-            self._timer = self._loop.call_at(min(due_s, self._loop.time() + self._timeout_s), self._refuse_overdue)
-        self._on_checked()
 
 
 class GroupCommit:
@@ -181,9 +117,9 @@ class GroupCommit:
             self.proposer,
             config.limits.request_timeout_s,
             lifecycle.mode.extra_timeout_s,
-            self._tell_drained,
+            self._finish_drain_if_idle,
         )
-        self.pacing = WriteThrottle(replica.ledger, priority, self._queue.small_events_max, host.memory_free_bytes)
+        self.throttle = WriteThrottle(replica.ledger, priority, self._queue.small_events_max, host.memory_free_bytes)
         self._throttle_timer: asyncio.TimerHandle | None = None
         # Writes are paused while the archiving of history catches up. This timer ends the pause.
         self._pause_timer: asyncio.TimerHandle | None = None
@@ -191,7 +127,8 @@ class GroupCommit:
         self._pause_events = 0
         # How many commands of small requests have overtaken a waiting large request in a row.
         self._overtaking_count = 0
-        # How long the last command took. With several in flight this is too little, which refuses fewer writes.
+        # How long the last command took. With several in flight this is an underestimate, so `_is_too_late` errs on
+        # the side of trying a write.
         self._command_s = 0.0
         self._is_flush_due = False
         # True if a single client seems to be writing. Its next request is proposed at once, without waiting for others.
@@ -248,7 +185,7 @@ class GroupCommit:
         limits = self._limits
         write.request = with_caller(write.request, call.caller.recorded_name)
         if write.request.size_bytes > self._batch_bytes_max:
-            call.refuse(TOO_LARGE, OUTGROWN.format(write.request.size_bytes, self._batch_bytes_max))
+            call.refuse(TOO_LARGE, TOO_LARGE_FOR_LOG.format(write.request.size_bytes, self._batch_bytes_max))
             return
         if not self._queue.has_room(call, write.request):
             call.refuse(
@@ -262,7 +199,8 @@ class GroupCommit:
         self._queue.add(write)
         if self._is_flush_due:
             return
-        if self._is_lone_caller and not self.proposer.in_flight and not call.connection.sent_several:
+        has_nobody_to_wait_for = self._is_lone_caller and not call.connection.sent_several
+        if has_nobody_to_wait_for and not self.proposer.in_flight:
             self._flush()
         elif self.proposer.has_room():
             self.flush_soon()
@@ -295,26 +233,27 @@ class GroupCommit:
         if not self.proposer.in_flight:
             self.sweeper.schedule()
             if self._is_closed:
-                self._tell_drained()
+                self._finish_drain_if_idle()
 
     def _propose_waiting(self) -> None:
         """Propose batches until the limit on commands in flight is reached. Raises like `check_writable`."""
         queue = self._queue
         if self.proposer.has_room():
-            # These go first, so that they take neither room in a batch nor the turn of a large request.
+            # Drop the writes whose callers will have given up, before they take room in a batch or another's turn.
             for write in queue.take_if(self._is_too_late):
                 write.call.refuse(*TOO_LATE)
-        queue.held = self.pacing.held(queue)
+        queue.held = self.throttle.held(queue)
         if queue.held and self._throttle_timer is None:
             self._throttle_timer = self._loop.call_later(_THROTTLE_INTERVAL_S, self._on_throttle_timer)
         while queue.has_due and self.proposer.has_room():
             if self.proposer.in_flight:
                 queue.hold_repeats(self.proposer.in_flight.values())
-                if (
+                must_wait = (
                     not queue.has_due
                     or self._history_gate.needs_second_check(queue)
                     or self.deadlines.has_overdue_command
-                ):
+                )
+                if must_wait:
                     return
             if self._pause_timer is not None:
                 if self._pause_events:
@@ -332,7 +271,7 @@ class GroupCommit:
         """Propose the requests that `take` removes from the queue, and return those that were not refused."""
         self._lifecycle.check_writable()
         version = self.proposer.version
-        full_disk_reason = self.proposer.full_disk_reason()
+        full_disk_reason = self.proposer.report_full_disks()
         batch = []
         for write in take(events_max, self._batch_bytes_max):
             assert write.call.is_open, "a write that has its answer must not reach the log"
@@ -350,7 +289,7 @@ class GroupCommit:
             call.refuse(UNSUPPORTED, TOO_EARLY.format(request.feature, request.version, version))
         elif full_disk_reason and not request.is_urgent:
             call.refuse(DISK_FULL, NO_ROOM.format(full_disk_reason))
-        elif request.heavy_kib and (why := self.pacing.complaint(request.heavy_kib)):
+        elif request.heavy_kib and (why := self.throttle.complaint(request.heavy_kib)):
             call.refuse(OVERLOADED, why)
         elif request.after is not None and not write.may_follow:
             call.refuse(UNAVAILABLE, OUT_OF_TURN)
@@ -362,13 +301,15 @@ class GroupCommit:
 
     def _is_too_late(self, write: QueuedWrite) -> bool:
         """Return whether a write has waited so long that its caller would not get the answer."""
-        if write.call.gives_up_s == inf and not write.call.connection.is_lost:
+        has_deadline = write.call.gives_up_s != inf
+        if not has_deadline and not write.call.connection.is_lost:
             return False
         now_s = self._loop.time()
         waited_s = now_s - write.queued_s
         if write.call.connection.is_lost:
             return waited_s > _LOST_WAIT_S
-        # A write that did not wait is always tried. Otherwise one slow command could make the node refuse for ever.
+        # Expect a commit to take as long as the last one, but no longer than this write has waited. So a new write is
+        # always tried. Otherwise one slow command could make the node refuse all writes for ever.
         needed_s = min(waited_s, self._command_s)
         if self._queue.event_count > self._events_max:
             needed_s += _BACKLOG_MARGIN * waited_s
@@ -379,13 +320,13 @@ class GroupCommit:
             now_s = self._loop.time()
             self._command_s = now_s - self.proposer.last_proposed_s
             took_s = self._command_s - self._raft.round_trip_us / 1e6
-            self.pacing.ended(batch, took_s)
+            self.throttle.ended(batch, took_s)
             self._raft.health.commits.add(now_s - batch[0].queued_s)
         self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count
         if not self._is_flush_due:
             self.flush_soon()
 
-    def _on_role_change(self, _role: str) -> None:
+    def _on_role_change(self, _role: RaftRole) -> None:
         self.sweeper.cancel()
         self._admission.refuse_all(LEADER_CHANGED)
         self._flush()
@@ -415,7 +356,7 @@ class GroupCommit:
     async def drain(self, timeout_s: float) -> bool:
         """Wait, after `close`, until all accepted requests are finished. Return False if the timeout came first."""
         self._drained = self._loop.create_future()
-        self._tell_drained()
+        self._finish_drain_if_idle()
         try:
             async with asyncio.timeout(timeout_s):
                 await self._drained
@@ -436,10 +377,82 @@ class GroupCommit:
         for write in self.proposer.unanswered_writes():
             write.call.refuse(UNKNOWN, "the node stopped before it was known to be committed")
 
-    def _tell_drained(self) -> None:
+    def _finish_drain_if_idle(self) -> None:
         if self._drained is None or self._drained.done() or self._queue:
             return
-        # Draining is over when no command is in flight, or when those left wait for the synchronous backup (possibly
-        # forever) and no client waits for them.
-        if not self.proposer.in_flight or (self._raft.gate.is_holding and not any(self.proposer.unanswered_writes())):
+        # Commands that wait for the synchronous backup may do so forever. They matter only if a client waits for them.
+        are_commands_abandoned = self._raft.gate.is_holding and not any(self.proposer.unanswered_writes())
+        if not self.proposer.in_flight or are_commands_abandoned:
             self._drained.set_result(None)
+
+
+class WriteDeadlines:
+    """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log.
+
+    `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present. A write in the
+    log also gets the time that a slow link would need to send all commands in flight.
+    """
+
+    def __init__(
+        self,
+        queue: WriteQueue,
+        proposer: CommandProposer,
+        timeout_s: float,
+        extra_s: Callable[[], float],
+        on_checked: Callable[[], None],
+    ) -> None:
+        self._extra_s = extra_s
+        self._queue = queue
+        self._proposer = proposer
+        self._timeout_s = timeout_s
+        self._on_checked = on_checked
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, write: QueuedWrite) -> None:
+        write.queued_s = self._loop.time()
+        if self._timer is None:
+            self._timer = self._loop.call_at(self._deadline_s(write), self._refuse_overdue)
+
+    def _deadline_s(self, write: QueuedWrite) -> float:
+        return write.queued_s + self._timeout_s
+
+    @property
+    def has_overdue_command(self) -> bool:
+        now_s = self._loop.time()
+        for batch in self._proposer.in_flight.values():
+            if not batch:
+                continue
+            deadline_s = self._deadline_s(batch[0])
+            # The first comparison usually spares the call of `_extra_s`.
+            if now_s > deadline_s and now_s > deadline_s + self._extra_s():
+                return True
+        return False
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _refuse_overdue(self) -> None:
+        self._timer = None
+        extra_s = self._extra_s()
+        # A write is overdue if its ordinary deadline is no later than this.
+        cutoff_s = self._loop.time() - extra_s
+        limit = f"{self._timeout_s} s (request_timeout_s)"
+        deadlines: list[float] = []
+        size_bytes = sum(write.request.size_bytes for batch in self._proposer.in_flight.values() for write in batch)
+        sending_s = size_bytes / SLOW_LINK_BYTES_S
+        for write in self._proposer.unanswered_writes():
+            if (deadline_s := self._deadline_s(write) + sending_s) > cutoff_s:
+                deadlines.append(deadline_s)
+            else:
+                write.call.refuse(UNKNOWN, f"in the log, but not committed within {limit}; it may still be")
+        for write in self._queue.take_if(lambda queued: self._deadline_s(queued) <= cutoff_s):
+            write.call.refuse(UNAVAILABLE, f"waited {limit} for its place in the log; nothing was written")
+        if (queued_s := self._queue.oldest_queued_s) is not None:
+            deadlines.append(queued_s + self._timeout_s)
+        if deadlines:
+            # Check again within `timeout_s` in any case, because `extra_s` shrinks if the backup speeds up.
+            due_s = max(min(deadlines), cutoff_s + _DEADLINE_INTERVAL_S) + extra_s
+            self._timer = self._loop.call_at(min(due_s, self._loop.time() + self._timeout_s), self._refuse_overdue)
+        self._on_checked()

@@ -1,12 +1,12 @@
 """The stage (admission.py) that keeps a leader which lacks history from logging a write that it could not apply.
 
 Entries are applied in order, so one that waited for a segment would stall every payment behind it. Instead, each write
-first reads what applying it would read (`Ledger.rehearse`). Most need nothing. Any other is refused as not executed,
-and keeps its ids. The client sends it again, and its segments are fetched first meanwhile.
+first gets a dry run, which reads what applying it would read (`Ledger.rehearse`). Most writes need no missing segment.
+One that does is refused as not executed, and keeps its ids. Its segments are fetched next, and the client retries.
 
-A rehearsal stays true, with one exception. The capture of an old hold needs no history while the hold is open, but it
-does once an earlier entry has ended the hold. So a write with such a target is checked again just before it is logged,
-when all earlier commands have been applied.
+The result of a dry run stays valid, with one exception. The capture of an old hold needs no history while the hold is
+open, because the hold is then *at hand* in memory. It does need history once an earlier entry has ended the hold. So a
+write with such a target is checked again just before it is logged, when all earlier commands have been applied.
 """
 
 from collections.abc import Iterable
@@ -37,4 +37,6 @@ class HistoryGate:
         return self._archive.is_partial and any(write.targets_at_hand for write in writes)
 
     def passes_second_check(self, write: QueuedWrite) -> bool:
-        return not self._archive.is_partial or all(map(self._ledger.is_at_hand, write.targets_at_hand))
+        if not self._archive.is_partial:
+            return True
+        return all(self._ledger.is_at_hand(target_id) for target_id in write.targets_at_hand)

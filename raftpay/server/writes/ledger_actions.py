@@ -15,15 +15,21 @@ ActionRequest = AccountUpdate | OperateRequest | NewUnit | ClosePeriodRequest | 
 
 
 def operate_of(request: OperateRequest, by: str = "") -> Operate:
-    # Cut an overlong id to one character over the limit. The ledger still rejects it, and the log entry stays small.
-    return Operate(request.action, request.account_id[: ID_LENGTH_MAX + 1], request.overdraft_limit, by)
+    return Operate(
+        action=request.action, account_id=_cut_id(request.account_id), overdraft_limit=request.overdraft_limit, by=by
+    )
+
+
+def _cut_id(account_id: str) -> str:
+    """Cut an overlong id to one character over the limit. The ledger still rejects it, and the entry stays small."""
+    return account_id[: ID_LENGTH_MAX + 1]
 
 
 def check_action(request: ActionRequest, by: str) -> CheckedRequest:
     """Encode the action for the log, in the name of the caller `by`. Raises ProtocolError."""
     match request:
         case AccountUpdate():
-            update = UpdateAccount(request.account_id[: ID_LENGTH_MAX + 1], request.metadata, by)
+            update = UpdateAccount(account_id=_cut_id(request.account_id), metadata=request.metadata, by=by)
             return check_single_request(update, "metadata")
         case OperateRequest():
             return check_single_request(operate_of(request, by), f"`{request.action.name.lower()}`")
@@ -32,11 +38,13 @@ def check_action(request: ActionRequest, by: str) -> CheckedRequest:
                 change = setting_of(request.code, request.decimals)
             except AmountError as error:
                 raise ProtocolError(f"code: {error}") from error
-            act = AuditEvent(by, f"set_unit {request.code} {request.decimals}", change)
-            return check_single_request(act, "recording a unit's decimals")
+            event = AuditEvent(by=by, what=f"set_unit {request.code} {request.decimals}", change=change)
+            return check_single_request(event, "recording a unit's decimals")
         case ClosePeriodRequest():
-            act = AuditEvent(by, f"close_period {request.through}", close_period_setting(request.through))
-            return check_single_request(act, "closing a period")
+            change = close_period_setting(request.through)
+            event = AuditEvent(by=by, what=f"close_period {request.through}", change=change)
+            return check_single_request(event, "closing a period")
         case DayOffsetRequest():
-            act = AuditEvent(by, f"set_day_offset {request.minutes}", day_offset_setting(request.minutes))
-            return check_single_request(act, "an offset of the ledger's days")
+            change = day_offset_setting(request.minutes)
+            event = AuditEvent(by=by, what=f"set_day_offset {request.minutes}", change=change)
+            return check_single_request(event, "an offset of the ledger's days")

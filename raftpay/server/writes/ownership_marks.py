@@ -21,7 +21,7 @@ from raftpay.ledger.command_codec import encode_events
 from raftpay.ledger.flags import CLOSING, IMPORTED, VOID
 from raftpay.ledger.internal_accounts import MARK_PREFIX
 from raftpay.ledger.slices import Slices
-from raftpay.server.writes.requests import CheckedRequest
+from raftpay.server.writes.requests import TRANSFERS_HEADER, CheckedRequest
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -33,26 +33,31 @@ def _mark_id(*about: str | int | bytes) -> str:
 
 def _mark(mark_id: str) -> Transfer:
     """Return a transfer that always fails, so that the ledger stores `mark_id` among its failed ids."""
-    return Transfer(mark_id, "", "", None, flags=VOID, target_id=mark_id[:-1])
+    unknown_hold_id = mark_id[:-1]
+    return Transfer(id=mark_id, debit_account="", credit_account="", amount=None, flags=VOID, target_id=unknown_hold_id)
 
 
 def token_mark(token_hash: bytes) -> CheckedRequest:
     """Return the request that bars a new token from settling old holds, which do not record who placed them."""
-    encoded = b"\x92\x02" + encode_events([_mark(_mark_id(token_hash))])
-    return CheckedRequest(msgspec.Raw(encoded), len(encoded), 1)
+    encoded = TRANSFERS_HEADER + encode_events([_mark(_mark_id(token_hash))])
+    return CheckedRequest(encoded=msgspec.Raw(encoded), size_bytes=len(encoded), event_count=1)
 
 
-def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, token_hash: bytes) -> Slices[str]:
-    """Return the id of one of `holds` that this caller is not allowed to post or void, or "" if it may settle all."""
-    own = {_mark_id(prefix, hold.id, hold.timestamp): hold for hold in holds}
-    token = _mark_id(token_hash)
-    found = yield from ledger.queries.failed_among([token, *own])
-    for hold in (hold for mark, hold in own.items() if mark not in found):
-        if token in found or hold.flags & (CLOSING | IMPORTED):
+def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, token_hash: bytes) -> Slices[str | None]:
+    """Return the id of one of `holds` that this caller is not allowed to post or void, or None if it may settle all."""
+    holds_by_own_mark = {_mark_id(prefix, hold.id, hold.timestamp): hold for hold in holds}
+    token_mark_id = _mark_id(token_hash)
+    stored_marks = yield from ledger.queries.failed_among([token_mark_id, *holds_by_own_mark])
+    for own_mark, hold in holds_by_own_mark.items():
+        if own_mark in stored_marks:
+            continue  # This caller has placed the hold.
+        if token_mark_id in stored_marks or hold.flags & (CLOSING | IMPORTED):
             return hold.id
+        # An old token may settle an unmarked hold. Another caller would have marked it with a prefix of its account.
         account = hold.debit_account
-        of_others = [_mark_id(account[:length], hold.id, hold.timestamp) for length in range(len(account) + 1)]
-        if (yield from ledger.queries.failed_among(of_others)):
+        possible_marks = [_mark_id(account[:length], hold.id, hold.timestamp) for length in range(len(account) + 1)]
+        other_marks = yield from ledger.queries.failed_among(possible_marks)
+        if other_marks:
             return hold.id
         yield
-    return ""
+    return None

@@ -90,8 +90,8 @@ class CommandProposer:
 
     def has_room(self) -> bool:
         """Return whether another command may be in flight. A slow link allows more, to keep the link busy."""
-        excess = len(self.in_flight) + 1 - self._in_flight_max
-        if excess <= 0 or excess * ROUND_TRIP_STEP_US <= self._raft.distance_us:
+        extra_count = len(self.in_flight) + 1 - self._in_flight_max
+        if extra_count <= 0 or extra_count <= self._raft.distance_us // ROUND_TRIP_STEP_US:
             return True
         return self._machine.synchronous_term > 0 and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
 
@@ -105,8 +105,8 @@ class CommandProposer:
                 return self.time.now()
         return max(self._ledger.time, self._raft.agreed_ns or self._raft.wall_ns())
 
-    def full_disk_reason(self) -> str:
-        """Return a phrase that names the full disks, or "". If another node could take writes, ask it to lead."""
+    def report_full_disks(self) -> str:
+        """Return a phrase that names the full disks, or "". Log a change, and ask a node with space to take over."""
         if reason := self._raft.full_disk_reason:
             self._raft.request_handover(reason)
             if not self._is_disk_full:
@@ -122,16 +122,19 @@ class CommandProposer:
         If `new_epoch` is given, the command also switches the ledger to it. `version` defaults to `self.version`.
         """
         # Skip an empty command on a full disk, unless the members need it to compare their differing ledgers again.
-        if not batch and new_epoch is None and self.full_disk_reason() and not self._raft.dispute:
+        is_empty = not batch and new_epoch is None
+        if is_empty and self.report_full_disks() and not self._raft.dispute:
             return False
+        # A command that repeats the current epoch only records a request, and must not advance the ledger's time.
+        repeats_epoch = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
+        event_count = sum(map(_event_count_of, batch))
+        requests = list(map(_request_of, batch))
         try:
-            # A command that repeats the current epoch only records a request, so it starts just one nanosecond later.
-            # `take` returns a time after every time in the log. This leader has applied the entries of earlier terms,
-            # and has chosen the times of its own term itself.
-            is_still = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
-            time = self.time.take(sum(map(_event_count_of, batch)), is_still=is_still)
-            command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
-            self._proposed_count = self._proposed_count + 1
+            # This time is after every time in the log: this leader has applied the entries of earlier terms, and has
+            # chosen the times of its own term itself.
+            time = self.time.take(event_count, ignores_clock=repeats_epoch)
+            command = build_command(time, requests, version=version or self.version)
+            self._proposed_count += 1
             self.last_proposed_s = self._loop.time()
             self._raft.propose_then(self._entry(command, new_epoch), partial(self._on_result, self._proposed_count))
         except (NotLeaderError, DiskFullError, ClockError) as error:
@@ -149,11 +152,16 @@ class CommandProposer:
 
         A failure is not reported. The caller must read the ledger, and try again if necessary.
         """
+
+        def on_outcome(_result: object, _error: Exception | None) -> None:
+            if then is not None:
+                then()
+
         requests = [check_single_request(event) for event in events]
         with suppress(NotLeaderError, DiskFullError, ClockError):
             if self._raft.is_ready and all(request.version <= self.version for request in requests):
                 command = build_command(self.time.take(len(events)), requests, version=self.version)
-                self._raft.propose_then(self._entry(command, new_epoch), lambda *_: then() if then else None)
+                self._raft.propose_then(self._entry(command, new_epoch), on_outcome)
 
     def refuse(self, batch: list[QueuedWrite], error: Exception) -> None:
         for write in batch:
@@ -163,7 +171,7 @@ class CommandProposer:
     def _entry(self, command: bytes, new_epoch: Epoch | None) -> bytes:
         if new_epoch is None:
             return command
-        return encode_epoch_change(EpochChange(self._machine.epoch, new_epoch, command))
+        return encode_epoch_change(EpochChange(before=self._machine.epoch, after=new_epoch, command=command))
 
     def _on_result(self, number: int, results: object, error: Exception | None) -> None:
         """Pass a command's outcome to its requests, in the next iteration of the event loop if necessary.
@@ -172,7 +180,8 @@ class CommandProposer:
         a `CallProxy` might call the engine again.
         """
         batch = self.in_flight.get(number, ())
-        if len(batch) == 1 and results and not isinstance(batch[0].call, CallProxy):
+        is_single_plain_call = len(batch) == 1 and not isinstance(batch[0].call, CallProxy)
+        if is_single_plain_call and results:
             self._finish(number, results, None)
         else:
             self._loop.call_soon(self._finish, number, results, error)
@@ -195,23 +204,24 @@ class CommandProposer:
         assert isinstance(results, list), "the machine returns a list of Results"
         if not batch:
             return
-        if not results:
+        if not results:  # A ledger that has been closed skips the command.
             self.refuse(batch, self._lifecycle.closed_error())
             return
         if not self._lifecycle.may_acknowledge():
             self.refuse(batch, LeadershipLostError("it is in the log, but another cluster may have replaced this one"))
             return
         assert len(results) == len(batch)
-        for place, write in enumerate(batch):
+        for position, write in enumerate(batch):
             if write.call.is_open:
-                result: Results = results[place]
-                numbers = result.results
+                result: Results = results[position]
+                codes = result.results
                 write.call.answer(reply_to(result, is_single=write.is_single))
-                self.answered_count += len(numbers)
-                if any(numbers) and write.request.is_transfers:
-                    self._count_declined(numbers)
+                self.answered_count += len(codes)
+                if any(codes) and write.request.is_transfers:  # The code 0 means "created".
+                    self._count_declined(codes)
 
-    def _count_declined(self, numbers: list[int]) -> None:
-        for number, count in Counter(numbers).items():
-            if not (result := CreateTransferResult(number)).is_ok:
+    def _count_declined(self, codes: list[int]) -> None:
+        for code, count in Counter(codes).items():
+            result = CreateTransferResult(code)
+            if not result.is_ok:
                 self.declined[result.wire_name] += count

@@ -25,7 +25,7 @@ from raftpay.server.load.write_queue import QueuedWrite
 from raftpay.server.rpc.calls import OVERLOADED, QUOTA, ReleasingCall
 from raftpay.server.writes.requests import CheckedRequest
 
-_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
+_decode_batch: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
 
 
 @dataclass(slots=True)
@@ -52,8 +52,8 @@ class Quotas:
 
     def __init__(self, limits: LimitsConfig, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._accounts = _Quota("accounts", "accounts_max", limits.accounts_max)
-        self._holds = _Quota("open holds", "open_holds_max", limits.open_holds_max)
+        self._accounts = _Quota(noun="accounts", setting="accounts_max", limit=limits.accounts_max)
+        self._holds = _Quota(noun="open holds", setting="open_holds_max", limit=limits.open_holds_max)
 
     def try_pass(self, write: QueuedWrite) -> bool:
         """Let the write pass if there is room even if each of its events is new."""
@@ -69,8 +69,8 @@ class Quotas:
         """Count what is new in a write near a quota, which may read the disk."""
         quota = self._quota_of(write.request)
         assert quota is not None
-        # The first attempt of a retry may commit while its ids are looked up. They would then be counted twice, so a
-        # refusal is final only if there was no room before the lookups either.
+        # If this write is a retry, its first attempt may commit during the lookups. Its ids then count both as used and
+        # as new. So a refusal is final only if there was no room before the lookups either.
         used_before = self._used(quota)
         added = yield from self._count_new(write.request)
         used = self._used(quota)
@@ -91,14 +91,16 @@ class Quotas:
     def _quota_of(self, request: CheckedRequest) -> _Quota | None:
         if self._holds.limit and request.has_holds and not request.is_repeat:
             return self._holds
-        return self._accounts if self._accounts.limit and request.is_accounts else None
+        if self._accounts.limit and request.is_accounts:
+            return self._accounts
+        return None
 
     def _used(self, quota: _Quota) -> int:
         return self._ledger.account_count if quota is self._accounts else self._ledger.pending_count
 
     def _count_new(self, request: CheckedRequest) -> Slices[int]:
         """Return the most accounts or open holds that the request can add to the ledger."""
-        batch = _batch_of(request.encoded)
+        batch = _decode_batch(request.encoded)
         if isinstance(batch, CreateAccounts):
             ids = {event.id for event in batch.events} - {FILES_ACCOUNT, RUNS_ACCOUNT}
             return sum(not self._ledger.queries.has_account(id_) for id_ in ids)
@@ -106,11 +108,13 @@ class Quotas:
         holds: dict[str, int] = {}
         for event in batch.events:
             legs = [event] if isinstance(event, Transfer) else event.legs
-            if count := sum(leg.flags & (PENDING | CLOSING) == PENDING for leg in legs):
-                holds[event.id] = max(count, holds.get(event.id, 0))
-        names = list(holds)
-        for first in range(0, len(names), ROWS_PER_SLICE):
+            hold_count = sum(1 for leg in legs if leg.flags & PENDING and not leg.flags & CLOSING)
+            if hold_count:
+                holds[event.id] = max(hold_count, holds.get(event.id, 0))
+        hold_ids = list(holds)
+        for first in range(0, len(hold_ids), ROWS_PER_SLICE):
             yield
-            for id_ in (yield from self._ledger.queries.taken_among(names[first : first + ROWS_PER_SLICE])):
+            taken_ids = yield from self._ledger.queries.taken_among(hold_ids[first : first + ROWS_PER_SLICE])
+            for id_ in taken_ids:
                 del holds[id_]
         return sum(holds.values())

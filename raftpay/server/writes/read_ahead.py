@@ -4,8 +4,8 @@ Entries are applied in order. Every payment behind a batch of refunds would ther
 thousands of old rows for it. While there are payments, the leader reads those rows first, in slices, and keeps them
 until the write has its results. That changes no result, because sealed rows never change.
 
-Rows can take 64 MiB, so only one write at a time has them read. A write that names few old rows does not wait for that
-turn. One whose turn does not come in time goes on without, and its rows are read when it is applied.
+The rows of one write can take 64 MiB, so writes take turns. A write that names few old rows needs no turn. If a write's
+turn does not come in time, it is logged anyway, and its rows are read when it is applied.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from raftpay.server.load.payment_priority import PaymentPriority
 from raftpay.server.load.write_queue import QueuedWrite
 from raftpay.server.rpc.calls import ReleasingCall
 
-# A write reads its sealed rows when it is applied, if they are at most this fraction of a small write's events.
+# A write needs no turn if its sealed rows are at most this fraction of `small_events_max`.
 _FEW_ROWS_SHARE: Final = 0.25
 # A write checks at this interval whether its turn has come.
 _TURN_INTERVAL_S: Final = 0.02
@@ -38,7 +38,7 @@ class TurnWait(DiskJob):
     __slots__ = ("seconds",)
 
     def __init__(self, seconds: float) -> None:
-        super().__init__(iter(()))
+        super().__init__(iter(()))  # This job reads nothing.
         self.seconds = seconds
 
 
@@ -74,7 +74,8 @@ class ReadAhead:
         command = read_command(write.command_alone(), is_outline=True)
         # An error must not refuse the write. It recurs when the write is applied, where the node deals with it.
         with suppress(StorageError):
-            if (yield from self._ledger.count_sealed(command)) <= _FEW_ROWS_SHARE * self._small_events_max:
+            sealed_count = yield from self._ledger.count_sealed(command)
+            if sealed_count <= _FEW_ROWS_SHARE * self._small_events_max:
                 return
             self._turns.append(write)
             write.call = ReleasingCall(write.call, partial(self._end_turn, write))

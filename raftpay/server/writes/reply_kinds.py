@@ -26,7 +26,7 @@ class BatchReply(Struct, array_like=True, frozen=True, gc=False):
 
 
 class TransactionsReply(BatchReply, array_like=True, frozen=True, gc=False):
-    """The reply to a batch of transactions. `receipts` is an encoded array, or has the items of one."""
+    """The reply to a batch of transactions. `receipts` is either one encoded array, or a sequence of receipts."""
 
     receipts: Raw | Sequence[Raw | Receipt]
 
@@ -39,7 +39,7 @@ class AppliedTransactions(BatchReply, array_like=True, frozen=True, gc=False):
 
 def reply_to(applied: Results, *, is_single: bool) -> ActionReply | BatchReply:
     if is_single:
-        return ActionReply(applied.timestamp, applied.results[0])
+        return ActionReply(time=applied.timestamp, result=applied.results[0])
     if isinstance(applied, TransactionResults):
-        return AppliedTransactions(applied.timestamp, bytes(applied.results), applied.receipts)
-    return BatchReply(applied.timestamp, bytes(applied.results))
+        return AppliedTransactions(time=applied.timestamp, results=bytes(applied.results), receipts=applied.receipts)
+    return BatchReply(time=applied.timestamp, results=bytes(applied.results))

@@ -4,8 +4,8 @@ A log entry is one version byte and a msgpack `Command`. The leader checks the e
 their bytes as received, and splices them into a command (`build_command`) without encoding them again. Committed
 commands are decoded and applied in replica/state_machine.py.
 
-The functions at the top estimate the cost of a batch from its msgpack headers, before the events are decoded. They
-raise msgspec's errors if the bytes are not an array of arrays.
+A check first tries a quick scan (`scan_…`), which returns the number of events and the flags that occur in them. The
+number is 0 if the scan cannot vouch for the batch. The events are then decoded in full.
 """
 
 import re
@@ -66,86 +66,13 @@ from raftpay.protocol import Operations
 
 # The most metadata pairs and conditions that a valid request can have in total.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
+# Each of those takes at least two bytes, so a batch up to this size cannot have too many.
+_UNCOUNTED_BYTES_MAX: Final = 2 * ITEMS_MAX
 # Only an event with metadata can reach this size.
 _USUAL_EVENT_BYTES: Final = 512
 _metadata_of: Final = attrgetter("metadata")
 
 _Encoded = bytes | memoryview | Raw
-
-
-def heavy_kib(stored_bytes: int, event_count: int) -> int:
-    """Return `stored_bytes` in KiB if that is unusually large for this number of events, and 0 otherwise."""
-    return stored_bytes // KIB if stored_bytes > event_count * _USUAL_EVENT_BYTES else 0
-
-
-def copied_bytes(transactions: _Encoded) -> int:
-    """Estimate how many bytes of metadata the transactions copy to their legs, or return 0 if that is little.
-
-    A reversal does not list its legs, so it is assumed to have LEGS_MAX of them.
-    """
-    outlines = _outlines(transactions, Transaction) if len(transactions) > _USUAL_EVENT_BYTES else []
-    if max(map(len, map(_metadata_of, outlines)), default=0) <= _USUAL_EVENT_BYTES // 2:
-        return 0
-    return sum(len(one.metadata) * (_length(one.legs) or LEGS_MAX) for one in outlines)
-
-
-def check_pairs(events: _Encoded, kind: type[Struct]) -> None:
-    """Raise TooLargeError if a batch of accounts or transfers has too many metadata pairs to decode quickly."""
-    if len(events) > 2 * ITEMS_MAX:
-        _check_items(_pairs_in(events, kind))
-
-
-def check_legs(transactions: _Encoded) -> None:
-    """Raise TooLargeError if a batch of transactions has too many legs, conditions or metadata pairs."""
-    if len(transactions) > 2 * ITEMS_MAX:
-        outlines = _outlines(transactions, Transaction)
-        if (legs := sum(_length(one.legs) for one in outlines)) > BATCH_EVENTS_MAX:
-            raise TooLargeError(f"events: found {legs} legs, expected at most {BATCH_EVENTS_MAX} in one request")
-        own = sum(_length(one.conditions) + _length(one.metadata) for one in outlines)
-        _check_items(own + sum(_pairs_in(one.legs, Transfer) for one in outlines if _length(one.legs)))
-
-
-def check_rows(event_count: int, successors: int) -> None:
-    """Raise TooLargeError if a request could create more than BATCH_EVENTS_MAX rows in the ledger.
-
-    Each row can carry metadata of the maximum size, so more rows could exhaust a node's memory. If they were all
-    linked, they would also need a larger page than clients accept.
-    """
-    if event_count + successors > BATCH_EVENTS_MAX:
-        twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
-        raise TooLargeError(
-            f"events: found {event_count + successors} rows, expected at most {BATCH_EVENTS_MAX} in one request{twice}"
-        )
-
-
-def _check_items(count: int) -> None:
-    if count > ITEMS_MAX:
-        raise TooLargeError(
-            f"events: found {count} pairs of metadata and conditions, expected at most {ITEMS_MAX} in one request"
-        )
-
-
-def _pairs_in(events: _Encoded, kind: type[Struct]) -> int:
-    return sum(_length(one.metadata) for one in _outlines(events, kind))
-
-
-def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # The type is Any because it is made at run time.
-    return _outline_decoder(kind)(events)
-
-
-@cache
-def _outline_decoder(kind: type[Struct]) -> Callable[[_Encoded], list[Any]]:
-    fields = [(name, Raw, Raw(b"\xc0")) for name in kind.__struct_fields__]
-    outline = defstruct("Outline", fields, array_like=True, gc=False)
-    return msgpack.Decoder(list[outline]).decode  # type: ignore[valid-type]  # made at run time
-
-
-def _length(value: Raw) -> int:
-    """Return the number of items in an encoded msgpack array or map, or 0 for any other value."""
-    data = memoryview(value)
-    if 0xDC <= data[0] <= 0xDF:
-        return int.from_bytes(data[1 : 5 if data[0] % 2 else 3])
-    return data[0] & 0x0F if 0x80 <= data[0] <= 0x9F else 0
 
 
 # If a batch averages at most this many bytes per event, the search for overlong texts is skipped to save time.
@@ -164,6 +91,12 @@ _CHECKED_FLAGS: Final = MAKER_ONLY | CARD_FLAGS | IMPORTED
 
 # The first byte of an encoded batch: the msgpack header of the array [tag, events]. Other requests have more items.
 _BATCH_HEAD: Final = 0x92
+# This replaces it in the log, where a batch is the array [tag, events, caller].
+_BATCH_WITH_CALLER_HEAD: Final = b"\x93"
+# The first two bytes of each kind of batch: _BATCH_HEAD and the tag.
+_ACCOUNTS_HEADER: Final = b"\x92\x01"
+TRANSFERS_HEADER: Final = b"\x92\x02"
+_TRANSACTIONS_HEADER: Final = b"\x92\x06"
 # This maps the tags of CreateTransfers and CreateTransactions to those of RepeatTransfers and RepeatTransactions.
 _REPEAT_TAGS: Final = {2: b"\x0b", 6: b"\x0c"}
 
@@ -245,54 +178,64 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_accounts(self) -> bool:
-        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x01"
+        return bytes(memoryview(self.encoded)[:2]) == _ACCOUNTS_HEADER
 
     @property
     def is_transfers(self) -> bool:
         """Return whether the request creates transfers or transactions, which share the same result codes."""
-        return bytes(memoryview(self.encoded)[:2]) in (b"\x92\x02", b"\x92\x06")
+        return bytes(memoryview(self.encoded)[:2]) in (TRANSFERS_HEADER, _TRANSACTIONS_HEADER)
 
     @property
     def is_transactions(self) -> bool:
-        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x06"
+        return bytes(memoryview(self.encoded)[:2]) == _TRANSACTIONS_HEADER
 
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
     """Decode and validate a msgpack array of accounts. Raises ProtocolError naming the event and the field."""
-    count, flags = scan_accounts(events)
+    count, scanned_flags = scan_accounts(events)
     if count:
-        flags = flags & HAS_METADATA | IMPORTED * bool(flags & OPENED_IMPORTED)
-        return _checked(CreateAccounts, b"\x92\x01" + events, count, flags=flags)
+        flags = scanned_flags & HAS_METADATA
+        if scanned_flags & OPENED_IMPORTED:
+            flags |= IMPORTED  # `_checked` takes the flags of transfers, in which an import has another bit.
+        return _checked(CreateAccounts, _ACCOUNTS_HEADER + events, count, flags=flags)
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Account)) from error
-    flags = HAS_METADATA * any(event.metadata for event in accounts)
-    flags |= IMPORTED * any(event.flags & OPENED_IMPORTED for event in accounts)
-    return _checked(CreateAccounts, b"\x92\x01" + _truncate_texts(events, accounts), len(accounts), flags=flags)
+    flags = 0
+    if any(account.metadata for account in accounts):
+        flags |= HAS_METADATA
+    if any(account.flags & OPENED_IMPORTED for account in accounts):
+        flags |= IMPORTED
+    return _checked(CreateAccounts, _ACCOUNTS_HEADER + _truncate_texts(events, accounts), len(accounts), flags=flags)
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
     """Decode and validate a msgpack array of transfers. Raises ProtocolError naming the event and the field."""
     count, flags, _ = scan_transfers(events)
     if count:
-        encoded = b"\x92\x02" + events
+        encoded = TRANSFERS_HEADER + events
         if flags & (HAS_METADATA | HAS_VALUE_DATE | _CHECKED_FLAGS):
-            if flags & CONTINUING and 2 * count > BATCH_EVENTS_MAX:
+            if _may_have_too_many_rows(count, flags):
                 check_rows(count, successors_max(_transfers_decoder.decode(events)))
             return _checked(CreateTransfers, encoded, count, flags=flags)
         return CheckedRequest(
-            msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED, has_holds=bool(flags & PENDING)
+            encoded=msgspec.Raw(encoded),
+            size_bytes=len(encoded),
+            event_count=count,
+            is_plain=not flags & TARGETED,
+            has_holds=bool(flags & PENDING),
         )
     try:
         check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Transfer)) from error
-    if (flags := _flags_of(transfers)) & CONTINUING:
+    flags = _flags_of(transfers)
+    if flags & CONTINUING:
         check_rows(len(transfers), successors_max(transfers))
-    return _checked(CreateTransfers, b"\x92\x02" + _truncate_texts(events, transfers), len(transfers), flags=flags)
+    return _checked(CreateTransfers, TRANSFERS_HEADER + _truncate_texts(events, transfers), len(transfers), flags=flags)
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:
@@ -308,9 +251,15 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
         raise ProtocolError(_explain(error, events, Transaction)) from error
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
-    if flags & CONTINUING and 2 * weight > BATCH_EVENTS_MAX:
-        check_rows(weight, successors_max(leg for event in _transactions_decoder.decode(events) for leg in event.legs))
-    return _checked(CreateTransactions, b"\x92\x06" + events, weight, copied_bytes(events), flags=flags)
+    if _may_have_too_many_rows(weight, flags):
+        legs = (leg for transaction in _transactions_decoder.decode(events) for leg in transaction.legs)
+        check_rows(weight, successors_max(legs))
+    return _checked(CreateTransactions, _TRANSACTIONS_HEADER + events, weight, copied_bytes(events), flags=flags)
+
+
+def _may_have_too_many_rows(event_count: int, flags: int) -> bool:
+    """Return whether the rows must be counted. An event that continues a hold can create two."""
+    return bool(flags & CONTINUING) and 2 * event_count > BATCH_EVENTS_MAX
 
 
 # The function that validates the encoded events, for each operation that takes a batch.
@@ -325,22 +274,28 @@ def _flags_of(events: Sequence[Transfer]) -> int:
     """Return those flags that occur in any of the events and need a newer command version, a right or a quota."""
     flags = 0
     for event in events:
-        flags |= (
-            event.flags & (_CHECKED_FLAGS | PENDING)
-            | HAS_METADATA * bool(event.metadata)
-            | HAS_VALUE_DATE * bool(event.value_date)
-        )
+        flags |= event.flags & (_CHECKED_FLAGS | PENDING)
+        if event.metadata:
+            flags |= HAS_METADATA
+        if event.value_date:
+            flags |= HAS_VALUE_DATE
     return flags
 
 
-def check_single_request(act: Request, feature: str = "") -> CheckedRequest:
+def check_single_request(request: Request, feature: str = "") -> CheckedRequest:
     """Encode a request that is not a batch, such as an audit event, for the log.
 
     `feature` names the request in the error message if the cluster's command version is too old for it.
     """
-    encoded = _encoder.encode(act)
-    heavy = heavy_kib(len(encoded), 1) if feature else 0
-    return CheckedRequest(Raw(encoded), len(encoded), 1, version=version_of(act), feature=feature, heavy_kib=heavy)
+    encoded = _encoder.encode(request)
+    return CheckedRequest(
+        encoded=Raw(encoded),
+        size_bytes=len(encoded),
+        event_count=1,
+        version=version_of(request),
+        feature=feature,
+        heavy_kib=heavy_kib(len(encoded), event_count=1) if feature else 0,
+    )
 
 
 def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
@@ -355,21 +310,28 @@ def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Bu
 
 def _has_overlong(events: Buffer, decoded: Sequence[Account | Transfer]) -> bool:
     """Return whether an event or one of its texts is overlong. Metadata that is invalid but short does not count."""
-    return max(map(len, _raw_list_decoder.decode(events)), default=0) > METADATA_BYTES_MAX or any(
-        max(map(len, map(attrgetter(name), decoded))) > length + 1
-        for name, length in _TEXT_LENGTHS.items()
-        if decoded and hasattr(decoded[0], name)
-    )
+    if not decoded:
+        return False
+    longest_event_bytes = max(map(len, _raw_list_decoder.decode(events)))
+    if longest_event_bytes > METADATA_BYTES_MAX:
+        return True
+    for name, length_max in _TEXT_LENGTHS.items():
+        if hasattr(decoded[0], name):
+            texts = map(attrgetter(name), decoded)
+            if max(map(len, texts)) > length_max + 1:
+                return True
+    return False
 
 
 def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
-    too_long = {
-        name: text[: length + 1]
-        for name, length in _TEXT_LENGTHS.items()
-        if len(text := getattr(event, name, "")) > length + 1
-    }
-    event = msgspec.structs.replace(event, **too_long) if too_long else event
-    return event if is_valid_metadata(event.metadata) else msgspec.structs.replace(event, metadata={"": ""})
+    changes: dict[str, object] = {}
+    for name, length_max in _TEXT_LENGTHS.items():
+        text = getattr(event, name, "")
+        if len(text) > length_max + 1:
+            changes[name] = text[: length_max + 1]
+    if not is_valid_metadata(event.metadata):
+        changes["metadata"] = {"": ""}  # This is just as invalid, but short.
+    return msgspec.structs.replace(event, **changes) if changes else event
 
 
 def build_command(time: int, requests: list[CheckedRequest], *, version: int = COMMAND_VERSION) -> bytes:
@@ -381,12 +343,16 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
     head = _encoder.encode((time, [None] * len(requests)))
     parts: list[Buffer] = [bytes((version,)), head[: len(head) - len(requests)]]
     for request in requests:
-        own = memoryview(request.encoded)
-        is_signed = request.by and version >= CALLERS_VERSION and own[0] == _BATCH_HEAD
+        encoded = memoryview(request.encoded)
+        records_caller = request.by and version >= CALLERS_VERSION and encoded[0] == _BATCH_HEAD
         if request.is_repeat:
-            parts += b"\x93", _REPEAT_TAGS[own[1]], own[2:], request.by
+            tag, events = encoded[1], encoded[2:]
+            parts += (_BATCH_WITH_CALLER_HEAD, _REPEAT_TAGS[tag], events, request.by)
+        elif records_caller:
+            tag_and_events = encoded[1:]
+            parts += (_BATCH_WITH_CALLER_HEAD, tag_and_events, request.by)
         else:
-            parts += (b"\x93", own[1:], request.by) if is_signed else (own,)
+            parts.append(encoded)
     return b"".join(parts)
 
 
@@ -419,9 +385,9 @@ def _checked(kind: type, encoded: bytes, event_count: int, copied: int = 0, *, f
     version, feature = version_of_batch(kind, flags)
     heavy = heavy_kib(len(encoded) + copied, event_count) if feature else 0
     return CheckedRequest(
-        msgspec.Raw(encoded),
-        len(encoded),
-        event_count,
+        encoded=msgspec.Raw(encoded),
+        size_bytes=len(encoded),
+        event_count=event_count,
         version=version,
         feature=feature,
         heavy_kib=heavy,
@@ -440,7 +406,8 @@ def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> st
     place = "events"
     # The numbers in the path alternate between the index of an event and the index of a field.
     for depth, number in enumerate(_PATH.findall(path)):
-        if depth % 2:
+        is_field = depth % 2 == 1
+        if is_field:
             name = kind.__struct_fields__[int(number)]
             place = f"{place}.{name}"
             kind = _NESTED.get(name, kind)
@@ -464,3 +431,95 @@ def _place_of_bad_text(events: Buffer, kind: type[msgspec.Struct]) -> str:
             except ValueError:  # msgspec raises UnicodeDecodeError before 0.23, and its own DecodeError since.
                 return f"events[{number}].{name}"
     return ""
+
+
+# ---- Estimating the cost of a batch from its msgpack headers, before its events are decoded. These functions raise
+# msgspec's errors if the bytes are not an array of arrays.
+
+
+def heavy_kib(stored_bytes: int, event_count: int) -> int:
+    """Return `stored_bytes` in KiB if that is unusually large for this number of events, and 0 otherwise."""
+    return stored_bytes // KIB if stored_bytes > event_count * _USUAL_EVENT_BYTES else 0
+
+
+def copied_bytes(transactions: _Encoded) -> int:
+    """Estimate how many bytes of metadata the transactions copy to their legs, or return 0 if that is little.
+
+    A reversal does not list its legs, so it is assumed to have LEGS_MAX of them.
+    """
+    if len(transactions) <= _USUAL_EVENT_BYTES:
+        return 0
+    outlines = _outlines(transactions, Transaction)
+    longest_metadata_bytes = max(map(len, map(_metadata_of, outlines)), default=0)
+    if longest_metadata_bytes <= _USUAL_EVENT_BYTES // 2:
+        return 0
+    return sum(len(outline.metadata) * (_length(outline.legs) or LEGS_MAX) for outline in outlines)
+
+
+def check_pairs(events: _Encoded, kind: type[Struct]) -> None:
+    """Raise TooLargeError if a batch of accounts or transfers has too many metadata pairs to decode quickly."""
+    if len(events) > _UNCOUNTED_BYTES_MAX:
+        _check_items(_pairs_in(events, kind))
+
+
+def check_legs(transactions: _Encoded) -> None:
+    """Raise TooLargeError if a batch of transactions has too many legs, conditions or metadata pairs."""
+    if len(transactions) <= _UNCOUNTED_BYTES_MAX:
+        return
+    outlines = _outlines(transactions, Transaction)
+    leg_count = sum(_length(outline.legs) for outline in outlines)
+    if leg_count > BATCH_EVENTS_MAX:
+        raise TooLargeError(f"events: found {leg_count} legs, expected at most {BATCH_EVENTS_MAX} in one request")
+    own_item_count = sum(_length(outline.conditions) + _length(outline.metadata) for outline in outlines)
+    leg_item_count = sum(_pairs_in(outline.legs, Transfer) for outline in outlines if _length(outline.legs))
+    _check_items(own_item_count + leg_item_count)
+
+
+def check_rows(event_count: int, successors: int) -> None:
+    """Raise TooLargeError if a request could create more than BATCH_EVENTS_MAX rows in the ledger.
+
+    Each row can carry metadata of the maximum size, so more rows could exhaust a node's memory. If they were all
+    linked, they would also need a larger page than clients accept.
+    """
+    if event_count + successors > BATCH_EVENTS_MAX:
+        twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
+        raise TooLargeError(
+            f"events: found {event_count + successors} rows, expected at most {BATCH_EVENTS_MAX} in one request{twice}"
+        )
+
+
+def _check_items(count: int) -> None:
+    if count > ITEMS_MAX:
+        raise TooLargeError(
+            f"events: found {count} pairs of metadata and conditions, expected at most {ITEMS_MAX} in one request"
+        )
+
+
+def _pairs_in(events: _Encoded, kind: type[Struct]) -> int:
+    return sum(_length(outline.metadata) for outline in _outlines(events, kind))
+
+
+def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # The type is Any because it is made at run time.
+    """Split each event into the fields of `kind`, but leave those encoded."""
+    return _outline_decoder(kind)(events)
+
+
+@cache
+def _outline_decoder(kind: type[Struct]) -> Callable[[_Encoded], list[Any]]:
+    encoded_nil = Raw(b"\xc0")
+    fields = [(name, Raw, encoded_nil) for name in kind.__struct_fields__]
+    outline = defstruct("Outline", fields, array_like=True, gc=False)
+    return msgpack.Decoder(list[outline]).decode  # type: ignore[valid-type]  # made at run time
+
+
+def _length(value: Raw) -> int:
+    """Return the number of items in an encoded msgpack array or map, or 0 for any other value."""
+    data = memoryview(value)
+    type_byte = data[0]
+    if 0x80 <= type_byte <= 0x9F:  # A short map or array has its length in the low four bits.
+        return type_byte & 0x0F
+    if type_byte in (0xDC, 0xDE):  # A length of 16 bits follows.
+        return int.from_bytes(data[1:3])
+    if type_byte in (0xDD, 0xDF):  # A length of 32 bits follows.
+        return int.from_bytes(data[1:5])
+    return 0

@@ -42,53 +42,80 @@ def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: 
 
     It can read the disk.
     """
-    pause = [None] if request.size_bytes > 64 * KIB and request.doubtful != [] else []
-    events = [] if request.doubtful == [] else transfers_in(request)
-    if request.doubtful:
-        events = [events[place] for place in request.doubtful]
-    yield from pause
-    ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
-    found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
-    yield from pause
-    visibility = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
-    credited = visibility.credited_in_trial()
-    yield from pause
+    # Compiled code may have passed all events, or all but the `doubtful` ones.
     if request.doubtful is None:
-        credited += yield from _refunded_in_trial(ledger, request, prefix)
-        yield from pause
+        events = transfers_in(request)
+    elif request.doubtful:
+        transfers = transfers_in(request)
+        events = [transfers[position] for position in request.doubtful]
+    else:
+        events = []
+    is_much_work = request.size_bytes > 64 * KIB and request.doubtful != []
+
+    def let_others_run() -> Slices[None]:
+        if is_much_work:
+            yield
+
+    yield from let_others_run()
+    # A dict drops the duplicates, and keeps the order.
+    named_ids = {id_: None for event in events for id_ in (event.id, event.target_id) if id_}
+    records = yield from ledger.queries.lookup_transfers(list(named_ids), with_metadata=False)
+    yield from let_others_run()
+    visibility = TransferVisibility(prefix, events, {record.id: record for record in records if record is not None})
+    credited = visibility.reversibly_credited()
+    yield from let_others_run()
+    if request.doubtful is None:
+        credited += yield from _conditionally_refunded(ledger, request, prefix)
+        yield from let_others_run()
     accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
-    complaint = visibility.complaint_about_credits(accounts)
-    return complaint or (yield from _target_violation(ledger, name, visibility.targets(), prefix))
+    if complaint := visibility.complaint_about_credits(accounts):
+        return complaint
+    return (yield from _target_violation(ledger, name, visibility.targets(), prefix))
 
 
-def _refunded_in_trial(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
+def _conditionally_refunded(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
     """Return other callers' accounts that the request's conditional reversals would credit."""
 
     def payers(record: TransactionRecord) -> list[str]:
         return [leg.debit_account for leg in record.legs if not leg.flags & (PENDING | VOID)]
 
     credited: list[str] = []
-    for ids in reversed_on_conditions(request):
-        made, undone = yield from ledger.queries.map_transactions(ids, prefix, payers)
-        credited += undone if undone and made is None else ()
+    for reversal_id, original_id in reversed_on_conditions(request):
+        reversal_payers, original_payers = yield from ledger.queries.map_transactions(
+            (reversal_id, original_id), prefix, payers
+        )
+        is_retry = reversal_payers is not None
+        if original_payers and not is_retry:
+            credited += original_payers
     return [name for name in credited if not is_in_prefix(name, prefix)]
 
 
 def _target_violation(
     ledger: Ledger, name: str, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
 ) -> Slices[str]:
+    """Return why the caller may not settle or reverse one of these targets, or "" if it may."""
     access = ledger.access
-    foreign = next((target for event, target in targets if not may_target(access, name, event.flags, target)), None)
-    if foreign is not None and not foreign.flags & PENDING:
-        return f"{foreign.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
-    if foreign is not None and foreign.flags & MAKER_ONLY:
-        return f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
-    if foreign is not None and "capture" in access[name].withheld and not is_in_prefix(foreign.debit_account, prefix):
-        return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
-    hold_id = "" if foreign is None else foreign.id
-    if not hold_id and (old := [target for _, target in targets if target.flags & PENDING and not target.by]):
-        hold_id = yield from foreign_hold(ledger, old, prefix, access[name].token)
-    return hold_id and f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
+    for event, target in targets:
+        if may_target(access, name, event.flags, target):
+            continue
+        if not target.flags & PENDING:
+            return f"{target.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
+        if target.flags & MAKER_ONLY:
+            return f"somebody else placed the hold {target.id!r} with MAKER_ONLY. Only {target.by} can post or void it"
+        if "capture" in access[name].withheld and not is_in_prefix(target.debit_account, prefix):
+            return f"somebody else placed the hold {target.id!r}, and this token lacks the right to capture"
+        return _describe_foreign_hold(target.id)
+    # The rows of holds from before command version 4 do not say who placed them.
+    old_holds = [target for _, target in targets if target.flags & PENDING and not target.by]
+    if old_holds:
+        hold_id = yield from foreign_hold(ledger, old_holds, prefix, access[name].token)
+        if hold_id is not None:
+            return _describe_foreign_hold(hold_id)
+    return ""
+
+
+def _describe_foreign_hold(hold_id: str) -> str:
+    return f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
 
 
 class ScopeCheck:

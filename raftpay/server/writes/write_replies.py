@@ -52,8 +52,8 @@ class _TransactionId(Struct, array_like=True, frozen=True, gc=False):
     id: str
 
 
-_ids_in: Final = msgspec.msgpack.Decoder(tuple[int, list[_TransactionId]]).decode
-_decode: Final = msgspec.msgpack.Decoder(Receipt).decode
+_decode_ids: Final = msgspec.msgpack.Decoder(tuple[int, list[_TransactionId]]).decode
+_decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -71,24 +71,27 @@ class ReceiptCall(CallProxy):
         self.is_open = False
         receipts = reply.receipts
         prefix = prefix_of(self.caller.name, self._ledger.access)
-        if not all(receipts) or (prefix and not native.IS_COMPILED):
+        has_retries = not all(receipts)
+        must_filter_in_python = prefix and not native.IS_COMPILED
+        if has_retries or must_filter_in_python:
             applied = _AppliedCall(self._call)
             steps = self._complete(applied, reply, prefix)
             self._reads.submit_local(PendingQuery(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX))
         else:
             shown = native.applying.visible_receipts(receipts, prefix) if prefix else receipts
-            self._call.answer(TransactionsReply(reply.time, reply.results, _joined(shown)))
+            self._call.answer(TransactionsReply(time=reply.time, results=reply.results, receipts=_as_array(shown)))
 
     def _complete(self, call: Call, applied: AppliedTransactions, prefix: str) -> Slices[None]:
         receipts = applied.receipts
         ids = transaction_ids(self._request)
-        retried = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
-        found = dict(zip(retried, (yield from find_receipts(self._ledger, retried, prefix)), strict=True))
+        retried_ids = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
+        old_receipts = yield from find_receipts(self._ledger, retried_ids, prefix)
+        old_receipt_by_id = dict(zip(retried_ids, old_receipts, strict=True))
         shown = [
-            visible_part(receipt, prefix) if receipt else _encode(found[id_])
+            visible_part(receipt, prefix) if receipt else _encode(old_receipt_by_id[id_])
             for id_, receipt in zip(ids, receipts, strict=True)
         ]
-        call.answer(TransactionsReply(applied.time, applied.results, _joined(shown)))
+        call.answer(TransactionsReply(time=applied.time, results=applied.results, receipts=_as_array(shown)))
 
 
 class _AppliedCall(CallProxy):
@@ -100,39 +103,41 @@ class _AppliedCall(CallProxy):
 
 
 def transaction_ids(request: CheckedRequest) -> list[str]:
-    return [event.id for event in _ids_in(request.encoded)[1]]
+    _tag, transactions = _decode_ids(request.encoded)
+    return [transaction.id for transaction in transactions]
 
 
 def find_receipts(ledger: Ledger, ids: Sequence[str], prefix: str) -> Slices[list[Receipt]]:
     """Look up the receipts of existing or refused transactions, as a caller limited to `prefix` may see them."""
-    found = yield from ledger.queries.receipts(ids, prefix)
-    others = [id_ for id_ in ids if id_ not in found]
-    for id_, refusal in zip(others, (yield from ledger.queries.refusals(others, prefix)), strict=True):
-        found[id_] = Receipt() if refusal is None else refusal.receipt()
-    return [found[id_] for id_ in ids]
+    receipts = yield from ledger.queries.receipts(ids, prefix)
+    other_ids = [id_ for id_ in ids if id_ not in receipts]
+    refusals = yield from ledger.queries.refusals(other_ids, prefix)
+    for id_, refusal in zip(other_ids, refusals, strict=True):
+        receipts[id_] = Receipt() if refusal is None else refusal.receipt()
+    return [receipts[id_] for id_ in ids]
 
 
 def visible_part(encoded: bytes, prefix: str) -> bytes:
     """Return an encoded receipt without the balances of the accounts outside `prefix`."""
-    receipt = _decode(encoded)
-    shown = tuple(one for one in receipt.balances if is_in_prefix(one.account_id, prefix))
+    receipt = _decode_receipt(encoded)
+    shown = tuple(balance for balance in receipt.balances if is_in_prefix(balance.account_id, prefix))
     return _encode(replace(receipt, balances=shown))
 
 
-def _joined(receipts: Sequence[bytes]) -> Raw:
+def _as_array(receipts: Sequence[bytes]) -> Raw:
+    """Join encoded receipts into a msgpack array. The byte 0xdc begins an array whose length has 16 bits."""
     return Raw(b"".join((b"\xdc", len(receipts).to_bytes(2, "big"), *receipts)))
 
 
-# A write's reply includes the affected records only within these limits on the request, and within SIZE_BYTES_MAX.
+# A reply includes the affected records only if the request is within both limits, and the records within the second.
 ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 
 Record = TypeVar("Record", AccountRecord, TransferRecord, TransactionRecord)
-_encode_record: Final = msgspec.msgpack.Encoder().encode
-_accounts_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Account]]).decode
-_transfers_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transfer]]).decode
-_transactions_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transaction]]).decode
-_IN_EFFECT: Final = {int(result) for result in CreateTransferResult if result.is_ok}
+_decode_accounts: Final = msgspec.msgpack.Decoder(tuple[int, list[Account]]).decode
+_decode_transfers: Final = msgspec.msgpack.Decoder(tuple[int, list[Transfer]]).decode
+_decode_transactions: Final = msgspec.msgpack.Decoder(tuple[int, list[Transaction]]).decode
+_OK_CODES: Final = {int(result) for result in CreateTransferResult if result.is_ok}
 
 
 class RecordReturningCall(CallProxy):
@@ -151,8 +156,8 @@ class RecordReturningCall(CallProxy):
         self._ledger = ledger
         self._reads = reads
         # Note whether the ledger records callers' names. Read this before the write, as an upgrade could follow it.
-        self._is_signed = ledger.version_min >= CALLERS_VERSION
-        self._currencies = set[str]()
+        self._records_callers = ledger.version_min >= CALLERS_VERSION
+        self._currencies: set[str] = set()
         self._records_bytes = 0
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
@@ -166,81 +171,105 @@ class RecordReturningCall(CallProxy):
         if isinstance(request, ClosePeriodRequest):
             self._call.answer(self._with_records(reply, [period_lock(self._ledger)]))
         else:
-            self._look_up(reply, self._accounts([request.account_id if OperatorResult(reply.result).is_ok else ""]), 1)
+            account_id = request.account_id if OperatorResult(reply.result).is_ok else ""
+            self._answer_after(reply, self._look_up_accounts([account_id]), row_count=1)
 
     def _answer_batch(self, request: CheckedRequest, reply: BatchReply) -> None:
-        numbers = reply.results
+        codes = reply.results
         if request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
             self._call.answer(reply)
         elif not request.is_transfers:
-            opened = zip(_accounts_in(request.encoded)[1], map(CreateAccountResult, numbers), strict=True)
-            self._look_up(
-                reply, self._accounts([one.id if result.is_ok else "" for one, result in opened]), len(numbers)
-            )
+            _tag, accounts = _decode_accounts(request.encoded)
+            ids = [
+                account.id if CreateAccountResult(code).is_ok else ""
+                for account, code in zip(accounts, codes, strict=True)
+            ]
+            self._answer_after(reply, self._look_up_accounts(ids), row_count=len(codes))
         else:
-            events = (_transactions_in if isinstance(reply, TransactionsReply) else _transfers_in)(request.encoded)[1]
-            items: list[object] = list(map(self._try_currencies, events, numbers))
+            decode = _decode_transactions if isinstance(reply, TransactionsReply) else _decode_transfers
+            _tag, events = decode(request.encoded)
+            items: list[object] = list(map(self._try_currencies, events, codes))
             if all(items):
                 self._call.answer(self._with_records(reply, items))
             else:
-                self._look_up(reply, self._completed(items, events, numbers), request.event_count)
+                self._answer_after(reply, self._fill_in_records(items, events, codes), request.event_count)
 
-    def _try_currencies(self, event: Transfer | Transaction, number: int) -> list[str] | None:
-        if number or not self._is_signed:
+    def _try_currencies(self, event: Transfer | Transaction, code: int) -> list[str] | None:
+        """Return the currency of each leg of a new, plain payment. The client can build the record from these.
+
+        Return None for any other event, whose record must be looked up.
+        """
+        is_created = code == 0
+        if not is_created or not self._records_callers:
             return None
-        found = []
+        currencies = []
         currency_of = self._ledger.queries.currency_of
-        for leg in (event,) if isinstance(event, Transfer) else event.legs:
+        legs = (event,) if isinstance(event, Transfer) else event.legs
+        for leg in legs:
             if leg.flags:
                 return None
-            found.append(currency_of(leg.debit_account))
-        self._currencies.update(found)
-        return found or None
+            currencies.append(currency_of(leg.debit_account))
+        self._currencies.update(currencies)
+        return currencies or None
 
-    def _look_up(self, reply: ActionReply | BatchReply, finding: Slices[list[object]], rows: int) -> None:
+    def _answer_after(self, reply: ActionReply | BatchReply, lookup: Slices[list[object]], row_count: int) -> None:
+        """Run the lookup as a query, and then send the reply with the records that it has returned."""
+        call = _FallbackCall(self._call, reply)
+
         def steps() -> Slices[None]:
             try:
-                applied.answer(self._with_records(reply, (yield from finding)))
+                records = yield from lookup
+                call.answer(self._with_records(reply, records))
             except TooLargeError:
-                applied.answer(reply)
+                call.answer(reply)
 
-        applied = _FallbackCall(self._call, reply)
-        self._reads.submit_local(PendingQuery(applied, steps(), is_heavy=rows > LIGHT_ROWS_MAX))
+        self._reads.submit_local(PendingQuery(call, steps(), is_heavy=row_count > LIGHT_ROWS_MAX))
 
-    def _accounts(self, ids: list[str]) -> Slices[list[object]]:
-        items = list[object]()
+    def _look_up_accounts(self, ids: list[str]) -> Slices[list[object]]:
+        """Return the record of each account, or None. The id "" stands for a failed event, and matches no account."""
+        items: list[object] = []
         for id_ in ids:
             yield
             details = yield from self._ledger.queries.account_details([id_])
             (record,) = self._ledger.queries.lookup_accounts([id_], details)
             # Omit accounts that the caller can create but not read, such as the internal ones of `raftpay pay`.
-            items.append(self._keep(record) if record and is_shown(id_, self._prefix) else None)
+            items.append(self._count_record(record) if record and is_shown(id_, self._prefix) else None)
         return items
 
-    def _completed(
-        self, items: list[object], events: Sequence[Transfer | Transaction], numbers: bytes
+    def _fill_in_records(
+        self, items: list[object], events: Sequence[Transfer | Transaction], codes: bytes
     ) -> Slices[list[object]]:
+        """Put the record of each successful event into `items`, and the original refusal of each spent transfer id."""
         queries = self._ledger.queries
-        prefix = self._prefix
-        found = list[object]()
         # The position of each successful event that still lacks its record. A repeated id gets the record only once.
-        places = {events[at].id: at for at, number in enumerate(numbers) if number in _IN_EFFECT and not items[at]}
-        spent = []
+        position_by_id = {
+            events[position].id: position
+            for position, code in enumerate(codes)
+            if code in _OK_CODES and not items[position]
+        }
+        ids = list(position_by_id)
+        positions = list(position_by_id.values())
+        records: list[object] = []
         if isinstance(events[0], Transaction):
-            found += yield from queries.map_transactions([*places], prefix, self._keep)
+            records += yield from queries.map_transactions(ids, self._prefix, self._count_record)
         else:
-            found += yield from queries.lookup_transfers(
-                [*places], lambda record: self._keep(record) if not prefix or is_visible_to(record, prefix) else None
-            )
-            spent = [at for at, number in enumerate(numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
-            caller = self.caller.name if prefix else None
-            found += yield from queries.lookup_refusals([events[at].id for at in spent], caller)
-        for place, item in zip([*places.values(), *spent], found, strict=True):
-            items[place] = item
+            records += yield from queries.lookup_transfers(ids, self._count_if_visible)
+            spent = [position for position, code in enumerate(codes) if code == CreateTransferResult.ID_ALREADY_FAILED]
+            caller = self.caller.name if self._prefix else None
+            records += yield from queries.lookup_refusals([events[position].id for position in spent], caller)
+            positions += spent
+        for position, record in zip(positions, records, strict=True):
+            items[position] = record
         return items
 
-    def _keep(self, record: Record) -> Record:
-        self._records_bytes += len(_encode_record(record))
+    def _count_if_visible(self, record: TransferRecord) -> TransferRecord | None:
+        if self._prefix and not is_visible_to(record, self._prefix):
+            return None
+        return self._count_record(record)
+
+    def _count_record(self, record: Record) -> Record:
+        """Note the size and currencies of a record for the reply, and return the record. Raises TooLargeError."""
+        self._records_bytes += len(_encode(record))
         if self._records_bytes > SIZE_BYTES_MAX:
             raise TooLargeError("the echo is too long")
         if isinstance(record, TransactionRecord):
@@ -252,7 +281,8 @@ class RecordReturningCall(CallProxy):
     def _with_records(self, reply: ActionReply | BatchReply, items: list[object]) -> tuple[object, ...]:
         """Return the array to send: the fields of the reply, and then the records."""
         units = units_in(self._ledger.settings, self._currencies)
-        return *astuple(reply), ReturnedRecords(self.caller.recorded_name, units, items)
+        records = ReturnedRecords(by=self.caller.recorded_name, units=units, items=items)
+        return (*astuple(reply), records)
 
 
 class _FallbackCall(CallProxy):

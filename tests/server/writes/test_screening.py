@@ -207,11 +207,11 @@ def test_no_single_changed_byte_makes_the_verdicts_differ(operation: object) -> 
 
 def test_every_word_that_begins_a_reserved_id_is_left_to_python() -> None:
     """The screening knows only these words, and not the patterns."""
-    words = account_scope._OF_PAY.pattern.partition(")")[0].removeprefix("(").split("|")
-    patterns = (*words, account_scope._OF_MESSAGE.pattern, MARK_PREFIX)
+    words = account_scope._PAY_COMMAND_ID.pattern.partition(")")[0].removeprefix("(").split("|")
+    patterns = (*words, account_scope._ISO_MESSAGE_ID.pattern, MARK_PREFIX)
 
     assert {pattern.partition(":")[0].encode() for pattern in patterns} == set(RESERVED_WORDS)
-    assert account_scope._OF_PAY.pattern.partition(")")[2] == r":[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$"
+    assert account_scope._PAY_COMMAND_ID.pattern.partition(")")[2] == r":[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$"
 
 
 def test_receipts_hide_the_same_balances() -> None:
