@@ -157,7 +157,7 @@ class RaftLog:
         """Durably save the term and vote, before any message that depends on them is sent (Raft paper 5.2)."""
         if (term, voted_for) != (self.hard_state.term, self.hard_state.voted_for):
             self.hard_state.save(term, voted_for)
-            self.journal.record_ballot(self.hard_state.ballot)
+            self.journal.record_vote_progress(self.hard_state.vote_progress)
 
     def getCurrentTerm(self) -> int:
         return self.hard_state.term

@@ -154,7 +154,7 @@ class JournalItem:
 
     def read(self, open_file: OpenFile) -> Steps:
         self.damage = SegmentDamage()
-        self.reading = self.parts.journal.reading(self.number)
+        self.reading = self.parts.journal.expected_segment(self.number)
         return iter(()) if self.reading is None else self._read(self.reading, open_file)
 
     def _read(self, reading: ExpectedSegment, open_file: OpenFile) -> Steps:
@@ -179,7 +179,7 @@ class JournalItem:
             if len(payloads) < len(run):
                 return self._give_up(reading, "no peer has an intact copy")
             journal.rewrite(run[0], payloads)
-        if reading.has_end and self.number in journal.segment_numbers[:-1]:
+        if reading.is_finished and self.number in journal.segment_numbers[:-1]:
             for start, stop in damage.dirty:
                 journal.erase_behind(self.number, start, stop)
         last = reading.header.first_index + len(reading.terms) - 1

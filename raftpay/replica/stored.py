@@ -72,8 +72,8 @@ class StoredReplica:
             # Open the hard state first. A lost hard state is detected only while the journal has entries, and loading
             # the snapshot below may empty the journal.
             self.hard_state = parts.hard_state(disk, cluster_id)
-            self.hard_state.check_ballot(self.journal.ballot)
-            self.journal.record_ballot(self.hard_state.ballot)
+            self.hard_state.check_vote_progress(self.journal.vote_progress)
+            self.journal.record_vote_progress(self.hard_state.vote_progress)
             self.snapshots = parts.snapshots(disk, cluster_id)
             self.archive = self._open_archive(parts)
             opened.callback(self.archive.close)

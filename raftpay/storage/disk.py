@@ -64,7 +64,7 @@ class Preallocation(Protocol):
     def take(self) -> DiskFile:
         """Stop the zero-filling and return the allocated file. Raises the error if its creation failed."""
 
-    def is_linked(self) -> bool:
+    def is_name_durable(self) -> bool:
         """Return whether the file's directory entry is known to be durable. Call this after `take`."""
 
     def cancel(self) -> None:
@@ -360,7 +360,7 @@ class RealPreallocation:
         self._filled_bytes = size if is_filled else 0
         self._file: RealFile | None = None
         self._error: StorageError | None = None
-        self._is_linked = False
+        self._is_name_durable = False
         self._is_wanted = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"prepare {name}", daemon=True)
         self._thread.start()
@@ -376,7 +376,7 @@ class RealPreallocation:
                     file.pwrite(syscalls.ZEROS[: self._size - start], start)
                 file.fdatasync()
             self._disk.fsync_folder(os.path.dirname(self._name))
-            self._is_linked = True
+            self._is_name_durable = True
         except StorageError as error:
             self._error = detached(error)
 
@@ -389,8 +389,8 @@ class RealPreallocation:
         assert self._file is not None
         return self._file
 
-    def is_linked(self) -> bool:
-        return self._is_linked
+    def is_name_durable(self) -> bool:
+        return self._is_name_durable
 
     def cancel(self) -> None:
         self._is_wanted.set()

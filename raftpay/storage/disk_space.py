@@ -18,16 +18,20 @@ from raftpay.storage.disk import Disk, DiskFile, Preallocation
 
 RESERVE_NAME = "reserve"
 
+# A segment that is taken from the reserve gets this fraction of it, unless its first entry needs more.
+_SEGMENTS_PER_RESERVE: Final = 64
+
 
 def try_refill_reserve(disk: Disk, size_bytes: int) -> bool:
     """Grow the reserve file to `size_bytes` if there is enough space. Return whether it now has that size."""
-    lacking = size_bytes - reserved_bytes(disk)
-    if lacking <= 0:
+    lacking_bytes = size_bytes - reserved_bytes(disk)
+    if lacking_bytes <= 0:
         return True
-    if disk.free_bytes() < lacking:
+    if disk.free_bytes() < lacking_bytes:
         return False
     try:
-        with closing(disk.open(RESERVE_NAME) if disk.exists(RESERVE_NAME) else disk.create(RESERVE_NAME)) as file:
+        file = disk.open(RESERVE_NAME) if disk.exists(RESERVE_NAME) else disk.create(RESERVE_NAME)
+        with closing(file):
             file.preallocate(size_bytes)
     except DiskFullError:
         return False
@@ -59,9 +63,6 @@ def drawing_on_reserve(disk: Disk, piece_bytes: int, write: Callable[[], None]) 
             piece_bytes *= 2
 
 
-_SEGMENTS_PER_RESERVE: Final = 64
-
-
 class SegmentAllocator:
     """Finds disk space for the journal's next segment file. The methods take that file's name and normal size."""
 
@@ -78,12 +79,12 @@ class SegmentAllocator:
             if self._preparation is None and self._has_space(size):
                 self._preparation = self._disk.prepare(name, size, is_filled=is_filled)
 
-    def look(self, name: str, size: int) -> None:
+    def recheck_space(self, name: str, size: int) -> None:
         """Refill the reserve file, and clear `is_full` if there is space again. Errors are ignored."""
         with suppress(StorageError):
             if self.is_full:
                 # Test for space by really allocating a segment, because the reported free space ignores quotas.
-                _, self._preparation = self._ordinary(name, size)
+                _, self._preparation = self._take_ordinary(name, size)
             # Do not recreate a missing reserve file, because the directory may have been replaced.
             elif self._disk.exists(RESERVE_NAME):
                 try_refill_reserve(self._disk, self._reserve_bytes)
@@ -94,16 +95,19 @@ class SegmentAllocator:
         Raises DiskFullError if even the reserve cannot provide `size_min` bytes.
         """
         with suppress(DiskFullError):
-            return self._ordinary(name, max(size, size_min))
+            return self._take_ordinary(name, max(size, size_min))
         self.is_full = True
-        released = size = max(size_min, min(size, self._reserve_bytes // _SEGMENTS_PER_RESERVE))
-        while reserved_bytes(self._disk) - released >= self._reserve_bytes // 4:
-            release_reserve(self._disk, released)
+        piece_bytes = self._reserve_bytes // _SEGMENTS_PER_RESERVE
+        hard_state_bytes = self._reserve_bytes // 4
+        size = max(size_min, min(size, piece_bytes))
+        release_bytes = size
+        while reserved_bytes(self._disk) - release_bytes >= hard_state_bytes:
+            release_reserve(self._disk, release_bytes)
             preparation = self._disk.prepare(name, size, is_filled=False)
             with suppress(DiskFullError):
                 return preparation.take(), preparation
             # Free more of the reserve and retry: file system overhead or another program took some of the space.
-            released = self._reserve_bytes // _SEGMENTS_PER_RESERVE + 1
+            release_bytes = piece_bytes + 1
         raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
 
     def cancel(self) -> None:
@@ -114,7 +118,7 @@ class SegmentAllocator:
     def _has_space(self, size: int) -> bool:
         return try_refill_reserve(self._disk, self._reserve_bytes) and self._disk.free_bytes() >= size
 
-    def _ordinary(self, name: str, size: int) -> tuple[DiskFile, Preallocation]:
+    def _take_ordinary(self, name: str, size: int) -> tuple[DiskFile, Preallocation]:
         preparation = self._preparation
         self._preparation = None
         if preparation is None:

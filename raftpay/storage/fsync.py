@@ -4,7 +4,7 @@
 reports the result on the loop.
 
 Every commit waits for an fsync on two nodes, and a Python thread must wait for the GIL both before and after that call.
-To avoid this delay, the thread runs compiled code if the extension is available. That code reads an order from one
+To avoid this delay, the thread runs compiled code if the extension is available. That code reads a request from one
 pipe, syncs a segment, writes and syncs the superblock's mirror, and writes the result to another pipe. A job that
 covers a new segment runs in Python.
 """
@@ -27,13 +27,15 @@ from raftpay.storage.disk import Disk, RealFile, storage_error
 from raftpay.storage.segment import JournalSegment
 from raftpay.storage.superblock_mirror import MirrorWrite
 
-_is_linked: Final = attrgetter("is_linked")
-# An order has the descriptors of the segment and the mirror, and the offset, length and bytes to write there.
+_is_name_durable: Final = attrgetter("is_name_durable")
+# A request has the descriptors of the segment and the mirror, and the offset, length and bytes to write to the mirror.
+# native/syncing.pyx reads it as the struct `sync_order`.
 _ORDER: Final = struct.Struct("qqqq128s")
 # An outcome has the number of the step that failed, its errno (0 if none did), and the duration in nanoseconds.
 _OUTCOME: Final = struct.Struct("qqq")
 _SEGMENT_SYNC, _MIRROR_WRITE, _MIRROR_SYNC = range(3)
-_RETURN: Final = _ORDER.pack(-1, 0, 0, 0, b"")
+# This request makes the compiled code return, so that the thread takes the next job from its queue.
+_RETURN_TO_PYTHON: Final = _ORDER.pack(-1, 0, 0, 0, b"")
 
 
 class SyncGate:
@@ -51,7 +53,7 @@ class SyncGate:
         # Compiled code runs an fsync without taking the lock. During such an fsync, this function waits for its end.
         self.wait: Callable[[], None] | None = None
 
-    def shut(self) -> "threading.Lock":
+    def exclusive(self) -> "threading.Lock":
         """Return the lock that excludes all other fsyncs, after waiting for any fsync that compiled code is running."""
         if self.wait is not None:
             self.wait()
@@ -59,28 +61,40 @@ class SyncGate:
 
 
 class SyncJob:
-    """A set of fsyncs that together make the journal's entries durable up to `index`, and then `mark`."""
+    """A set of fsyncs that make the journal's entries durable up to `index`, and then record that in the mirror."""
 
-    __slots__ = ("_disk", "_gate", "index", "is_done", "is_marked", "mark", "segments", "syncs_folder", "took_s")
+    __slots__ = (
+        "_disk",
+        "_gate",
+        "index",
+        "is_done",
+        "is_mirrored",
+        "mirror_write",
+        "segments",
+        "syncs_folder",
+        "took_s",
+    )
 
-    def __init__(self, disk: Disk, gate: SyncGate, segments: Sequence[JournalSegment], mark: MirrorWrite) -> None:
+    def __init__(
+        self, disk: Disk, gate: SyncGate, segments: Sequence[JournalSegment], mirror_write: MirrorWrite
+    ) -> None:
         self._disk = disk
         self._gate = gate
         # The last entry that this job makes durable. A truncation during the job lowers it.
-        self.index = mark.slot.synced_index
-        self.mark = mark
-        # False if `mark` could not be written. The journal then tries that itself, with space from its reserve.
-        self.is_marked = False
+        self.index = mirror_write.slot.synced_index
+        self.mirror_write = mirror_write
+        # False if the mirror could not be written. The journal then tries that itself, with space from its reserve.
+        self.is_mirrored = False
         self.segments = segments
         # True if a segment is new, so that the journal's folder must be fsynced too.
-        self.syncs_folder = not all(map(_is_linked, segments))
+        self.syncs_folder = not all(map(_is_name_durable, segments))
         self.is_done = False
         # The duration of the job, which the thread that runs it fills in.
         self.took_s = 0.0
 
     def run(self) -> None:
         """Do the fsyncs, in any thread. Raises StorageError, which `Journal.complete_sync` will then raise too."""
-        with self._gate.shut():
+        with self._gate.exclusive():
             if self._gate.failure is not None:
                 raise StorageError(f"no fsync after a failed one: {self._gate.failure}") from self._gate.failure
             try:
@@ -88,41 +102,44 @@ class SyncJob:
                     segment.file.fdatasync()
                 if self.syncs_folder:
                     self._disk.fsync_folder("journal")
-                self._write_mark()
+                self._write_mirror()
             except StorageError as error:
                 self._gate.failure = error
                 raise
         self.is_done = True
 
-    def _write_mark(self) -> None:
+    def _write_mirror(self) -> None:
         try:
-            self.mark.file.pwrite(self.mark.data, self.mark.offset)
+            self.mirror_write.file.pwrite(self.mirror_write.data, self.mirror_write.offset)
         except DiskFullError:
             return
-        self.mark.file.fdatasync()
-        self.is_marked = True
+        self.mirror_write.file.fdatasync()
+        self.is_mirrored = True
 
-    def try_hand_over(self, wait: Callable[[], None]) -> bytes | None:
-        """Return the order with which compiled code can run this job, or None if it cannot.
+    def try_begin_compiled(self, wait: Callable[[], None]) -> bytes | None:
+        """Return the request with which compiled code can run this job, or None if it cannot.
 
-        After an order is returned, call `take_back` with the result instead of calling `run`. Make both calls in the
-        journal's thread. `wait` must block until `take_back` has been called.
+        After a request is returned, call `end_compiled` with the result instead of calling `run`. Make both calls in
+        the journal's thread. `wait` must block until `end_compiled` has been called.
         """
         file = self.segments[0].file
-        mark = self.mark
+        write = self.mirror_write
         is_usual = len(self.segments) == 1 and not self.syncs_folder and self._gate.failure is None
-        if not (is_usual and type(file) is RealFile and type(mark.file) is RealFile and syscalls.is_sync_plain()):
+        if not is_usual or not syscalls.is_sync_plain():
             return None
+        if type(file) is not RealFile or type(write.file) is not RealFile:
+            return None  # Compiled code would bypass the methods of a subclass or a simulated file.
         self._gate.wait = wait
-        return _ORDER.pack(file.fileno(), mark.file.fileno(), mark.offset, len(mark.data), mark.data)
+        return _ORDER.pack(file.fileno(), write.file.fileno(), write.offset, len(write.data), write.data)
 
-    def take_back(self, step: int, error_number: int) -> StorageError | None:
+    def end_compiled(self, step: int, error_number: int) -> StorageError | None:
         """Finish a job that compiled code has run up to `step`, which gave this errno or 0. Return any error."""
         self._gate.wait = None
-        self.is_marked = not error_number
-        self.is_done = self.is_marked or step == _MIRROR_WRITE
+        self.is_mirrored = error_number == 0
+        # If only writing the mirror has failed, the entries are durable, and the journal repeats that write.
+        self.is_done = self.is_mirrored or step == _MIRROR_WRITE
         if not self.is_done:
-            file = self.segments[0].file if step == _SEGMENT_SYNC else self.mark.file
+            file = self.segments[0].file if step == _SEGMENT_SYNC else self.mirror_write.file
             error = OSError(error_number, os.strerror(error_number))
             self._gate.failure = storage_error(error, f"syncing {file.name}")
         return self._gate.failure
@@ -139,30 +156,33 @@ class SyncThread:
         self._done = done
         self._jobs: queue.SimpleQueue[SyncJob | None] = queue.SimpleQueue()
         # The job that compiled code is running, if any.
-        self._ordered: SyncJob | None = None
+        self._compiled_job: SyncJob | None = None
         # This lock guards the pipes against `stop`, which runs in another thread.
         self._lock = threading.Lock()
-        self._has_pipes = self._is_compiled = native.IS_COMPILED
+        self._is_compiled = native.IS_COMPILED
+        # True until the compiled code has been told to end.
+        self._has_pipes = self._is_compiled
         if self._has_pipes:
-            (self._orders_out, self._orders) = os.pipe()
-            (self._outcomes, self._outcomes_in) = os.pipe()
-            loop.add_reader(self._outcomes, self._report)
+            self._requests_read_fd, self._requests_write_fd = os.pipe()
+            self._outcomes_read_fd, self._outcomes_write_fd = os.pipe()
+            loop.add_reader(self._outcomes_read_fd, self._report)
             # `add_reader` under uvloop makes the pipe non-blocking, but `_wait` needs to block on it.
-            os.set_blocking(self._outcomes, True)
+            os.set_blocking(self._outcomes_read_fd, True)
         self._thread = threading.Thread(target=self._run, name="raftpay fsync", daemon=True)
         self._thread.start()
 
     def submit(self, job: SyncJob | None) -> None:
         """Queue a job for the thread. None tells the thread to end."""
         with self._lock:
-            if self._has_pipes and job is not None and (order := job.try_hand_over(self._wait)) is not None:
-                self._ordered = job
-                os.write(self._orders, order)
+            if self._has_pipes and job is not None and (request := job.try_begin_compiled(self._wait)) is not None:
+                self._compiled_job = job
+                os.write(self._requests_write_fd, request)
                 return
             self._jobs.put(job)
             if self._has_pipes:
-                os.write(self._orders, _RETURN)
-                self._has_pipes = job is not None
+                os.write(self._requests_write_fd, _RETURN_TO_PYTHON)
+                if job is None:
+                    self._has_pipes = False
 
     def stop(self) -> None:
         """Wait for the running fsync and end the thread. Later jobs are not run. Call this off the event loop."""
@@ -173,25 +193,30 @@ class SyncThread:
             self._loop.call_soon_threadsafe(self._close_pipes)
 
     def _close_pipes(self) -> None:
-        self._loop.remove_reader(self._outcomes)
+        self._loop.remove_reader(self._outcomes_read_fd)
         self._report()
-        for end in (self._orders_out, self._orders, self._outcomes, self._outcomes_in):
-            os.close(end)
+        for descriptor in (
+            self._requests_read_fd,
+            self._requests_write_fd,
+            self._outcomes_read_fd,
+            self._outcomes_write_fd,
+        ):
+            os.close(descriptor)
 
     def _take_outcome(self, job: SyncJob) -> StorageError | None:
         """Wait for compiled code to finish the job, and return its error or None."""
-        step, error_number, took_ns = _OUTCOME.unpack(os.read(self._outcomes, _OUTCOME.size))
-        self._ordered = None
+        step, error_number, took_ns = _OUTCOME.unpack(os.read(self._outcomes_read_fd, _OUTCOME.size))
+        self._compiled_job = None
         job.took_s = took_ns / 1e9
-        return job.take_back(step, error_number)
+        return job.end_compiled(step, error_number)
 
     def _report(self) -> None:
-        if (job := self._ordered) is not None:
+        if (job := self._compiled_job) is not None:
             self._done(job, self._take_outcome(job))
 
     def _wait(self) -> None:
         """Block until the running fsync has ended, because the journal is about to change or close its files."""
-        job = self._ordered
+        job = self._compiled_job
         assert job is not None
         error = self._take_outcome(job)
         with suppress(RuntimeError):  # The event loop may be closed already when the journal is closed.
@@ -200,7 +225,7 @@ class SyncThread:
     def _run(self) -> None:
         while True:
             if self._is_compiled:
-                native.syncing.serve_syncs(self._orders_out, self._outcomes_in)
+                native.syncing.serve_syncs(self._requests_read_fd, self._outcomes_write_fd)
             if (job := self._jobs.get()) is None:
                 return
             error: StorageError | None = None

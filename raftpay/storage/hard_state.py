@@ -76,15 +76,17 @@ class HardStateFile:
         return self._body.term, self._body.voted_for
 
     @property
-    def ballot(self) -> int:
-        """Return a number that rises with each new term, and again with the vote in that term."""
-        return 2 * self._body.term + (self._body.voted_for is not None)
+    def vote_progress(self) -> int:
+        """Return term and vote as one number that only rises: twice the term, plus 1 once the node has voted in it."""
+        has_voted = self._body.voted_for is not None
+        return 2 * self._body.term + int(has_voted)
 
-    def check_ballot(self, reached: int) -> None:
-        """Raise CorruptionError if this file is from before the ballot `reached`, which the journal has recorded."""
-        if self.ballot < reached:
-            forgotten = "voted in" if reached % 2 else "reached"
-            raise _damaged(f"it is an older version, from before this node {forgotten} term {reached // 2}")
+    def check_vote_progress(self, recorded: int) -> None:
+        """Raise CorruptionError if this file is older than the `vote_progress` that the journal has recorded."""
+        if self.vote_progress < recorded:
+            term, has_voted = divmod(recorded, 2)
+            forgotten = "voted in" if has_voted else "reached"
+            raise _damaged(f"it is an older version, from before this node {forgotten} term {term}")
 
     @property
     def has_met_peers(self) -> bool:
@@ -124,7 +126,7 @@ class HardStateFile:
             return cls(disk, body, draw)
         if _journal_has_entries(disk):
             raise CorruptionError(f"{HARD_STATE_NAME} is missing, but the journal has entries", advice=REBUILD_ADVICE)
-        body = _Body(0, None, cluster_id, draw(), b"")
+        body = _Body(term=0, voted_for=None, cluster_id=cluster_id, incarnation=draw(), bootstrap_config=b"")
         save_durably(disk, HARD_STATE_NAME, _encode(body))
         return cls(disk, body, draw)
 
@@ -199,7 +201,9 @@ def _decode(data: bytes, cluster_id: str) -> _Body:
     magic, version, length = _HEAD.unpack_from(data)
     if magic != _MAGIC:
         raise _damaged("byte 0 does not begin a hard state")
-    if crc32c(body, crc32c(data[: _HEAD.size])) != _CRC.unpack_from(data, _HEAD.size)[0] or length != len(body):
+    (stored_crc,) = _CRC.unpack_from(data, _HEAD.size)
+    head_crc = crc32c(data[: _HEAD.size])
+    if crc32c(body, head_crc) != stored_crc or length != len(body):
         raise _damaged(f"the crc at byte {_HEAD.size} is wrong")
     if version != FORMAT_VERSION:
         raise FormatVersionError(
@@ -226,7 +230,8 @@ def _journal_has_entries(disk: Disk) -> bool:
         if segment_number(name) is not None:
             file = disk.open(f"journal/{name}")
             try:
-                if any(file.pread(64, SEGMENT_HEADER_BYTES)):
+                start_of_first_record = file.pread(64, SEGMENT_HEADER_BYTES)
+                if any(start_of_first_record):
                     return True
             finally:
                 file.close()

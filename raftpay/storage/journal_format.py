@@ -31,10 +31,16 @@ from raftpay.storage.disk import SECTOR_BYTES
 FORMAT_VERSION: Final = 1
 
 RECORD_MAGIC: Final = 0xA7E51A4F
+# A record's whole header, and the part of it that follows the two crcs.
 _RECORD = struct.Struct("<IIIIQQQ")
 _FIELDS = struct.Struct("<IIQQQ")
 _U32 = struct.Struct("<I")
+_CRC_BYTES: Final = _U32.size
+# Where the fields `magic` and `length` are within a record.
+_MAGIC_OFFSET: Final = 8
+_LENGTH_OFFSET: Final = 12
 _MAGIC_BYTES = _U32.pack(RECORD_MAGIC)
+# The padding after a payload, by the payload's length modulo 8.
 _PADDING = tuple(b"\xff" * (-length % 8) for length in range(8))
 RECORD_HEADER_BYTES: Final = _RECORD.size
 
@@ -54,6 +60,11 @@ def cluster_hash(cluster_id: str) -> int:
     return int.from_bytes(hashlib.sha256(cluster_id.encode()).digest()[:8], "little")
 
 
+def padded(size_bytes: int) -> int:
+    """Round a size or an offset up to a multiple of 8."""
+    return (size_bytes + 7) // 8 * 8
+
+
 def encode_record(salt: int, index: int, term: int, durable_index: int, payload: bytes) -> bytes:
     """Encode one entry as a padded record.
 
@@ -61,20 +72,20 @@ def encode_record(salt: int, index: int, term: int, durable_index: int, payload:
     """
     length = len(payload)
     fields = _FIELDS.pack(RECORD_MAGIC, length, index, term, durable_index)
-    checked = _U32.pack(crc32c(fields, salt)) + fields
-    record_crc = crc32c(payload, crc32c(checked, salt))
-    return b"".join((_U32.pack(record_crc), checked, payload, _PADDING[length & 7]))
+    header = _U32.pack(crc32c(fields, salt)) + fields
+    record_crc = crc32c(payload, crc32c(header, salt))
+    return b"".join((_U32.pack(record_crc), header, payload, _PADDING[length % 8]))
 
 
 def decode_payload(data: bytes, position: int, salt: int, *, index: int, term: int) -> bytes | None:
     """Return the payload of the record at `position`, or None if it is corrupt or has another index or term."""
     if position + RECORD_HEADER_BYTES > len(data):
         return None
-    record_crc, _, magic, length, found_index, found_term, _ = _RECORD.unpack_from(data, position)
+    record_crc, _, magic, length, stored_index, stored_term, _ = _RECORD.unpack_from(data, position)
     end = position + RECORD_HEADER_BYTES + length
-    if magic != RECORD_MAGIC or found_index != index or found_term != term or end > len(data):
+    if magic != RECORD_MAGIC or stored_index != index or stored_term != term or end > len(data):
         return None
-    if crc32c(memoryview(data)[position + 4 : end], salt) != record_crc:
+    if crc32c(memoryview(data)[position + _CRC_BYTES : end], salt) != record_crc:
         return None
     return data[position + RECORD_HEADER_BYTES : end]
 
@@ -94,23 +105,26 @@ def decode_header(data: bytes, position: int, salt: int) -> RecordHeader | None:
     if position + RECORD_HEADER_BYTES > len(data):
         return None
     _, header_crc, magic, length, index, term, durable_index = _RECORD.unpack_from(data, position)
-    if magic != RECORD_MAGIC or crc32c(data[position + 8 : position + RECORD_HEADER_BYTES], salt) != header_crc:
+    fields = data[position + _MAGIC_OFFSET : position + RECORD_HEADER_BYTES]
+    if magic != RECORD_MAGIC or crc32c(fields, salt) != header_crc:
         return None
-    return RecordHeader(length, index, term, durable_index)
+    return RecordHeader(length=length, index=index, term=term, durable_index=durable_index)
 
 
 def unchecked_length(record: bytes) -> int:
     """Return the length field of a record whose header may be corrupt."""
-    return int.from_bytes(record[12:16], "little")
+    return int.from_bytes(record[_LENGTH_OFFSET : _LENGTH_OFFSET + _U32.size], "little")
 
 
 def find_headers(data: bytes, start: int, salt: int) -> Iterator[tuple[int, RecordHeader]]:
     """Yield every valid record header from `start` on, with its position, even after corrupt data."""
-    found = data.find(_MAGIC_BYTES, start)
-    while found >= 0:
-        if found % 8 == 0 and found >= 8 and (header := decode_header(data, found - 8, salt)) is not None:
-            yield found - 8, header
-        found = data.find(_MAGIC_BYTES, found + 1)
+    magic_position = data.find(_MAGIC_BYTES, start)
+    while magic_position >= 0:
+        position = magic_position - _MAGIC_OFFSET
+        may_be_record = position >= 0 and position % 8 == 0
+        if may_be_record and (header := decode_header(data, position, salt)) is not None:
+            yield position, header
+        magic_position = data.find(_MAGIC_BYTES, magic_position + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,22 +146,23 @@ def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> Rec
     terms: list[int] = []
     durable_max = 0
     unpack = _RECORD.unpack_from
-    last_header = size - RECORD_HEADER_BYTES
-    while position <= last_header:
-        record_crc, _, magic, length, index, term, durable = unpack(data, position)
+    position_max = size - RECORD_HEADER_BYTES
+    while position <= position_max:
+        record_crc, _, magic, length, index, term, durable_index = unpack(data, position)
         end = position + RECORD_HEADER_BYTES + length
-        if magic != RECORD_MAGIC or index != next_index or end > size or term < last_term or durable >= index:
+        is_in_sequence = index == next_index and term >= last_term and durable_index < index
+        if magic != RECORD_MAGIC or not is_in_sequence or end > size:
             break
-        if crc32c(view[position + 4 : end], salt) != record_crc:
+        if crc32c(view[position + _CRC_BYTES : end], salt) != record_crc:
             break
         offsets.append(position)
         terms.append(term)
-        if durable > durable_max:
-            durable_max = durable
-        position = (end + 7) & ~7
-        next_index = next_index + 1
+        if durable_index > durable_max:
+            durable_max = durable_index
+        position = padded(end)
+        next_index += 1
         last_term = term
-    return RecordRun(offsets, terms, min(position, size), durable_max)
+    return RecordRun(offsets=offsets, terms=terms, end=min(position, size), durable_index=durable_max)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,17 +186,18 @@ def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader
 
     Raises DataDirectoryError for another cluster's segment. May also raise CorruptionError or FormatVersionError.
     """
-    body = data[: _SEGMENT.size + 4]
-    if not any(body[-8:]):
+    body = data[: _SEGMENT.size + _CRC_BYTES]
+    ends_in_zeros = not any(body[-8:])
+    if ends_in_zeros:
         return None
-    if len(body) < _SEGMENT.size + 4 or body[:8] != _SEGMENT_MAGIC:
+    if len(body) < _SEGMENT.size + _CRC_BYTES or body[:8] != _SEGMENT_MAGIC:
         raise CorruptionError(f"{name}: byte 0 does not begin a segment of a journal", advice=REBUILD_ADVICE)
     if crc32c(body[: _SEGMENT.size]) != _U32.unpack_from(body, _SEGMENT.size)[0]:
         raise CorruptionError(f"{name}: the crc of the header at byte 0 is wrong", advice=REBUILD_ADVICE)
-    _, version, found_cluster, number, first_index, previous_term = _SEGMENT.unpack_from(body)
+    _, version, stored_cluster, number, first_index, previous_term = _SEGMENT.unpack_from(body)
     check_version(name, version)
-    check_cluster(name, found_cluster, cluster)
-    return SegmentHeader(found_cluster, number, first_index, previous_term)
+    check_cluster(name, stored_cluster, cluster)
+    return SegmentHeader(cluster=stored_cluster, number=number, first_index=first_index, previous_term=previous_term)
 
 
 def check_version(name: str, version: int) -> None:
@@ -192,10 +208,10 @@ def check_version(name: str, version: int) -> None:
         )
 
 
-def check_cluster(name: str, found: int, expected: int) -> None:
-    if found != expected:
+def check_cluster(name: str, stored: int, expected: int) -> None:
+    if stored != expected:
         raise DataDirectoryError(
-            f"{name}: belongs to another cluster (mark {found:016x} found, {expected:016x} expected). "
+            f"{name}: belongs to another cluster (mark {stored:016x} found, {expected:016x} expected). "
             "Point this node to its own data directory, or put the file back where it came from"
         )
 
@@ -212,12 +228,12 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     truncate_offset: int  # The byte offset in `truncate_segment` from which that segment is being erased.
     committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
     synced_term: int = 0  # The term of the entry at `synced_index`, or 0 from a release up to 0.6.0.
-    ballot: int = 0  # The hard state has come at least this far (`HardStateFile.ballot`).
+    vote_progress: int = 0  # The hard state's `vote_progress` has been at least this high.
 
     @property
-    def age(self) -> tuple[int, ...]:
+    def recency(self) -> tuple[int, ...]:
         """Return a key that is higher for a slot that was written later."""
-        return self.sequence, self.synced_index, self.committed_index, self.ballot
+        return self.sequence, self.synced_index, self.committed_index, self.vote_progress
 
     def encode(self) -> bytes:
         body = _SUPERBLOCK.pack(
@@ -235,16 +251,17 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
         body += _U32.pack(first_crc)
         # Append `committed_index` with a second crc, because earlier releases read only up to the first crc.
         body += _U64.pack(self.committed_index)
-        # An earlier release overwrites only the start of a slot. The seed of the third crc then invalidates the rest.
-        terms = _TERMS.pack(self.synced_term, self.ballot)
+        # Append the last two fields with a third crc, which is seeded with the first. If an earlier release overwrites
+        # the start of the slot and leaves these fields behind, their crc no longer matches.
+        terms = _TERMS.pack(self.synced_term, self.vote_progress)
         return b"".join((body, _U32.pack(crc32c(body)), terms, _U32.pack(crc32c(terms, first_crc))))
 
 
 def try_read_superblock_slot(data: bytes, name: str, cluster: int) -> SuperblockSlot | None:
     """Decode a slot of the file `name`. Raises FormatVersionError, or DataDirectoryError for another cluster's."""
-    if (found := decode_superblock_slot(data)) is None:
+    if (decoded := decode_superblock_slot(data)) is None:
         return None
-    version, slot = found
+    version, slot = decoded
     check_version(name, version)
     check_cluster(name, slot.cluster, cluster)
     return slot
@@ -252,21 +269,26 @@ def try_read_superblock_slot(data: bytes, name: str, cluster: int) -> Superblock
 
 def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
     """Return a slot's format version and content, or None if the slot is empty or corrupt."""
-    if len(data) < _SUPERBLOCK.size + 4 or data[:8] != _SUPERBLOCK_MAGIC:
+    if len(data) < _SUPERBLOCK.size + _CRC_BYTES or data[:8] != _SUPERBLOCK_MAGIC:
         return None
     first_crc = crc32c(data[: _SUPERBLOCK.size])
     if first_crc != _U32.unpack_from(data, _SUPERBLOCK.size)[0]:
         return None
     _, version, *values = _SUPERBLOCK.unpack_from(data)
-    place = _SUPERBLOCK.size + 4
-    end = place + _U64.size
-    if data[end : end + 4] == _U32.pack(crc32c(data[:end])):
-        values += _U64.unpack_from(data, place)
-        place = end + 4
-        end = place + _TERMS.size
-        if data[end : end + 4] == _U32.pack(crc32c(data[place:end], first_crc)):
-            values += _TERMS.unpack_from(data, place)
+    # Two optional parts follow (see `encode`). If a part has no valid crc, its fields keep their defaults.
+    second_start = _SUPERBLOCK.size + _CRC_BYTES
+    second_end = second_start + _U64.size
+    third_start = second_end + _CRC_BYTES
+    third_end = third_start + _TERMS.size
+    if _has_crc_at(data, second_end, crc32c(data[:second_end])):
+        values += _U64.unpack_from(data, second_start)
+        if _has_crc_at(data, third_end, crc32c(data[third_start:third_end], first_crc)):
+            values += _TERMS.unpack_from(data, third_start)
     return version, SuperblockSlot(*values)
+
+
+def _has_crc_at(data: bytes, position: int, crc: int) -> bool:
+    return data[position : position + _CRC_BYTES] == _U32.pack(crc)
 
 
 def has_lost_sector(data: bytes, start: int, stop: int) -> bool:
@@ -275,8 +297,10 @@ def has_lost_sector(data: bytes, start: int, stop: int) -> bool:
     Only the last 8 bytes of a sector count, because the kernel may flush a page while a record is half copied into it.
     """
     while start < stop:
-        end = min(stop, start - start % SECTOR_BYTES + SECTOR_BYTES)
-        if not any(data[max(start, end - 8) : end]):
+        next_sector_start = (start // SECTOR_BYTES + 1) * SECTOR_BYTES
+        end = min(stop, next_sector_start)
+        last_word = data[max(start, end - 8) : end]
+        if not any(last_word):
             return True
         start = end
     return False

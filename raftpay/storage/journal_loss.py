@@ -19,18 +19,24 @@ def check_has_journal(disk: Disk, cluster_id: str) -> None:
     superblock = Superblock.open(disk, cluster_hash(cluster_id))
     if superblock is None:
         if _has_run(disk, cluster_id):
-            found = f"{SUPERBLOCK_NAME} is missing or empty, but this node had a journal"
-            raise CorruptionError(found, advice=REBUILD_ADVICE)
+            problem = f"{SUPERBLOCK_NAME} is missing or empty, but this node had a journal"
+            raise CorruptionError(problem, advice=REBUILD_ADVICE)
         return
     with closing(superblock):
-        now = superblock.now
-    is_lost = now.synced_index > 0 and [f"journal/{name}" for name in disk.list("journal")] == [SUPERBLOCK_NAME]
-    # A node that went back to 0.6.0 has left its mirror behind.
-    if is_lost and 0 < now.ballot < HardStateFile.open(disk, cluster_id).ballot:
+        slot = superblock.current
+    has_only_superblock = [f"journal/{name}" for name in disk.list("journal")] == [SUPERBLOCK_NAME]
+    has_lost_entries = slot.synced_index > 0 and has_only_superblock
+    # Release 0.6.0 does not update the mirror. So after a downgrade, the hard state may have gone on without it.
+    if (
+        has_lost_entries
+        and slot.vote_progress > 0
+        and slot.vote_progress < HardStateFile.open(disk, cluster_id).vote_progress
+    ):
         raise CorruptionError(f"the journal is missing, and {MIRROR_NAME} is out of date", advice=REBUILD_ADVICE)
 
 
 def _has_run(disk: Disk, cluster_id: str) -> bool:
+    """Return whether a node has run in a cluster with this directory."""
     hard_state = HardStateFile.open(disk, cluster_id)
     if hard_state.has_met_peers:
         return True

@@ -1,13 +1,16 @@
 """Recovers a journal when it is opened: tells a torn tail from corruption, and completes interrupted operations.
 
-1. Let K be the first entry that is missing or wrong. Let D be the highest entry known to be synced, according to the
-   superblock, any record before K, or any valid record header after K. If K <= D, the journal is corrupt, and none
-   of its entries is changed.
-2. If K > D and some sector of K ends in zeros, its write did not fully reach the disk. This is a torn tail, and is
-   erased durably with everything after it. If all its sectors were written, no power failure explains the error, so the
-   journal is corrupt. It is also corrupt if K or an earlier entry is found later on, as after a misdirected write,
-   or if K's segment is missing and a later one was written.
-3. Entries kept beyond D are rewritten and synced before they are relied on. After a failed fsync in the previous
+A *torn tail* is the end of a write that a power failure has interrupted. The *fault* is the first entry that is missing
+or wrong.
+
+1. If the fault is known to have been synced, the journal is corrupt, and none of its entries is changed. That can be
+   known from the superblock, from any record before the fault, or from any valid record header after it.
+2. Otherwise, if some sector of the fault ends in zeros, it is a torn tail. It is erased durably, with everything after
+   it. But the journal is corrupt if no power failure explains the fault:
+   - all its sectors were written; or
+   - it, or an earlier entry, turns up further on, as after a misdirected write; or
+   - its segment is missing, and a later one was written.
+3. Entries that are kept, but not known to be synced, are rewritten and synced. After a failed fsync in the previous
    process, they may exist only in the page cache. The superblock is rewritten first for a similar reason: a killed
    process may not have synced it, and a power failure could then revive a truncation that was completed long ago.
 4. The superblock also has the term of its last synced entry. If the journal has another term there, it is an older
@@ -30,13 +33,13 @@ from raftpay.storage.journal_format import (
     decode_segment_header,
     find_headers,
     has_lost_sector,
+    padded,
     scan_records,
 )
 from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, segment_name, segment_number
 from raftpay.storage.superblock import SUPERBLOCK_NAME, Superblock
 
 _ZEROS = bytes(1 << 20)
-_MISSING = "the file is missing"
 
 
 @dataclass(slots=True)
@@ -65,245 +68,6 @@ class JournalRecovery:
         return "; ".join(parts)
 
 
-@dataclass(frozen=True, slots=True)
-class _Fault:
-    """Describes the first place at which the journal is missing or wrong."""
-
-    name: str
-    offset: int
-    index: int
-    reason: str
-    is_torn: bool  # True if an interrupted write can explain the fault, as opposed to corruption.
-
-
-class _Scan:
-    """The state of one journal recovery: the valid segments so far, the first fault, and how far the log was synced."""
-
-    def __init__(self, disk: Disk, superblock: Superblock) -> None:
-        self.disk = disk
-        self.superblock = superblock
-        self.recovery = JournalRecovery()
-        self.files: list[DiskFile] = []
-        self.segments: list[JournalSegment] = []
-        self.durable_index = superblock.now.synced_index
-        self.fault: _Fault | None = None
-        # Describes an entry that was found in the wrong place, which proves a misdirected write. It is "" if none was.
-        self.misplaced = ""
-
-    @property
-    def next_index(self) -> int:
-        return self.segments[-1].last_index + 1 if self.segments else 1
-
-    def numbers(self) -> list[int]:
-        found = (segment_number(name) for name in self.disk.list("journal"))
-        return sorted(number for number in found if number is not None)
-
-    def finish_reset(self) -> None:
-        """Finish an interrupted `Journal.reset` if the superblock names its new segment, or else delete that file."""
-        if not self.disk.exists(RESET_NAME):
-            return
-        file = self.disk.open(RESET_NAME)
-        try:
-            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), RESET_NAME, self.superblock.now.cluster)
-        finally:
-            file.close()
-        if header is not None and header.number == self.superblock.now.first_segment:
-            self.disk.rename(RESET_NAME, segment_name(header.number))
-        else:
-            self.disk.remove(RESET_NAME)
-        self.disk.fsync_folder("journal")
-
-    def finish_compaction(self) -> None:
-        """Remove the segments that the superblock records as compacted away."""
-        self.remove([number for number in self.numbers() if number < self.superblock.now.first_segment])
-
-    def finish_truncation(self) -> None:
-        """Repeat a truncation that the superblock records as incomplete."""
-        if self.superblock.now.truncate_segment:
-            self.erase_truncated()
-            self.recovery.finished_truncation = True
-
-    def erase_truncated(self) -> None:
-        """Durably erase the data that the superblock records as truncated, and then clear that record."""
-        number = self.superblock.now.truncate_segment
-        offset = self.superblock.now.truncate_offset
-        if number not in self.numbers():
-            raise CorruptionError(
-                f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it", advice=REBUILD_ADVICE
-            )
-        self.remove([later for later in self.numbers() if later > number])
-        file = self.disk.open(segment_name(number))
-        erase(file, offset, file.size())
-        file.fdatasync()
-        file.close()
-        self.superblock.store_durably(truncate_segment=0, truncate_offset=0)
-
-    def remove(self, numbers: list[int]) -> None:
-        for number in numbers:
-            self.disk.remove(segment_name(number))
-            self.recovery.removed_files.append(segment_name(number))
-        if numbers:
-            self.disk.fsync_folder("journal")
-
-    def read_all(self) -> None:
-        """Read the segments in order. After the first fault, only look for evidence of what was synced."""
-        numbers = self.numbers()
-        expected = self.superblock.now.first_segment
-        for number in numbers:
-            if self.fault is None and number != expected:
-                self.record_fault(segment_name(expected), 0, _MISSING, is_torn=True)
-            expected = number + 1
-            file = self.disk.open(segment_name(number))
-            self.files.append(file)
-            data = file.pread(file.size(), 0)
-            self.recovery.bytes_scanned += len(data)
-            if self.fault is not None and self.fault.reason == _MISSING and not _is_zero(data, 0):
-                self.fault = replace(self.fault, is_torn=False)
-            is_kept = self.fault is None and self.read_segment(file, number, data, is_newest=number == numbers[-1])
-            if not is_kept:
-                self.scan_later_headers(file.name, data, 0)
-        if self.fault is None and self.durable_index >= self.next_index:
-            self.record_fault(segment_name(expected), 0, "the journal ends before it", is_torn=False)
-
-    def read_segment(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
-        """Add a segment and its valid records to `self.segments`. Return False if none of the segment is usable."""
-        now = self.superblock.now
-        header = decode_segment_header(data[:SEGMENT_HEADER_BYTES], file.name, now.cluster)
-        if header is None:
-            if not is_newest or not _is_zero(data, 0):
-                self.record_fault(file.name, 0, "the header was never written", is_torn=True)
-            return False
-        if header.number != number:
-            self.record_fault(file.name, 0, f"it is segment {header.number} under another name", is_torn=False)
-            return False
-        if self.segments and not self.continues(header):
-            return False
-        segment = JournalSegment(file, header, now.salt, is_linked=True)
-        run = scan_records(data, now.salt, header.first_index, header.previous_term)
-        segment.offsets.extend(run.offsets)
-        segment.terms.extend(run.terms)
-        segment.end = run.end
-        self.segments.append(segment)
-        self.durable_index = max(self.durable_index, run.durable_index)
-        if not _is_zero(data, run.end):
-            reason, is_torn = self.diagnose(data, segment)
-            self.record_fault(file.name, run.end, reason, is_torn=is_torn)
-            self.scan_later_headers(file.name, data, run.end)
-        return True
-
-    def continues(self, header: SegmentHeader) -> bool:
-        """Return whether a segment starts where the previous one ends. If not, record a fault at that end."""
-        before = self.segments[-1]
-        found = (header.first_index, header.previous_term)
-        expected = (before.last_index + 1, before.last_term)
-        if found == expected:
-            return True
-        reason = (
-            f"{segment_name(header.number)} goes on at entry {found[0]} after term {found[1]}, not after {expected[1]}"
-        )
-        self.record_fault(before.file.name, before.end, reason, is_torn=found[0] > expected[0])
-        return False
-
-    def diagnose(self, data: bytes, segment: JournalSegment) -> tuple[str, bool]:
-        """Return what is wrong after a segment's last valid record, and whether unwritten sectors explain it."""
-        start = segment.end
-        header = decode_header(data, start, self.superblock.now.salt)
-        if header is None:
-            return "the record's header is wrong", has_lost_sector(
-                data, start, min(start + RECORD_HEADER_BYTES, len(data))
-            )
-        stop = start + RECORD_HEADER_BYTES + header.length
-        if header.index != segment.last_index + 1 or header.term < segment.last_term or stop > len(data):
-            return f"entry {header.index} of term {header.term} ({header.length} bytes) lies in its place", False
-        return "the crc of the record is wrong", has_lost_sector(data, start, (stop + 7) & ~7)
-
-    def record_fault(self, name: str, offset: int, reason: str, *, is_torn: bool) -> None:
-        self.fault = _Fault(name, offset, self.next_index, reason, is_torn)
-
-    def scan_later_headers(self, name: str, data: bytes, start: int) -> None:
-        """Scan the record headers after a fault, to learn how far the journal was synced and find misplaced entries."""
-        for place, header in find_headers(data, start, self.superblock.now.salt):
-            self.durable_index = max(self.durable_index, header.durable_index)
-            fault = self.fault
-            if fault is None or header.index > fault.index:
-                continue
-            # This entry is misplaced unless it sits at the fault itself. If the fault is an unwritten segment header
-            # (offset 0), the entry belongs right after that header.
-            if (name, place) != (fault.name, fault.offset or SEGMENT_HEADER_BYTES):
-                self.misplaced = f"; entry {header.index} is in {name} at byte {place}, where it does not belong"
-
-    def judge(self) -> None:
-        """Raise CorruptionError if the scan found a fault, unless an unsynced, interrupted write explains it."""
-        self.check_synced_term()
-        fault = self.fault
-        if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.misplaced):
-            return
-        raise CorruptionError(
-            f"{fault.name}: entry {fault.index} at byte {fault.offset}: {fault.reason}{self.misplaced}; "
-            f"entries up to {self.durable_index} were synced",
-            advice=REBUILD_ADVICE,
-        )
-
-    def check_synced_term(self) -> None:
-        now = self.superblock.now
-        for segment in self.segments:
-            if now.synced_term and segment.first_index <= now.synced_index <= segment.last_index:
-                term = segment.terms[now.synced_index - segment.first_index]
-                if term != now.synced_term:
-                    raise CorruptionError(
-                        f"{segment.file.name} is an older version: entry {now.synced_index} has term {term}, and was "
-                        f"synced with term {now.synced_term}",
-                        advice=REBUILD_ADVICE,
-                    )
-
-    def cut(self) -> None:
-        """Erase the torn tail and everything after it, and remove preallocated segments that were never used."""
-        kept = self.segments[-1].number if self.segments else 0
-        # The newest goes first, and durably, so that an interruption leaves no segment missing before a written one.
-        for number in reversed(self.numbers()):
-            if number > kept:
-                self.remove([number])
-        if self.fault is None:
-            return
-        self.recovery.torn_file = self.fault.name
-        self.recovery.torn_index = self.fault.index
-        self.recovery.torn_offset = self.fault.offset
-        if self.segments:
-            last = self.segments[-1]
-            # Record the truncation first, because a half-erased record would look corrupt after another power failure.
-            self.disk.fsync_folder("journal")
-            self.superblock.store_durably(truncate_segment=last.number, truncate_offset=last.end)
-            self.erase_truncated()
-
-    def write_again(self) -> None:
-        """Rewrite and fsync the entries not known to be synced, because they may exist only in the page cache."""
-        for segment in self.segments:
-            if segment.last_index > self.durable_index:
-                is_known = segment.first_index <= self.durable_index
-                start = segment.offset_of(self.durable_index + 1) if is_known else 0
-                segment.file.pwrite(segment.file.pread(segment.end - start, start), start)
-            # Sync every segment, even an unchanged one, because the last process may have died during a repair of it.
-            segment.file.fdatasync()
-        self.disk.fsync_folder("journal")
-        last_index = self.next_index - 1
-        if last_index > self.superblock.now.synced_index:
-            self.superblock.store_durably(synced_index=last_index, synced_term=self.segments[-1].last_term)
-
-    def close(self, kept: Sequence[JournalSegment] = ()) -> None:
-        keepers = [segment.file for segment in kept]
-        for file in self.files:
-            if file not in keepers:
-                file.close()
-
-
-def _is_zero(data: bytes, start: int) -> bool:
-    for offset in range(start, len(data), len(_ZEROS)):
-        stop = min(len(data), offset + len(_ZEROS))
-        if not data.startswith(_ZEROS if stop - offset == len(_ZEROS) else _ZEROS[: stop - offset], offset):
-            return False
-    return True
-
-
 def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], JournalRecovery]:
     """Recover the journal. Return its segments in order, with all entries durable, and a report of the repairs.
 
@@ -322,8 +86,8 @@ def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], J
         scan.finish_compaction()
         scan.finish_truncation()
         scan.read_all()
-        scan.judge()
-        scan.cut()
+        scan.check_not_corrupt()
+        scan.erase_torn_tail()
         scan.write_again()
     except StorageError:
         scan.close()
@@ -332,3 +96,262 @@ def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], J
     scan.recovery.segments = len(scan.segments)
     scan.recovery.entries = sum(len(segment.offsets) for segment in scan.segments)
     return scan.segments, scan.recovery
+
+
+@dataclass(frozen=True, slots=True)
+class _Fault:
+    """Describes the first place at which the journal is missing or wrong."""
+
+    name: str
+    offset: int
+    index: int
+    reason: str
+    is_torn: bool  # True if an interrupted write can explain the fault, as opposed to corruption.
+    is_file_missing: bool = False
+
+
+class _Scan:
+    """The state of one journal recovery: the valid segments so far, the first fault, and how far the log was synced."""
+
+    def __init__(self, disk: Disk, superblock: Superblock) -> None:
+        self.disk = disk
+        self.superblock = superblock
+        self.recovery = JournalRecovery()
+        self.files: list[DiskFile] = []
+        self.segments: list[JournalSegment] = []
+        self.durable_index = superblock.current.synced_index
+        self.fault: _Fault | None = None
+        # Describes an entry that was found in the wrong place, which proves a misdirected write.
+        self.misplaced: str | None = None
+
+    @property
+    def next_index(self) -> int:
+        return self.segments[-1].last_index + 1 if self.segments else 1
+
+    def segment_numbers(self) -> list[int]:
+        numbers = (segment_number(name) for name in self.disk.list("journal"))
+        return sorted(number for number in numbers if number is not None)
+
+    def finish_reset(self) -> None:
+        """Finish an interrupted `Journal.reset` if the superblock names its new segment, or else delete that file."""
+        if not self.disk.exists(RESET_NAME):
+            return
+        file = self.disk.open(RESET_NAME)
+        try:
+            header = decode_segment_header(
+                file.pread(SEGMENT_HEADER_BYTES, 0), RESET_NAME, self.superblock.current.cluster
+            )
+        finally:
+            file.close()
+        if header is not None and header.number == self.superblock.current.first_segment:
+            self.disk.rename(RESET_NAME, segment_name(header.number))
+        else:
+            self.disk.remove(RESET_NAME)
+        self.disk.fsync_folder("journal")
+
+    def finish_compaction(self) -> None:
+        """Remove the segments that the superblock records as compacted away."""
+        self.remove([number for number in self.segment_numbers() if number < self.superblock.current.first_segment])
+
+    def finish_truncation(self) -> None:
+        """Repeat a truncation that the superblock records as incomplete."""
+        if self.superblock.current.truncate_segment:
+            self.erase_truncated()
+            self.recovery.finished_truncation = True
+
+    def erase_truncated(self) -> None:
+        """Durably erase the data that the superblock records as truncated, and then clear that record."""
+        number = self.superblock.current.truncate_segment
+        offset = self.superblock.current.truncate_offset
+        if number not in self.segment_numbers():
+            raise CorruptionError(
+                f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it", advice=REBUILD_ADVICE
+            )
+        self.remove([later for later in self.segment_numbers() if later > number])
+        file = self.disk.open(segment_name(number))
+        erase(file, offset, file.size())
+        file.fdatasync()
+        file.close()
+        self.superblock.store_durably(truncate_segment=0, truncate_offset=0)
+
+    def remove(self, numbers: list[int]) -> None:
+        for number in numbers:
+            self.disk.remove(segment_name(number))
+            self.recovery.removed_files.append(segment_name(number))
+        if numbers:
+            self.disk.fsync_folder("journal")
+
+    def read_all(self) -> None:
+        """Read the segments in order. After the first fault, only look for evidence of what was synced."""
+        numbers = self.segment_numbers()
+        expected = self.superblock.current.first_segment
+        for number in numbers:
+            if self.fault is None and number != expected:
+                self.record_fault(segment_name(expected), 0, "the file is missing", is_torn=True, is_file_missing=True)
+            expected = number + 1
+            file = self.disk.open(segment_name(number))
+            self.files.append(file)
+            data = file.pread(file.size(), 0)
+            self.recovery.bytes_scanned += len(data)
+            if self.fault is not None and self.fault.is_file_missing and not _is_zero(data, 0):
+                # A power failure cannot lose a segment and keep a later one that was written.
+                self.fault = replace(self.fault, is_torn=False)
+            is_kept = self.fault is None and self.read_segment(file, number, data, is_newest=number == numbers[-1])
+            if not is_kept:
+                self.scan_later_headers(file.name, data, 0)
+        if self.fault is None and self.durable_index >= self.next_index:
+            self.record_fault(segment_name(expected), 0, "the journal ends before it", is_torn=False)
+
+    def read_segment(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
+        """Add a segment and its valid records to `self.segments`. Return False if none of the segment is usable."""
+        slot = self.superblock.current
+        header = decode_segment_header(data[:SEGMENT_HEADER_BYTES], file.name, slot.cluster)
+        if header is None:
+            is_only_preallocated = is_newest and _is_zero(data, 0)
+            if not is_only_preallocated:
+                self.record_fault(file.name, 0, "the header was never written", is_torn=True)
+            return False
+        if header.number != number:
+            self.record_fault(file.name, 0, f"it is segment {header.number} under another name", is_torn=False)
+            return False
+        if self.segments and not self.try_continue_with(header):
+            return False
+        segment = JournalSegment(file, header, slot.salt, is_name_durable=True)
+        run = scan_records(data, slot.salt, header.first_index, header.previous_term)
+        segment.offsets.extend(run.offsets)
+        segment.terms.extend(run.terms)
+        segment.end = run.end
+        self.segments.append(segment)
+        self.durable_index = max(self.durable_index, run.durable_index)
+        if not _is_zero(data, run.end):
+            reason, is_torn = self.diagnose(data, segment)
+            self.record_fault(file.name, run.end, reason, is_torn=is_torn)
+            self.scan_later_headers(file.name, data, run.end)
+        return True
+
+    def try_continue_with(self, header: SegmentHeader) -> bool:
+        """Return whether a segment starts where the previous one ends. If not, record a fault at that end."""
+        previous = self.segments[-1]
+        if header.first_index == self.next_index and header.previous_term == previous.last_term:
+            return True
+        reason = (
+            f"{segment_name(header.number)} goes on at entry {header.first_index} after term {header.previous_term}, "
+            f"not after {previous.last_term}"
+        )
+        are_entries_missing = header.first_index > self.next_index
+        self.record_fault(previous.file.name, previous.end, reason, is_torn=are_entries_missing)
+        return False
+
+    def diagnose(self, data: bytes, segment: JournalSegment) -> tuple[str, bool]:
+        """Return what is wrong after a segment's last valid record, and whether unwritten sectors explain it."""
+        start = segment.end
+        header = decode_header(data, start, self.superblock.current.salt)
+        if header is None:
+            header_end = min(start + RECORD_HEADER_BYTES, len(data))
+            return "the record's header is wrong", has_lost_sector(data, start, header_end)
+        stop = start + RECORD_HEADER_BYTES + header.length
+        if header.index != segment.last_index + 1 or header.term < segment.last_term or stop > len(data):
+            return f"entry {header.index} of term {header.term} ({header.length} bytes) lies in its place", False
+        return "the crc of the record is wrong", has_lost_sector(data, start, padded(stop))
+
+    def record_fault(
+        self, name: str, offset: int, reason: str, *, is_torn: bool, is_file_missing: bool = False
+    ) -> None:
+        self.fault = _Fault(
+            name=name,
+            offset=offset,
+            index=self.next_index,
+            reason=reason,
+            is_torn=is_torn,
+            is_file_missing=is_file_missing,
+        )
+
+    def scan_later_headers(self, name: str, data: bytes, start: int) -> None:
+        """Scan the record headers after a fault, to learn how far the journal was synced and find misplaced entries."""
+        for position, header in find_headers(data, start, self.superblock.current.salt):
+            self.durable_index = max(self.durable_index, header.durable_index)
+            fault = self.fault
+            if fault is None or header.index > fault.index:
+                continue
+            # This entry is misplaced unless it sits at the fault itself. If the fault is an unwritten segment header
+            # (offset 0), the entry belongs right after that header.
+            expected_position = fault.offset or SEGMENT_HEADER_BYTES
+            if name != fault.name or position != expected_position:
+                self.misplaced = f"entry {header.index} is in {name} at byte {position}, where it does not belong"
+
+    def check_not_corrupt(self) -> None:
+        """Raise CorruptionError if the scan found a fault, unless an unsynced, interrupted write explains it."""
+        self.check_synced_term()
+        fault = self.fault
+        if fault is None:
+            return
+        was_synced = fault.index <= self.durable_index
+        if fault.is_torn and not was_synced and self.misplaced is None:
+            return
+        reason = fault.reason if self.misplaced is None else f"{fault.reason}; {self.misplaced}"
+        raise CorruptionError(
+            f"{fault.name}: entry {fault.index} at byte {fault.offset}: {reason}; "
+            f"entries up to {self.durable_index} were synced",
+            advice=REBUILD_ADVICE,
+        )
+
+    def check_synced_term(self) -> None:
+        """Raise CorruptionError if the last synced entry has another term than the superblock records (rule 4)."""
+        slot = self.superblock.current
+        for segment in self.segments:
+            if slot.synced_term and segment.first_index <= slot.synced_index <= segment.last_index:
+                term = segment.terms[slot.synced_index - segment.first_index]
+                if term != slot.synced_term:
+                    raise CorruptionError(
+                        f"{segment.file.name} is an older version: entry {slot.synced_index} has term {term}, and was "
+                        f"synced with term {slot.synced_term}",
+                        advice=REBUILD_ADVICE,
+                    )
+
+    def erase_torn_tail(self) -> None:
+        """Erase the torn tail and everything after it, and remove preallocated segments that were never used."""
+        last_kept_number = self.segments[-1].number if self.segments else 0
+        # The newest goes first, and durably, so that an interruption leaves no segment missing before a written one.
+        for number in reversed(self.segment_numbers()):
+            if number > last_kept_number:
+                self.remove([number])
+        if self.fault is None:
+            return
+        self.recovery.torn_file = self.fault.name
+        self.recovery.torn_index = self.fault.index
+        self.recovery.torn_offset = self.fault.offset
+        if self.segments:
+            last = self.segments[-1]
+            # Record the truncation first, because a half-erased record would look corrupt after another power failure.
+            self.disk.fsync_folder("journal")
+            self.superblock.store_durably(truncate_segment=last.number, truncate_offset=last.end)
+            self.erase_truncated()
+
+    def write_again(self) -> None:
+        """Rewrite and fsync the entries not known to be synced, because they may exist only in the page cache."""
+        for segment in self.segments:
+            if segment.last_index > self.durable_index:
+                has_synced_entries = segment.first_index <= self.durable_index
+                start = segment.offset_of(self.durable_index + 1) if has_synced_entries else 0
+                segment.file.pwrite(segment.file.pread(segment.end - start, start), start)
+            # Sync every segment, even an unchanged one, because the last process may have died during a repair of it.
+            segment.file.fdatasync()
+        self.disk.fsync_folder("journal")
+        last_index = self.next_index - 1
+        if last_index > self.superblock.current.synced_index:
+            self.superblock.store_durably(synced_index=last_index, synced_term=self.segments[-1].last_term)
+
+    def close(self, kept: Sequence[JournalSegment] = ()) -> None:
+        kept_files = [segment.file for segment in kept]
+        for file in self.files:
+            if file not in kept_files:
+                file.close()
+
+
+def _is_zero(data: bytes, start: int) -> bool:
+    """Return whether all bytes from `start` on are zero, without copying them."""
+    for offset in range(start, len(data), len(_ZEROS)):
+        zeros = _ZEROS[: len(data) - offset]
+        if not data.startswith(zeros, offset):
+            return False
+    return True

@@ -3,18 +3,23 @@
 The new journal must have every entry that this node may have acknowledged, or its vote could elect a leader without
 one. So the end of the log is judged as in journal_recovery.py: only an unsynced, interrupted write is dropped.
 
-An index and a term identify an entry on every node (Raft paper 5.3). If the term of a damaged entry is lost too, and
-those of its neighbours differ, it is taken only from a peer that has the next known entry, and so has the same log.
+An index and a term identify an entry on every node (Raft paper 5.3). A damaged entry may have lost its term too. Say
+entry 5 is lost, entry 4 has term 2, and entry 6 has term 3. Then entry 5 may have either term. It is taken only from a
+peer that has entry 6 of term 3, because that peer has the same log up to there. Entry 6 is called a *witness*.
+
 The end of the log is found by placing the fetched entries where they were, until no damaged bytes are left.
 
-These journals are not salvaged: one whose records are out of order, as after a misdirected write; one with entries that
-a truncation had removed, from an older version of a file; and one that has lost its superblock with the mirror.
+A journal cannot be salvaged if:
+- its records are out of order, as after a misdirected write; or
+- one of its files is an older version, with entries that a truncation had removed; or
+- it has lost both its superblock and the mirror of that.
 """
 
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from math import ceil
 from typing import Final, NamedTuple
 
 from raftpay.errors import CorruptionError, UnreadableError
@@ -31,6 +36,7 @@ from raftpay.storage.journal_format import (
     encode_record,
     find_headers,
     has_lost_sector,
+    padded,
     unchecked_length,
 )
 from raftpay.storage.segment import RESET_NAME, segment_name, segment_number
@@ -52,7 +58,7 @@ class Gap:
     index: int
     terms: range
     witnesses: tuple[EntryId, ...] = ()
-    # So many entries right after this one are lacking too, and the same terms and witnesses hold for them.
+    # This many entries right after this one are lacking too, and the same terms and witnesses hold for them.
     following_count: int = 0
 
 
@@ -90,28 +96,32 @@ class SalvagedJournal:
         self._segment_starts: dict[int, int] = {}
         # The term of the entry before each of these segments, by its index.
         self._terms_before_segments: dict[int, int] = {}
-        self._salt = self._synced_index = 0
-        # How far the hard state is known to have come.
-        self.ballot = 0
+        self._salt = 0
+        self._synced_index = 0
+        # The highest `HardStateFile.vote_progress` that the superblock records.
+        self.vote_progress = 0
         self.committed_index = 0
         # The last synced entry by the superblock. Releases up to 0.6.0 leave its term at 0.
-        self.last_marked = EntryId(0, 0)
+        self.last_synced = EntryId(log_index=0, term=0)
         # The number of entries that have come from peers.
         self.filled_count = 0
         # The last entry with an intact header. If there is none, it is the entry before the last segment.
-        self.last_found = EntryId(0, 0)
+        self.last_surviving = EntryId(log_index=0, term=0)
         try:
             self._read()
             self.is_usable = True
         except CorruptionError:
             self._records.clear()
             self.is_usable = False
-        self._found = sorted(self._records)
-        found_max = self._found[-1] if self._found else self._synced_index
-        self.last_index = max(self._synced_index, found_max)
+        # The entries whose headers have survived on this disk, as opposed to those that peers will give.
+        self._surviving_indexes = sorted(self._records)
+        last_surviving_index = max(self._surviving_indexes, default=self._synced_index)
+        self.last_index = max(self._synced_index, last_surviving_index)
+        index_before_last_segment = max(self._segment_starts, default=1) - 1
+        last_written_index = max(last_surviving_index, index_before_last_segment)
+        damaged_count_max = sum(_records_max(tail) for tail in self._unexplained_tails())
         # No entry beyond this one can have been in the journal, whatever its damaged end was.
-        written_max = max(found_max, max(self._segment_starts, default=1) - 1)
-        self._index_max = max(self._synced_index, written_max + sum(map(_records_max, self._unexplained())))
+        self._index_max = max(self._synced_index, last_written_index + damaged_count_max)
 
     def _open_superblock(self) -> Superblock:
         if (superblock := Superblock.open(self._disk, self._cluster)) is None:
@@ -120,45 +130,58 @@ class SalvagedJournal:
 
     def _read(self) -> None:
         with closing(self._open_superblock()) as superblock:
-            now = superblock.now
-        self._salt = now.salt
-        self._synced_index = now.synced_index
-        self.ballot = now.ballot
-        self.committed_index = now.committed_index
-        self.last_marked = EntryId(now.synced_index, now.synced_term)
-        if now.truncate_segment or self._disk.exists(RESET_NAME):
+            slot = superblock.current
+        self._salt = slot.salt
+        self._synced_index = slot.synced_index
+        self.vote_progress = slot.vote_progress
+        self.committed_index = slot.committed_index
+        self.last_synced = EntryId(log_index=slot.synced_index, term=slot.synced_term)
+        if slot.truncate_segment or self._disk.exists(RESET_NAME):
             raise CorruptionError("a truncation could not be completed")
-        numbers = filter(None, map(segment_number, self._disk.list("journal")))
-        for number in sorted(number for number in numbers if number >= now.first_segment):
-            data = self._segments[number] = _read_readable(self._disk, segment_name(number))
+        numbers = (segment_number(name) for name in self._disk.list("journal"))
+        for number in sorted(number for number in numbers if number and number >= slot.first_segment):
+            data = _read_readable(self._disk, segment_name(number))
+            self._segments[number] = data
             with suppress(CorruptionError):
-                if (head := decode_segment_header(data, segment_name(number), self._cluster)) and head.number == number:
-                    self._segment_starts[head.first_index] = number
-                    self._terms_before_segments[head.first_index - 1] = head.previous_term
-                    if not self._records:
-                        self.last_found = EntryId(head.first_index - 1, head.previous_term)
-            for start, header in find_headers(data, 0, self._salt):
-                span = _Span(number, start, start + _record_bytes(header.length))
-                is_later = header.index > self.last_found.log_index and header.term >= self.last_found.term
-                if not is_later or not _are_adjacent(self._span_of(header.index - 1), span):
-                    raise CorruptionError(f"entry {header.index} is misplaced")
-                payload = decode_payload(data, start, self._salt, index=header.index, term=header.term)
-                self._records[header.index] = _Record(header.term, payload, span)
-                self._synced_index = max(self._synced_index, header.durable_index)
-                self.last_found = EntryId(header.index, header.term)
-        for index, term in (*self._terms_before_segments.items(), (now.synced_index, now.synced_term)):
-            if term and self.term_at(index) not in (None, term):
+                self._read_segment_header(number, data)
+            self._read_records(number, data)
+        # The segments' headers and the superblock each name the term of an entry. A term of 0 is unknown.
+        for index, named_term in (*self._terms_before_segments.items(), self.last_synced):
+            stored_term = self.term_at(index)
+            if named_term and stored_term is not None and stored_term != named_term:
                 raise CorruptionError(f"entry {index} is from before a truncation")
+
+    def _read_segment_header(self, number: int, data: bytes) -> None:
+        header = decode_segment_header(data, segment_name(number), self._cluster)
+        if header is None or header.number != number:
+            return
+        self._segment_starts[header.first_index] = number
+        self._terms_before_segments[header.first_index - 1] = header.previous_term
+        if not self._records:
+            self.last_surviving = EntryId(log_index=header.first_index - 1, term=header.previous_term)
+
+    def _read_records(self, number: int, data: bytes) -> None:
+        for start, header in find_headers(data, 0, self._salt):
+            span = _Span(number=number, start=start, stop=start + _record_bytes(header.length))
+            is_in_order = header.index > self.last_surviving.log_index and header.term >= self.last_surviving.term
+            if not is_in_order or not _are_adjacent(self._span_of(header.index - 1), span):
+                raise CorruptionError(f"entry {header.index} is misplaced")
+            payload = decode_payload(data, start, self._salt, index=header.index, term=header.term)
+            self._records[header.index] = _Record(term=header.term, payload=payload, span=span)
+            self._synced_index = max(self._synced_index, header.durable_index)
+            self.last_surviving = EntryId(log_index=header.index, term=header.term)
 
     def _span_of(self, index: int) -> _Span | None:
         return self._records[index].span if index in self._records else None
 
-    def _unexplained(self) -> Iterator[bytes]:
+    def _unexplained_tails(self) -> Iterator[bytes]:
         """Yield the bytes that are in use after the last record that was found, for each segment."""
-        last = self._span_of(self.last_found.log_index) or _Span(0, 0, 0)
+        last_span = self._span_of(self.last_surviving.log_index)
         for number, data in self._segments.items():
-            if number >= last.number:
-                yield data[last.stop if number == last.number else SEGMENT_HEADER_BYTES :].rstrip(b"\0")
+            if last_span is None or number > last_span.number:
+                yield data[SEGMENT_HEADER_BYTES:].rstrip(b"\0")
+            elif number == last_span.number:
+                yield data[last_span.stop :].rstrip(b"\0")
 
     # ---- reading
 
@@ -171,26 +194,31 @@ class SalvagedJournal:
     def entry(self, index: int) -> Entry:
         if (payload := self._payload_at(index)) is None:
             raise CorruptionError(f"entry {index} is damaged")
-        return Entry(index, self._records[index].term, payload)
+        return Entry(index=index, term=self._records[index].term, payload=payload)
 
     def entries(self, first: int, last: int, *, bytes_max: int) -> list[Entry]:
-        found = [self.entry(first)]
-        left_bytes = bytes_max - _record_bytes(len(found[0].payload))
+        entries = [self.entry(first)]
+        size_bytes = _record_bytes(len(entries[0].payload))
         for index in range(first + 1, last + 1):
-            if (payload := self._payload_at(index)) is None or (
-                left_bytes := left_bytes - _record_bytes(len(payload))
-            ) < 0:
+            payload = self._payload_at(index)
+            if payload is None:
                 break
-            found.append(self.entry(index))
-        return found
+            size_bytes += _record_bytes(len(payload))
+            if size_bytes > bytes_max:
+                break
+            entries.append(self.entry(index))
+        return entries
 
     def intact_entries_after(self, snapshot: EntryId) -> Iterator[Entry]:
-        if not self._conflicts_with(snapshot):
-            later = self._found[bisect_right(self._found, snapshot.log_index) :]
-            yield from (self.entry(index) for index in later if self._payload_at(index) is not None)
+        if self._conflicts_with(snapshot):
+            return
+        for index in self._surviving_indexes:
+            if index > snapshot.log_index and self._payload_at(index) is not None:
+                yield self.entry(index)
 
     def indexes_starting_with(self, byte: int) -> list[int]:
-        return [index for index in self._found if (self._payload_at(index) or b"")[:1] == bytes((byte,))]
+        payloads = ((index, self._payload_at(index)) for index in self._surviving_indexes)
+        return [index for index, payload in payloads if payload and payload[0] == byte]
 
     # ---- filling the gaps
 
@@ -202,7 +230,7 @@ class SalvagedJournal:
         while True:
             index = before.log_index + 1
             if self._payload_at(index) is not None:
-                before = EntryId(index, self._records[index].term)
+                before = EntryId(log_index=index, term=self._records[index].term)
             elif self._ends_before(index):
                 return
             else:
@@ -215,32 +243,42 @@ class SalvagedJournal:
         """Return whether the log differs from the snapshot's, so that none of its later entries can be committed."""
         if (term := self.term_at(snapshot.log_index)) is not None:
             return term != snapshot.term
-        later = self._next_found(snapshot.log_index)
+        later = self._next_surviving(snapshot.log_index)
         return later is not None and later.term < snapshot.term
 
-    def _next_found(self, index: int) -> EntryId | None:
-        place = bisect_right(self._found, index)
-        return next((EntryId(later, self._records[later].term) for later in self._found[place : place + 1]), None)
+    def _next_surviving(self, index: int) -> EntryId | None:
+        """Return the first entry after `index` whose header has survived."""
+        position = bisect_right(self._surviving_indexes, index)
+        if position == len(self._surviving_indexes):
+            return None
+        next_index = self._surviving_indexes[position]
+        return EntryId(log_index=next_index, term=self._records[next_index].term)
 
     def _gap_after(self, before: EntryId, current_term: int) -> Gap:
+        """Describe the lacking entry that follows the entry `before`."""
         index = before.log_index + 1
         if (term := self.term_at(index)) is not None:
-            return Gap(index, range(term, term + 1))
-        if (later := self._next_found(index)) is not None:
-            last_index = later.log_index - 1
-            may_be_stale = self._is_cut_short(before.log_index, later.log_index)
-            # A segment's header names the entry before it, which more peers have.
-            if (term := self._terms_before_segments.get(later.log_index - 1)) is not None:
-                later = EntryId(later.log_index - 1, term)
-            witnesses: tuple[EntryId, ...] = (before, later) if may_be_stale else (later,)
+            return Gap(index=index, terms=range(term, term + 1))  # Only its payload is damaged.
+        if (later := self._next_surviving(index)) is not None:
+            last_lacking_index = later.log_index - 1
+            must_verify_before = self._is_cut_short(before.log_index, later.log_index)
+            # A segment's header names the entry before it. That is a better witness, because more peers have it.
+            if (term := self._terms_before_segments.get(last_lacking_index)) is not None:
+                later = EntryId(log_index=last_lacking_index, term=term)
         else:
             # The end of the log is lost. The log of the current term's leader may replace it, as in replication.
-            later = EntryId(max(index, self._synced_index), current_term)
-            witnesses = (before, later) if before.log_index else (later,)
-            last_index = later.log_index
+            last_lacking_index = max(index, self._synced_index)
+            must_verify_before = before.log_index > 0
+            later = EntryId(log_index=last_lacking_index, term=current_term)
+        witnesses: tuple[EntryId, ...]
         if before.term == later.term:
-            witnesses = ()
-        return Gap(index, range(before.term, later.term + 1), witnesses, last_index - index)
+            witnesses = ()  # All entries in between have that term too, which identifies them.
+        elif must_verify_before:
+            witnesses = (before, later)
+        else:
+            witnesses = (later,)
+        terms = range(before.term, later.term + 1)
+        return Gap(index=index, terms=terms, witnesses=witnesses, following_count=last_lacking_index - index)
 
     def _is_cut_short(self, index: int, next_index: int) -> bool:
         """Return whether a segment ends with entry `index`, although the next one begins only with `next_index`.
@@ -248,31 +286,44 @@ class SalvagedJournal:
         It may then be an older version of its file, whose last entries were replaced since.
         """
         span = self._span_of(index)
-        if span is None or self._next_found(index - 1) != (index, self.term_at(index)):
+        surviving = self._next_surviving(index - 1)
+        has_survived = surviving is not None and surviving.log_index == index
+        if span is None or not has_survived:
             return False
-        is_last = not self._segments[span.number][span.stop :].strip(b"\0")
-        return is_last and self._segment_starts.get(next_index) == span.number + 1
+        rest_of_segment = self._segments[span.number][span.stop :]
+        is_last_in_segment = not rest_of_segment.strip(b"\0")
+        return is_last_in_segment and self._segment_starts.get(next_index) == span.number + 1
 
     def _ends_before(self, index: int) -> bool:
         """Return whether an entry that is not intact was never written, or only by an interrupted, unsynced write."""
         if index <= self._synced_index:
             return False
-        if (own := self._span_of(index)) is not None:
-            return has_lost_sector(self._segments[own.number], own.start, own.stop)
-        if (before := self._span_of(index - 1)) is None:
+        if (span := self._span_of(index)) is not None:
+            return has_lost_sector(self._segments[span.number], span.start, span.stop)
+        previous_span = self._span_of(index - 1)
+        if previous_span is None:
+            if index > self._index_max:
+                return True
+            # The entry's place is unknown. So ask whether the log ends after the last entry whose place is known.
             placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
-            return index > self._index_max or (bool(placed) and self._ends_before(max(placed) + 1))
-        if self._is_in_lost_segment(index, before.number):
+            return bool(placed) and self._ends_before(max(placed) + 1)
+        if self._is_in_lost_segment(index, previous_span.number):
             return False
-        places = (before.number, before.stop), (before.number + 1, SEGMENT_HEADER_BYTES)
-        return not any(self._has_damaged_header(*place) for place in places)
+        # The record would follow the previous one, or begin the next segment.
+        is_in_same_segment = self._has_damaged_header(previous_span.number, previous_span.stop)
+        is_in_next_segment = self._has_damaged_header(previous_span.number + 1, SEGMENT_HEADER_BYTES)
+        return not is_in_same_segment and not is_in_next_segment
 
     def _is_in_lost_segment(self, index: int, number: int) -> bool:
         """Return whether segment `number` or the next is missing, and a later one shows that `index` was written."""
-        later = [one for first_index, one in self._segment_starts.items() if first_index > index]
-        if (found := self._next_found(index)) and (span := self._span_of(found.log_index)):
-            later.append(span.number)
-        return any(lost not in self._segments and lost < max(later, default=0) for lost in (number, number + 1))
+        later_numbers = [later for first_index, later in self._segment_starts.items() if first_index > index]
+        surviving = self._next_surviving(index)
+        if surviving is not None and (span := self._span_of(surviving.log_index)) is not None:
+            later_numbers.append(span.number)
+        missing_numbers = {number, number + 1} - self._segments.keys()
+        if not missing_numbers or not later_numbers:
+            return False
+        return min(missing_numbers) < max(later_numbers)
 
     def _has_damaged_header(self, number: int, start: int) -> bool:
         data = self._segments.get(number, b"")
@@ -284,31 +335,41 @@ class SalvagedJournal:
         """Take a peer's entry for a gap. Return False if it does not fit between its neighbours."""
         size = _record_bytes(len(payload))
         span = self._span_of(index) or self._span_after(index - 1, size)
-        if span is not None and (span.stop - span.start != size or not _are_adjacent(span, self._span_of(index + 1))):
-            return False
-        self._records[index] = _Record(term, payload, span)
+        if span is not None:
+            fits = span.stop - span.start == size and _are_adjacent(span, self._span_of(index + 1))
+            if not fits:
+                return False
+        self._records[index] = _Record(term=term, payload=payload, span=span)
         self.filled_count += 1
         self.last_index = max(self.last_index, index)
-        # Later entries that were fetched first get their places now.
-        while span and (later := self._records.get(index + 1)) and later.span is None:
-            span = later.span = self._span_after(index, _record_bytes(len(later.payload or b"")))
-            index += 1
+        self._place_entries_after(index)
         return True
 
+    def _place_entries_after(self, index: int) -> None:
+        """Work out where the entries after `index` were, if they were fetched before their places could be known."""
+        while self._span_of(index) is not None:
+            following = self._records.get(index + 1)
+            if following is None or following.span is not None:
+                return
+            following.span = self._span_after(index, _record_bytes(len(following.payload or b"")))
+            index += 1
+
     def _span_after(self, index: int, size: int) -> _Span | None:
+        """Return where a record of this size was written after entry `index`, or None if that is unknown."""
         if (number := self._segment_starts.get(index + 1)) is not None:
-            return _Span(number, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES + size)
+            return _Span(number=number, start=SEGMENT_HEADER_BYTES, stop=SEGMENT_HEADER_BYTES + size)
         if (before := self._span_of(index)) is None:
             return None
-        if before.number in self._segments and before.stop + size > len(self._segments[before.number]):
-            return _Span(before.number + 1, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES + size)
-        return _Span(before.number, before.stop, before.stop + size)
+        is_segment_full = before.number in self._segments and before.stop + size > len(self._segments[before.number])
+        if is_segment_full:
+            return _Span(number=before.number + 1, start=SEGMENT_HEADER_BYTES, stop=SEGMENT_HEADER_BYTES + size)
+        return _Span(number=before.number, start=before.stop, stop=before.stop + size)
 
     # ---- writing
 
-    def record_ballot(self, ballot: int) -> None:
+    def record_vote_progress(self, vote_progress: int) -> None:
         with closing(self._open_superblock()) as superblock:
-            superblock.store_in_mirror(ballot=ballot)
+            superblock.store_in_mirror(vote_progress=vote_progress)
 
     def write(self, snapshot: EntryId) -> None:
         """Replace the journal with one segment, once it has no gap after this durable snapshot.
@@ -316,21 +377,27 @@ class SalvagedJournal:
         This takes the steps of `Journal.reset`, and leaves the last ones to the next `Journal.open`.
         """
         assert self.is_usable
-        before, last = self._kept(snapshot)
+        before, last = self._range_to_keep(snapshot)
         assert last >= self._synced_index or self._conflicts_with(snapshot), (
             f"the repaired journal ends with entry {last}, but entry {self._synced_index} may have been acknowledged"
         )
         last_term = snapshot.term if last == snapshot.log_index else self._records[last].term
         with closing(self._open_superblock()) as superblock:
-            number = max([superblock.now.first_segment, *self._segments]) + 2
-            header = SegmentHeader(self._cluster, number, before.log_index + 1, before.term)
-            name = RESET_NAME.removesuffix(temporary_name(""))
+            # Skip one number, which a preallocated segment may have had.
+            number = max([superblock.current.first_segment, *self._segments]) + 2
+            header = SegmentHeader(
+                cluster=self._cluster, number=number, first_index=before.log_index + 1, previous_term=before.term
+            )
+            name = RESET_NAME.removesuffix(temporary_name(""))  # `write_temporary` adds that suffix again.
             run_steps(write_temporary(self._disk, name, self._encode(header, last)))
             self._disk.fsync_folder("journal")
             superblock.store_durably(first_segment=number, synced_index=last, synced_term=last_term)
 
-    def _kept(self, snapshot: EntryId) -> tuple[EntryId, int]:
-        """Return the entry before the first one to keep, and the last index. Peers may need the old entries too."""
+    def _range_to_keep(self, snapshot: EntryId) -> tuple[EntryId, int]:
+        """Return the entry before the first one to keep, and the last index to keep.
+
+        Intact entries from before the snapshot are kept too, because peers may need them.
+        """
         before = snapshot
         last = snapshot.log_index
         if self._conflicts_with(snapshot):
@@ -339,26 +406,28 @@ class SalvagedJournal:
             last += 1
         while self._payload_at(before.log_index) is not None:
             index = before.log_index - 1
-            if (term := self.term_at(index) if index else 0) is None:
+            term = 0 if index == 0 else self.term_at(index)
+            if term is None:
                 break
-            before = EntryId(index, term)
+            before = EntryId(log_index=index, term=term)
         return before, last
 
     def _encode(self, header: SegmentHeader, last: int) -> Iterator[bytes]:
         yield header.encode()
         for entry in map(self.entry, range(header.first_index, last + 1)):
-            yield encode_record(self._salt, entry.index, entry.term, entry.index - 1, entry.payload)
+            yield encode_record(
+                self._salt, entry.index, entry.term, durable_index=entry.index - 1, payload=entry.payload
+            )
 
 
 def _record_bytes(payload_bytes: int) -> int:
-    return RECORD_HEADER_BYTES + payload_bytes + -payload_bytes % 8
+    return RECORD_HEADER_BYTES + padded(payload_bytes)
 
 
 def _records_max(data: bytes) -> int:
-    """Return how many records these damaged bytes can have been. It is one if its length field accounts for all."""
-    if _record_bytes(unchecked_length(data)) == len(data) + -len(data) % 8:
-        return 1
-    return -(-len(data) // RECORD_HEADER_BYTES)
+    """Return the most records that these damaged bytes can have been."""
+    is_one_record = _record_bytes(unchecked_length(data)) == padded(len(data))
+    return 1 if is_one_record else ceil(len(data) / RECORD_HEADER_BYTES)
 
 
 def _are_adjacent(first: _Span | None, second: _Span | None) -> bool:
@@ -369,10 +438,10 @@ def _are_adjacent(first: _Span | None, second: _Span | None) -> bool:
 
 
 def _read_readable(disk: Disk, name: str) -> bytes:
-    try:
+    """Read a whole file, with _UNREADABLE in place of each sector that the disk cannot read."""
+    with suppress(UnreadableError):
         return read_whole(disk, name)
-    except UnreadableError:
-        sectors = []
+    sectors = []
     with closing(disk.open(name)) as file:
         for offset in range(0, file.size(), SECTOR_BYTES):
             try:

@@ -28,7 +28,7 @@ class ExpectedSegment:
     # The offset just after the last entry.
     end: int
     # True if nothing more will be appended to the segment. All bytes after `end` must then be zero.
-    has_end: bool
+    is_finished: bool
 
 
 @dataclass(slots=True)
@@ -47,26 +47,29 @@ class SegmentDamage:
         if self.entries:
             parts.append(f"{len(self.entries)} entries, from entry {self.entries[0]} to {self.entries[-1]}")
         if self.dirty:
-            parts.append(f"bytes after byte {self.dirty[0][0]} that must be zero")
+            first_dirty_byte, _ = self.dirty[0]
+            parts.append(f"bytes after byte {first_dirty_byte} that must be zero")
         return ", ".join(parts)
 
 
-def check_segment(reading: ExpectedSegment, open_file: OpenFile, damage: SegmentDamage) -> Steps:
+def check_segment(expected: ExpectedSegment, open_file: OpenFile, damage: SegmentDamage) -> Steps:
     """Read a segment, and record what is wrong in `damage`. Raises StorageError if it cannot be opened."""
-    file = open_file(reading.name)
+    file = open_file(expected.name)
     try:
-        segment = JournalSegment(file, reading.header, reading.salt, is_linked=True)
-        segment.offsets = reading.offsets
-        segment.terms = reading.terms
-        segment.end = reading.end
-        damage.has_bad_header = not _has_header(file, reading)
+        segment = JournalSegment(file, expected.header, expected.salt, is_name_durable=True)
+        segment.offsets = expected.offsets
+        segment.terms = expected.terms
+        segment.end = expected.end
+        damage.has_bad_header = not _has_header(file, expected)
         index = segment.first_index
         while index <= segment.last_index:
             yield
             last = max(index, segment.last_fitting(index, segment.last_index, STEP_BYTES))
             damage.entries += _damaged(segment, index, last)
             index = last + 1
-        for start in range(segment.end, segment.size if reading.has_end else 0, STEP_BYTES):
+        if not expected.is_finished:
+            return
+        for start in range(segment.end, segment.size, STEP_BYTES):
             yield
             stop = min(start + STEP_BYTES, segment.size)
             if not _is_zero(file, start, stop):
@@ -75,23 +78,29 @@ def check_segment(reading: ExpectedSegment, open_file: OpenFile, damage: Segment
         file.close()
 
 
-def _has_header(file: DiskFile, reading: ExpectedSegment) -> bool:
+def _has_header(file: DiskFile, expected: ExpectedSegment) -> bool:
     try:
         data = file.pread(SEGMENT_HEADER_BYTES, 0)
-        return decode_segment_header(data, reading.name, reading.header.cluster) == reading.header
+        return decode_segment_header(data, expected.name, expected.header.cluster) == expected.header
     except CorruptionError:
         return False
 
 
 def _damaged(segment: JournalSegment, first: int, last: int) -> list[int]:
     """Return the indexes of the corrupt entries in a range. Single entries are read only if the whole range fails."""
+    if _is_intact(segment, first, last):
+        return []
+    if first == last:
+        return [first]
+    return [index for index in range(first, last + 1) if not _is_intact(segment, index, index)]
+
+
+def _is_intact(segment: JournalSegment, first: int, last: int) -> bool:
     try:
         segment.read(first, last)
     except CorruptionError:
-        if first == last:
-            return [first]
-        return [index for each in range(first, last + 1) for index in _damaged(segment, each, each)]
-    return []
+        return False
+    return True
 
 
 def _is_zero(file: DiskFile, start: int, stop: int) -> bool:

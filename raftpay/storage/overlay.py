@@ -221,7 +221,7 @@ class _Prepared:
     def take(self) -> OverlayFile:
         return self._file
 
-    def is_linked(self) -> bool:
+    def is_name_durable(self) -> bool:
         return True
 
     def cancel(self) -> None:

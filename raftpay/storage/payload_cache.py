@@ -23,14 +23,14 @@ class PayloadCache:
     def get(self, index: int) -> bytes | None:
         return self._payloads.get(index)
 
-    def take(self, first: int, last: int) -> list[bytes]:
+    def get_range(self, first: int, last: int) -> list[bytes]:
         """Return the payloads from `first` to `last` inclusive, all of which must be cached."""
         return [self._payloads[index] for index in range(first, last + 1)]
 
     def drop_from(self, index: int, last: int) -> None:
         """Forget the entries from `index` to `last`, which must be the journal's last entry."""
-        for cut in range(max(index, self.first), last + 1):
-            self._bytes -= len(self._payloads.pop(cut))
+        for dropped_index in range(max(index, self.first), last + 1):
+            self._bytes -= len(self._payloads.pop(dropped_index))
         self.first = min(self.first, index)
 
     def drop_before(self, index: int) -> None:

@@ -23,8 +23,9 @@ def segment_name(number: int) -> str:
 
 def segment_number(name: str) -> int | None:
     """Return the number in a segment's file name, or None if the name is not that of a segment."""
-    stem, dot, suffix = name.partition(".")
-    return int(stem) if dot and suffix == "seg" and stem.isascii() and stem.isdigit() else None
+    stem, _, suffix = name.partition(".")
+    is_number = stem.isascii() and stem.isdigit()
+    return int(stem) if suffix == "seg" and is_number else None
 
 
 def erase(file: DiskFile, start: int, stop: int) -> None:
@@ -41,7 +42,7 @@ class JournalSegment:
         "end",
         "file",
         "first_index",
-        "is_linked",
+        "is_name_durable",
         "number",
         "offsets",
         "previous_term",
@@ -49,7 +50,7 @@ class JournalSegment:
         "terms",
     )
 
-    def __init__(self, file: DiskFile, header: SegmentHeader, salt: int, *, is_linked: bool) -> None:
+    def __init__(self, file: DiskFile, header: SegmentHeader, salt: int, *, is_name_durable: bool) -> None:
         self.file = file
         # The length of the file, all of which is preallocated.
         self.size = file.size()
@@ -57,7 +58,7 @@ class JournalSegment:
         self.first_index = header.first_index
         self.previous_term = header.previous_term
         # True if the file's directory entry is known to be durable.
-        self.is_linked = is_linked
+        self.is_name_durable = is_name_durable
         self.offsets = array("Q")
         self.terms = array("Q")
         # The offset just after the last record. From here on the file has only zeros.
@@ -80,8 +81,8 @@ class JournalSegment:
 
     def offset_of(self, index: int) -> int:
         """Return the file offset at which an entry's record starts, or will start if it is the next entry."""
-        place = index - self.first_index
-        return self.offsets[place] if place < len(self.offsets) else self.end
+        position = index - self.first_index
+        return self.offsets[position] if position < len(self.offsets) else self.end
 
     def forget_from(self, index: int) -> None:
         """Forget the positions of entry `index` and all later entries. The caller erases the bytes."""
@@ -94,11 +95,13 @@ class JournalSegment:
 
         Returns `first - 1` if not even one record fits.
         """
-        place = first - self.first_index
-        limit = self.offsets[place] + bytes_max
-        if self.offset_of(last + 1) <= limit:
+        first_position = first - self.first_index
+        end_max = self.offsets[first_position] + bytes_max
+        if self.offset_of(last + 1) <= end_max:
             return last
-        return self.first_index + bisect_right(self.offsets, limit, place, last + 1 - self.first_index) - 2
+        # The last record that starts at or before `end_max` is the first that ends beyond it.
+        overflowing_position = bisect_right(self.offsets, end_max, lo=first_position) - 1
+        return self.first_index + overflowing_position - 1
 
     def read(self, first: int, last: int) -> list[bytes]:
         """Read and verify the payloads from `first` to `last` inclusive, with a single read.
@@ -112,13 +115,13 @@ class JournalSegment:
             raise DamagedFileError(self.file.name, error.found, advice=error.advice) from error
         payloads = []
         for index in range(first, last + 1):
-            place = index - self.first_index
-            position = self.offsets[place] - start
-            payload = decode_payload(data, position, self._salt, index=index, term=self.terms[place])
+            position = index - self.first_index
+            offset = self.offsets[position] - start
+            payload = decode_payload(data, offset, self._salt, index=index, term=self.terms[position])
             if payload is None:
                 raise DamagedFileError(
                     self.file.name,
-                    f"{self.file.name}: entry {index} at byte {start + position} is not what was written there "
+                    f"{self.file.name}: entry {index} at byte {start + offset} is not what was written there "
                     f"(crc, index or term differ)",
                     advice=REBUILD_ADVICE,
                 )
@@ -133,4 +136,4 @@ def first_segment(disk: Disk, header: SegmentHeader, salt: int, size: int) -> Jo
     file.pwrite(header.encode(), 0)
     file.fdatasync()
     disk.fsync_folder("journal")
-    return JournalSegment(file, header, salt, is_linked=True)
+    return JournalSegment(file, header, salt, is_name_durable=True)

@@ -8,11 +8,11 @@ come furthest.
 | method | writes | survives | raises the sequence number |
 | --- | --- | --- | --- |
 | `store_durably` | the first two slots and the mirror, with a sync after each | a power failure | yes |
-| `store_in_mirror`, `mirror_write` | the mirror, with a sync | a power failure | no |
+| `store_in_mirror`, `prepare_mirror_write` | the mirror, with a sync | a power failure | no |
 | `store` | the third slot, without a sync | a killed process | no |
 
-Only `store_durably` may lower a field. The others keep the sequence number, because earlier releases ignore their
-slots, and the next durable write of such a release must take precedence.
+Only `store_durably` may lower a field. The other methods write slots that earlier releases ignore. They keep the
+sequence number, so that after a downgrade the next durable write of such a release takes precedence.
 """
 
 from collections.abc import Sequence
@@ -30,24 +30,24 @@ from raftpay.storage.segment import segment_number
 from raftpay.storage.superblock_mirror import MIRROR_NAME, MirrorWrite, SuperblockMirror
 
 SUPERBLOCK_NAME = "journal/marks"
-_DURABLE_SLOTS: Final = (0, 1)
+_DURABLE_SLOTS: Final[tuple[int, int]] = (0, 1)
 _HINT_SLOT: Final = 2
 _FILE_BYTES: Final = 3 * SUPERBLOCK_SLOT_BYTES
 
 
 class Superblock:
-    """The open superblock file and its mirror, which store the journal's metadata. `now` is its current content."""
+    """The open superblock file and its mirror, which store the journal's metadata. `current` is that metadata."""
 
-    __slots__ = ("_durable_slots", "_file", "mirror", "now")
+    __slots__ = ("_durable_slots", "_file", "current", "mirror")
 
     def __init__(
-        self, file: DiskFile, mirror: SuperblockMirror, now: SuperblockSlot, durable_slots: Sequence[int]
+        self, file: DiskFile, mirror: SuperblockMirror, current: SuperblockSlot, durable_slots: Sequence[int]
     ) -> None:
         self._file = file
         self.mirror = mirror
         # Durable writes go to these two slots in this order, the older or damaged one first.
         self._durable_slots = durable_slots
-        self.now = now
+        self.current = current
 
     @classmethod
     def create(cls, disk: Disk, cluster: int) -> "Superblock":
@@ -59,7 +59,15 @@ class Superblock:
             raise CorruptionError(
                 f"{SUPERBLOCK_NAME} is missing or was never completed, but there are segments", advice=REBUILD_ADVICE
             )
-        first = SuperblockSlot(0, cluster, disk.random_u32(), 1, 0, 0, 0)
+        first = SuperblockSlot(
+            sequence=0,
+            cluster=cluster,
+            salt=disk.random_u32(),
+            first_segment=1,
+            synced_index=0,
+            truncate_segment=0,
+            truncate_offset=0,
+        )
         superblock = cls(_create_file(disk), SuperblockMirror(disk, cluster), first, _DURABLE_SLOTS)
         superblock.store_durably()
         return superblock
@@ -73,21 +81,24 @@ class Superblock:
         with ExitStack() as opened:
             mirror = opened.enter_context(closing(SuperblockMirror(disk, cluster)))
             try:
-                found = _read_slots(disk, cluster)
+                slots = _read_slots(disk, cluster)
             except CorruptionError:
-                if not mirror.found:
+                if not mirror.initial_slots:
                     raise
-                found = {}
-            if not found and not mirror.found:
+                slots = {}
+            if not slots and not mirror.initial_slots:
                 return None
-            now = _current([*found.values(), *mirror.found.values()])
-            file = disk.open(SUPERBLOCK_NAME) if found else _create_file(disk)
-            opened.pop_all()
-        return cls(file, mirror, now, sorted(_DURABLE_SLOTS, key=lambda at: found[at].sequence if at in found else -1))
+            current = _merge_newest([*slots.values(), *mirror.initial_slots.values()])
+            file = disk.open(SUPERBLOCK_NAME) if slots else _create_file(disk)
+            opened.pop_all()  # Keep the mirror open.
+        damaged = [position for position in _DURABLE_SLOTS if position not in slots]
+        intact = [position for position in _DURABLE_SLOTS if position in slots]
+        intact.sort(key=lambda position: slots[position].sequence)
+        return cls(file, mirror, current, durable_slots=damaged + intact)
 
     def store(self, **changes: int) -> None:
         """Update these fields without an fsync, so that a power failure may lose the update."""
-        self.now = replace(self.now, **changes)
+        self.current = replace(self.current, **changes)
         try:
             self._write(_HINT_SLOT)
         except DiskFullError:
@@ -96,31 +107,36 @@ class Superblock:
 
     def store_durably(self, **changes: int) -> None:
         """Update these fields durably. The copies are written and synced in turn, so that a crash leaves one intact."""
-        for place in self._durable_slots:
-            self.now = replace(self.now, sequence=self.now.sequence + 1, **changes)
-            self._write(place)
+        for position in self._durable_slots:
+            self.current = replace(self.current, sequence=self.current.sequence + 1, **changes)
+            self._write(position)
             self._file.fdatasync()
-        self.mirror.store(self.now)
+        self.mirror.store(self.current)
 
     def store_in_mirror(self, **changes: int) -> None:
         """Raise these fields durably, with a single fsync."""
-        self.now = replace(self.now, **changes)
-        self.mirror.store(self.now)
+        self.current = replace(self.current, **changes)
+        self.mirror.store(self.current)
 
-    def mirror_write(self, **changes: int) -> MirrorWrite:
+    def prepare_mirror_write(self, **changes: int) -> MirrorWrite:
         """Return the write with which another thread can raise these fields durably."""
-        return self.mirror.next_write(replace(self.now, **changes))
+        return self.mirror.next_write(replace(self.current, **changes))
 
     def try_adopt(self, slot: SuperblockSlot) -> bool:
-        """Take the slot of a finished `mirror_write` as current. Return False if another write has outdated it."""
-        now = self.now
-        if (slot.sequence, slot.ballot) != (now.sequence, now.ballot) or slot.synced_index < now.synced_index:
+        """Take the slot of a finished `MirrorWrite` as current. Return False if another write has outdated it."""
+        current = self.current
+        is_outdated = (
+            slot.sequence != current.sequence
+            or slot.vote_progress != current.vote_progress
+            or slot.synced_index < current.synced_index
+        )
+        if is_outdated:
             return False
-        self.now = slot
+        self.current = slot
         return True
 
-    def _write(self, place: int) -> None:
-        self._file.pwrite(self.now.encode(), place * SUPERBLOCK_SLOT_BYTES)
+    def _write(self, position: int) -> None:
+        self._file.pwrite(self.current.encode(), position * SUPERBLOCK_SLOT_BYTES)
 
     @property
     def file(self) -> DiskFile:
@@ -142,22 +158,25 @@ def _create_file(disk: Disk) -> DiskFile:
 
 
 def _read_slots(disk: Disk, cluster: int) -> dict[int, SuperblockSlot]:
-    """Return the valid slots by their place. Raises CorruptionError if no interrupted write explains the others."""
+    """Return the valid slots by position. Raises CorruptionError if no interrupted write explains the others."""
     if not disk.exists(SUPERBLOCK_NAME):
         return {}
     with closing(disk.open(SUPERBLOCK_NAME)) as file:
         parts = [file.pread(SUPERBLOCK_SLOT_BYTES, offset) for offset in range(0, _FILE_BYTES, SUPERBLOCK_SLOT_BYTES)]
-    slots = (try_read_superblock_slot(part, SUPERBLOCK_NAME, cluster) for part in parts)
-    found = {place: slot for place, slot in enumerate(slots) if slot is not None}
-    if found.keys().isdisjoint(_DURABLE_SLOTS) and all(any(parts[place]) for place in _DURABLE_SLOTS):
+    decoded = (try_read_superblock_slot(part, SUPERBLOCK_NAME, cluster) for part in parts)
+    slots = {position: slot for position, slot in enumerate(decoded) if slot is not None}
+    # A slot that is all zeros has never been written.
+    damaged = [position for position in _DURABLE_SLOTS if position not in slots and any(parts[position])]
+    if len(damaged) == len(_DURABLE_SLOTS):
         raise CorruptionError(
             f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged", advice=REBUILD_ADVICE
         )
-    return found
+    return slots
 
 
-def _current(slots: list[SuperblockSlot]) -> SuperblockSlot:
+def _merge_newest(slots: list[SuperblockSlot]) -> SuperblockSlot:
     if len({slot.salt for slot in slots}) > 1:
         raise CorruptionError(f"the folder journal is not the one that {MIRROR_NAME} describes", advice=REBUILD_ADVICE)
+    newest = max(slots, key=attrgetter("recency"))
     # A vote may have been stored during an fsync, whose slot is then the newest but lacks that vote.
-    return replace(max(slots, key=attrgetter("age")), ballot=max(slot.ballot for slot in slots))
+    return replace(newest, vote_progress=max(slot.vote_progress for slot in slots))

@@ -1,15 +1,17 @@
 """The file `journal-marks`: a copy of the journal's superblock that is synced before anything is acknowledged.
 
-It lies outside the folder `journal` and apart from the hard state, and records how far both have come. So a node
-notices if either has lost data, even if all of it is gone or was replaced by an older version. If this file is lost
-instead, they still have everything, and it is written anew.
+It records how far the journal and the hard state have come, and is stored apart from both. So a node notices if either
+of them has lost data, even if it is gone altogether or was replaced by an older version. If only the mirror is lost,
+no data is missing, and the mirror is written anew.
 
-It has four slots of one page each. The fsync thread writes the first two in turn, and the event loop the other two. So
-a torn write destroys only a state on which nothing relies yet. Releases up to 0.6.0 ignore the file. They raise the
-superblock's sequence number at each start, which outdates it.
+It has four slots of one page each. The fsync thread alternates between the first two, and the event loop between the
+other two. So a torn write never destroys the latest state. Releases up to 0.6.0 ignore the file. At each start they
+raise the superblock's sequence number, so that the mirror's slots count as outdated afterwards.
 """
 
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
 from raftpay.storage.atomic_files import save_durably
@@ -18,12 +20,12 @@ from raftpay.storage.disk_space import drawing_on_reserve
 from raftpay.storage.journal_format import SUPERBLOCK_SLOT_BYTES, SuperblockSlot, try_read_superblock_slot
 
 MIRROR_NAME: Final = "journal-marks"
-_THREAD_SLOTS: Final = (0, 1)
-_LOOP_SLOTS: Final = (2, 3)
+_THREAD_SLOTS: Final[tuple[int, int]] = (0, 1)
+_LOOP_SLOTS: Final[tuple[int, int]] = (2, 3)
 _SLOT_COUNT: Final = 4
 
 
-class MirrorWrite(NamedTuple):
+class MirrorWrite(Struct, frozen=True):
     """What the fsync thread must write and sync once the entries are durable. `data` is `slot`, encoded."""
 
     file: DiskFile
@@ -33,27 +35,31 @@ class MirrorWrite(NamedTuple):
 
 
 class SuperblockMirror:
-    """The open mirror file. `found` has the valid slots that it had then. Call `store` before `next_write`."""
+    """The open mirror file. Call `store` at least once before `next_write`."""
 
     def __init__(self, disk: Disk, cluster: int) -> None:
         """Raises FormatVersionError, or DataDirectoryError for another cluster's file."""
         self._disk = disk
-        self.found: dict[int, SuperblockSlot] = {}
+        # The valid slots that the file had when it was opened, by position.
+        self.initial_slots: dict[int, SuperblockSlot] = {}
         # None while the file has to be created anew.
         self._file: DiskFile | None = None
         if disk.exists(MIRROR_NAME):
             self._read(disk.open(MIRROR_NAME), cluster)
         # The next write goes to the first slot of its list, which is the older one.
         self._thread_slots = list(_THREAD_SLOTS)
-        self._loop_slots = sorted(_LOOP_SLOTS, key=lambda place: self.found[place].age if place in self.found else ())
+        damaged = [position for position in _LOOP_SLOTS if position not in self.initial_slots]
+        intact = [position for position in _LOOP_SLOTS if position in self.initial_slots]
+        intact.sort(key=lambda position: self.initial_slots[position].recency)
+        self._loop_slots = damaged + intact
 
     def _read(self, file: DiskFile, cluster: int) -> None:
         is_whole = file.size() == _SLOT_COUNT * SUPERBLOCK_SLOT_BYTES
-        for place in range(_SLOT_COUNT):
+        for position in range(_SLOT_COUNT):
             try:
-                data = file.pread(SUPERBLOCK_SLOT_BYTES, place * SUPERBLOCK_SLOT_BYTES)
+                data = file.pread(SUPERBLOCK_SLOT_BYTES, position * SUPERBLOCK_SLOT_BYTES)
                 if (slot := try_read_superblock_slot(data, MIRROR_NAME, cluster)) is not None:
-                    self.found[place] = slot
+                    self.initial_slots[position] = slot
             except UnreadableError:
                 is_whole = False
             except StorageError:
@@ -72,7 +78,8 @@ class SuperblockMirror:
     def store(self, slot: SuperblockSlot) -> None:
         """Write and sync a slot, blocking the caller."""
         if self._file is None:
-            save_durably(self._disk, MIRROR_NAME, slot.encode().ljust(SUPERBLOCK_SLOT_BYTES, b"\0") * _SLOT_COUNT)
+            page = slot.encode().ljust(SUPERBLOCK_SLOT_BYTES, b"\0")
+            save_durably(self._disk, MIRROR_NAME, page * _SLOT_COUNT)
             self._file = self._disk.open(MIRROR_NAME)
             return
         offset = _take_turn(self._loop_slots)
@@ -81,11 +88,11 @@ class SuperblockMirror:
             drawing_on_reserve(self._disk, SUPERBLOCK_SLOT_BYTES, lambda: self.file.pwrite(slot.encode(), offset))
             self._file.fdatasync()
         except DiskFullError as error:
-            # The caller has changed another file already, so it must not go on as after a write that did not happen.
+            # DiskFullError would tell the caller that nothing has changed, but it has changed another file already.
             raise StorageError(f"{error}, and the reserve is used up", advice="Free some space") from error
 
     def next_write(self, slot: SuperblockSlot) -> MirrorWrite:
-        return MirrorWrite(self.file, _take_turn(self._thread_slots), slot, slot.encode())
+        return MirrorWrite(file=self.file, offset=_take_turn(self._thread_slots), slot=slot, data=slot.encode())
 
     def close(self) -> None:
         if self._file is not None:
@@ -94,5 +101,6 @@ class SuperblockMirror:
 
 def _take_turn(slots: list[int]) -> int:
     """Return the offset of the first of two slots, and put the other one first."""
+    offset = slots[0] * SUPERBLOCK_SLOT_BYTES
     slots.reverse()
-    return slots[1] * SUPERBLOCK_SLOT_BYTES
+    return offset

@@ -42,8 +42,8 @@ def test_no_fault_loses_a_payment_and_only_a_lost_vote_needs_a_rebuild(nodes, st
 
 
 def mark_without_sync(job):
-    job.mark.file.pwrite(job.mark.data, job.mark.offset)
-    job.is_marked = True
+    job.mirror_write.file.pwrite(job.mirror_write.data, job.mirror_write.offset)
+    job.is_mirrored = True
 
 
 def nothing(*_):
@@ -54,14 +54,14 @@ def nothing(*_):
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "words"),
     [
-        (SyncJob, "_write_mark", mark_without_sync, ("power cut", ".seg: last page zeroed")),
+        (SyncJob, "_write_mirror", mark_without_sync, ("power cut", ".seg: last page zeroed")),
         (SuperblockMirror, "_read", nothing, ("clean stop", "journal/: older version")),
-        (HardStateFile, "check_ballot", nothing, ("kill", "hard_state: older version")),
+        (HardStateFile, "check_vote_progress", nothing, ("kill", "hard_state: older version")),
         (Forks, "compare", nothing, ("kill", str(ROLLBACK))),
         (Forks, "lacks_committed_entry", nothing, ("power cut", str(ROLLBACK))),
         (Journal, "record_commit", nothing, ("2 paid, power cut", str(ROLLBACK))),
     ],
-    ids=["second sync", "mirror", "ballot", "outline", "vote rule", "stored commit index"],
+    ids=["second sync", "mirror", "vote_progress", "outline", "vote rule", "stored commit index"],
 )
 def test_without_any_one_cure_some_case_fails(monkeypatch, owner, name, wrong, words):
     monkeypatch.setattr(owner, name, wrong)

@@ -65,7 +65,7 @@ def test_a_restarted_log_is_like_the_running_one(lab):
         change()
 
         assert RaftLog(log.journal, log.hard_state).outline() == log.outline()
-        assert log.journal.ballot == log.hard_state.ballot
+        assert log.journal.vote_progress == log.hard_state.vote_progress
 
 
 @pytest.mark.parametrize(

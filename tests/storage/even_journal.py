@@ -45,5 +45,5 @@ OPERATIONS = {
     "compact": lambda journal: journal.compact_to(3),
     "reset": lambda journal: journal.reset(20, 2),
     "rewrite": lambda journal: journal.rewrite(5, [PAYLOAD]),
-    "record a ballot": lambda journal: journal.record_ballot(journal.ballot + 1),
+    "record a vote": lambda journal: journal.record_vote_progress(journal.vote_progress + 1),
 }

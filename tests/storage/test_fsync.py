@@ -71,7 +71,10 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, i
                 job = submit()
                 assert await reports.get() == (job, None)
                 assert job.took_s > 0
-                assert journal.mirror_file.pread(len(job.mark.data), job.mark.offset) == job.mark.data
+                assert (
+                    journal.mirror_file.pread(len(job.mirror_write.data), job.mirror_write.offset)
+                    == job.mirror_write.data
+                )
                 assert journal.complete_sync(job) == journal.last_index
                 assert (job in in_python) == (job.syncs_folder or len(job.segments) > 1 or not IS_COMPILED)
         assert reports.empty()

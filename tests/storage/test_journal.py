@@ -371,7 +371,7 @@ def test_a_header_that_is_written_again_does_not_count_as_synced_nor_does_what_i
     journal = filled(disk, 60)
     journal.sync()
     number = journal.segment_numbers[1]
-    reading = journal.reading(number)
+    reading = journal.expected_segment(number)
     assert reading is not None
 
     journal.rewrite_header(number)
@@ -387,7 +387,7 @@ def test_a_header_of_a_segment_without_entries_is_synced_when_it_is_written_agai
     journal = filled(disk, 60)
     journal.sync()
     number = journal.segment_numbers[-1]
-    reading = journal.reading(number)
+    reading = journal.expected_segment(number)
     assert reading is not None
     journal.truncate_from(reading.header.first_index)
 
@@ -405,14 +405,14 @@ def test_the_end_of_a_segment_is_read_again_only_once_all_of_it_is_synced() -> N
         journal.append(journal.last_index + 1, journal.last_term, bytes(100))
     number = journal.segment_numbers[0]
 
-    before = journal.reading(number)
+    before = journal.expected_segment(number)
     journal.sync()
-    after = journal.reading(number)
+    after = journal.expected_segment(number)
 
     assert before is not None
-    assert (len(before.terms), before.has_end) == (1, False)
+    assert (len(before.terms), before.is_finished) == (1, False)
     assert after is not None
-    assert (len(after.terms), after.has_end) == (journal.reading(number + 1).header.first_index - 1, True)  # type: ignore[union-attr]  # it is there
+    assert (len(after.terms), after.is_finished) == (journal.expected_segment(number + 1).header.first_index - 1, True)  # type: ignore[union-attr]  # it is there
 
 
 def test_how_far_the_log_was_committed_is_known_after_a_restart(disk: Disk) -> None:
@@ -514,7 +514,7 @@ def test_a_quota_that_refuses_the_reserve_counts_as_a_full_disk() -> None:
     allocator = SegmentAllocator(disk, 1000)
     assert allocator.is_full
 
-    allocator.look("next", 4096)
+    allocator.recheck_space("next", 4096)
 
     assert (allocator.is_full, reserved_bytes(disk)) == (False, 1000)
 

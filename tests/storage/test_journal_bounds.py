@@ -144,7 +144,7 @@ def test_a_scrub_of_many_steps_names_each_damaged_entry_once():
         disk.flip_bit(segment_name(1), offset + 50)
         damage = SegmentDamage()
 
-        assert len(list(check_segment(journal.reading(1), disk.open, damage))) == 4
+        assert len(list(check_segment(journal.expected_segment(1), disk.open, damage))) == 4
         assert damage.entries == list(range(1, index + 1))
 
 
@@ -157,7 +157,7 @@ def test_a_scrub_reads_only_what_is_synced(synced):
     damage = SegmentDamage()
 
     for number in journal.segment_numbers:
-        run_steps(check_segment(journal.reading(number), disk.open, damage))
+        run_steps(check_segment(journal.expected_segment(number), disk.open, damage))
 
     assert damage == SegmentDamage(list(range(1, synced + 1)))
 

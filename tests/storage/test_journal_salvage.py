@@ -276,7 +276,7 @@ def test_an_unreadable_sector_across_the_snapshot_and_a_lost_last_segment_are_re
     damage = damaged_log(disk, EntryId(10, 4))
 
     damage.ask(served(log[10:]).get)
-    assert (damage.journal.last_found, damage.first_gap) == (EntryId(7, 4), Gap(14, range(4, 5)))
+    assert (damage.journal.last_surviving, damage.first_gap) == (EntryId(7, 4), Gap(14, range(4, 5)))
     damage.ask(served(log[:10]).get)
     damage.journal.write(damage.base)
 
@@ -349,7 +349,7 @@ def test_damage_that_a_snapshot_makes_obsolete_needs_no_peer(damaged: int, snaps
 def test_a_journal_with_a_misplaced_entry_is_not_salvaged() -> None:
     disk = disk_with(log_of(TERMS))
     with closing(Journal.open(disk, TINY)) as journal:
-        overwrite(disk, SEGMENT, place(3), encode_record(journal._superblock.now.salt, 7, 2, 0, bytes(100)))
+        overwrite(disk, SEGMENT, place(3), encode_record(journal._superblock.current.salt, 7, 2, 0, bytes(100)))
 
     assert not salvaged(disk).is_usable
 

@@ -31,7 +31,7 @@ def journal(disk: SimDisk) -> Journal:
 
 def damage_of_second(journal: Journal, disk: SimDisk) -> SegmentDamage:
     damage = SegmentDamage()
-    run_steps(check_segment(journal.reading(2), disk.open, damage))
+    run_steps(check_segment(journal.expected_segment(2), disk.open, damage))
     return damage
 
 
@@ -91,4 +91,4 @@ def test_a_repair_that_cannot_be_written_is_final(journal, disk) -> None:
 def test_a_compacted_segment_is_not_offered_for_reading(journal) -> None:
     journal.compact_to(4)
 
-    assert journal.reading(2) is None
+    assert journal.expected_segment(2) is None

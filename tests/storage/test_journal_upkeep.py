@@ -88,7 +88,7 @@ def test_damage_leaves_no_file_open(open_files, index):
     with closing(journal_of(disk)) as journal:
         disk.flip_bit(*place_of(index))
         for number in journal.segment_numbers:
-            run_steps(check_segment(journal.reading(number), disk.open, damage))
+            run_steps(check_segment(journal.expected_segment(number), disk.open, damage))
     with pytest.raises(CorruptionError):
         Journal.open(disk, OPTIONS)
     with pytest.raises(CorruptionError):
@@ -144,7 +144,7 @@ def test_a_write_that_finds_no_room_marks_the_journal_as_full_until_there_is_roo
         lambda journal: journal.compact_to(2),
         lambda journal: journal.truncate_from(9),
         lambda journal: journal.record_commit(4),
-        lambda journal: journal.record_ballot(3),
+        lambda journal: journal.record_vote_progress(3),
         lambda journal: journal.sync(),
     ],
 )
@@ -152,7 +152,7 @@ def test_a_request_that_changes_nothing_writes_nothing(request_):
     disk = SimDisk()
     journal = journal_of(disk)
     journal.record_commit(4)
-    journal.record_ballot(3)
+    journal.record_vote_progress(3)
     before = disk.operations
 
     request_(journal)
@@ -217,18 +217,18 @@ def test_a_salvage_offers_the_marks_and_the_intact_entries_that_follow_a_snapsho
     disk = SimDisk()
     with closing(journal_of(disk)) as journal:
         journal.record_commit(6)
-        journal.record_ballot(3)
+        journal.record_vote_progress(3)
     name, offset = place_of(5)
     disk.flip_bit(name, offset + 50)
     salvaged = salvage(disk)
 
-    assert (salvaged.ballot, salvaged.committed_index, salvaged.last_marked) == (3, 6, (8, 1))
+    assert (salvaged.vote_progress, salvaged.committed_index, salvaged.last_synced) == (3, 6, (8, 1))
     assert [entry.index for entry in salvaged.intact_entries_after(EntryId(3, 1))] == [4, 6, 7, 8]
     assert list(salvaged.intact_entries_after(EntryId(3, 2))) == []
     assert salvaged.indexes_starting_with(PAYLOAD[0]) == [1, 2, 3, 4, 6, 7, 8]
     assert [entry.index for entry in salvaged.entries(3, 8, bytes_max=9999)] == [3, 4]
-    salvaged.record_ballot(4)
-    assert salvage(disk).ballot == 4
+    salvaged.record_vote_progress(4)
+    assert salvage(disk).vote_progress == 4
 
 
 @pytest.mark.parametrize(
@@ -254,14 +254,14 @@ def test_a_directory_without_a_journal_has_lost_it_if_its_node_has_run(past, is_
 
 
 @pytest.mark.parametrize(
-    ("entries", "has_segments", "ballot", "is_stale"),
+    ("entries", "has_segments", "vote_progress", "is_stale"),
     [(8, False, 3, True), (8, False, 4, False), (8, False, 0, False), (8, True, 3, False), (0, False, 3, False)],
 )
-def test_the_mirror_of_a_lost_journal_must_know_the_last_ballot(entries, has_segments, ballot, is_stale):
+def test_the_mirror_of_a_lost_journal_must_know_the_last_vote(entries, has_segments, vote_progress, is_stale):
     disk = SimDisk()
     HardStateFile.open(disk, CLUSTER).save(2, None)
     with closing(journal_of(disk, synced=entries, written=entries)) as journal:
-        journal.record_ballot(ballot)
+        journal.record_vote_progress(vote_progress)
     for name in [] if has_segments else disk.list("journal"):
         disk.remove(f"journal/{name}")
 

@@ -62,7 +62,7 @@ def test_a_torn_slot_loses_only_the_sync_that_was_not_reported(disk, journal):
     for _ in range(3):
         append(journal, 1)
         job = journal.begin_sync()
-        disk.flip_bit(MIRROR_NAME, job.mark.offset + 30)
+        disk.flip_bit(MIRROR_NAME, job.mirror_write.offset + 30)
         check_mirror_proves(disk, journal.synced_index)
         job.run()
         journal.complete_sync(job)
@@ -71,11 +71,11 @@ def test_a_torn_slot_loses_only_the_sync_that_was_not_reported(disk, journal):
 def test_a_vote_during_a_sync_is_kept(disk, journal):
     append(journal, 1)
     job = journal.begin_sync()
-    journal.record_ballot(7)
+    journal.record_vote_progress(7)
     job.run()
     journal.complete_sync(job)
 
-    assert Journal.open(disk_of(disk.synced_files()), TINY).ballot == 7
+    assert Journal.open(disk_of(disk.synced_files()), TINY).vote_progress == 7
 
 
 def test_the_commit_index_survives_a_kill_at_once_and_a_power_failure_after_one_sync(disk, journal):
@@ -136,13 +136,13 @@ def test_the_journal_of_another_directory_is_refused(disk, journal):
 
 
 def test_a_slot_that_an_earlier_release_has_overwritten_has_no_term():
-    slot = SuperblockSlot(4, 1, 2, 1, 30, 0, 0, 29, synced_term=3, ballot=7)
+    slot = SuperblockSlot(4, 1, 2, 1, 30, 0, 0, 29, synced_term=3, vote_progress=7)
     later = replace(slot, sequence=6, synced_index=40)
     earlier_bytes = 80
 
     _, found = decode_superblock_slot(later.encode()[:earlier_bytes] + slot.encode()[earlier_bytes:])
 
-    assert found == replace(later, synced_term=0, ballot=0)
+    assert found == replace(later, synced_term=0, vote_progress=0)
 
 
 def test_a_node_that_has_voted_does_not_start_without_both_journal_and_mirror(disk):
@@ -164,7 +164,7 @@ def test_a_node_that_has_only_followed_does_not_start_without_both_journal_and_m
 def test_a_mirror_that_an_earlier_release_has_left_behind_does_not_guide_a_repair(disk):
     replica = StoredReplica.open(disk, ReplicaOptions(TINY))
     replica.hard_state.save(1, None)
-    replica.journal.record_ballot(replica.hard_state.ballot)
+    replica.journal.record_vote_progress(replica.hard_state.vote_progress)
     append(replica.journal, 5)
     replica.journal.sync()
     replica.hard_state.save(2, None)

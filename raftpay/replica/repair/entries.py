@@ -40,15 +40,15 @@ class EntryFetcher:
     is_stopping: Callable[[], bool]
 
     async def fill_gaps(self) -> None:
-        marked = self.journal.last_marked
+        marked = self.journal.last_synced
         if 0 < marked.term < self.current_term:
             # The current term may have had no leader, and then no entry of it can be a witness.
             gaps = self.journal.gaps(self.base, marked.term)
             await self._fill(takewhile(lambda gap: gap.index + gap.following_count <= marked.log_index, gaps))
         await self._fill(self.journal.gaps(self.base, self.current_term))
         # The snapshot covers the lost entries before it, but only their sizes show where the journal ends.
-        if self.journal.last_found < self.base and self.journal.first_gap(self.base, self.current_term):
-            await self._fill(self.journal.gaps(self.journal.last_found, self.current_term))
+        if self.journal.last_surviving < self.base and self.journal.first_gap(self.base, self.current_term):
+            await self._fill(self.journal.gaps(self.journal.last_surviving, self.current_term))
 
     async def _fill(self, gaps: Iterable[Gap]) -> None:
         for gap in gaps:

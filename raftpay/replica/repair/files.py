@@ -70,7 +70,7 @@ class FileFetcher:
                 # A node has always reached the term that committed its entries. raft/outline.py relies on that.
                 if (term := max(last.term, self._peers.term_of(peer))) > hard_state.term:
                     hard_state.save(term, None)
-                    self._inventory.journal.record_ballot(hard_state.ballot)
+                    self._inventory.journal.record_vote_progress(hard_state.vote_progress)
                 run_steps(self._store.receive(_SNAPSHOT_PART, *last, written))
         self._store.forget([_SNAPSHOT_PART])
         if written.info is None:

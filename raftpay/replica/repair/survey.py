@@ -27,7 +27,7 @@ class Inventory:
         self.hard_state = HardStateFile.open(disk, options.cluster_id)
         self.store = SnapshotStore.open(disk, options.cluster_id)
         self.journal = SalvagedJournal(disk, self.store.cluster)
-        self.hard_state.check_ballot(self.journal.ballot)
+        self.hard_state.check_vote_progress(self.journal.vote_progress)
         # Opening a journal that is gone would create an empty one.
         self._does_journal_open = self.journal.is_usable and _does_open(disk, options)
         self.snapshots = [info for info in (self.store.newest, self.store.previous) if info is not None]

@@ -125,7 +125,9 @@ class WatchedScrubbing(Scrubber):
         archive = self._parts.archive
         damaged = self._sim_disk.damaged()
         names = {*(file.name for file in archive.files), *archive.derived, *self._parts.snapshots.store.tables.in_use}
-        segments = [reading for number in self._journal.segment_numbers if (reading := self._journal.reading(number))]
+        segments = [
+            reading for number in self._journal.segment_numbers if (reading := self._journal.expected_segment(number))
+        ]
         return sorted(damaged & names) + [
             reading.name
             for reading in segments
@@ -144,7 +146,7 @@ class WatchedScrubbing(Scrubber):
 
     def _check_segment(self, name: str, number: int) -> None:
         """Check that the synced part of a repaired journal segment equals what was originally appended."""
-        reading = self._journal.reading(number)
+        reading = self._journal.expected_segment(number)
         if reading is None:
             return
         if self._is_damaged(reading):

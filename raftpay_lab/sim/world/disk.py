@@ -549,7 +549,7 @@ class SimPreallocation:
         assert self._file is not None
         return self._file
 
-    def is_linked(self) -> bool:
+    def is_name_durable(self) -> bool:
         return False
 
     def cancel(self) -> None:

@@ -310,8 +310,8 @@ class WatchedJournal(Journal):
 
     def check_no_cut_is_left(self) -> None:
         """Check that startup left no truncation marked as pending. The next startup would redo it and lose entries."""
-        if self._superblock.now.truncate_segment:
-            raise self._not_durable(f"a log of which {self._superblock.now} says that it is being cut")
+        if self._superblock.current.truncate_segment:
+            raise self._not_durable(f"a log of which {self._superblock.current} says that it is being cut")
 
     def check_synced(self, first: int = 0) -> None:
         """Check that every entry counted as synced is really on disk, in the segments from index `first` on."""

@@ -104,7 +104,7 @@ MUTANTS: Final = (
         "D3",
         "an unreadable hard state is taken for no term and no vote",
         # The journal's record of the last vote would refuse the start too.
-        (Around(HardStateFile.open, forget_if_corrupt), Skipped(HardStateFile.check_ballot)),
+        (Around(HardStateFile.open, forget_if_corrupt), Skipped(HardStateFile.check_vote_progress)),
         faults=("rot",),
     ),
     Mutant(
@@ -133,7 +133,7 @@ MUTANTS: Final = (
         "corruption-is-no-torn-tail",
         "D9, D12",
         "what is wrong in the journal is cut as a torn tail, synced or not",
-        (Skipped(_Scan.judge),),
+        (Skipped(_Scan.check_not_corrupt),),
         first=18,
     ),
     Mutant(
@@ -147,7 +147,10 @@ MUTANTS: Final = (
         "erase-torn-tail",
         "D12",
         "a start leaves the torn tail behind the new end",
-        (Skipped(Superblock.store_durably, within=_Scan.cut), Skipped(_Scan.erase_truncated, within=_Scan.cut)),
+        (
+            Skipped(Superblock.store_durably, within=_Scan.erase_torn_tail),
+            Skipped(_Scan.erase_truncated, within=_Scan.erase_torn_tail),
+        ),
         first=19,
     ),
     Mutant(
@@ -184,15 +187,15 @@ MUTANTS: Final = (
         "reset-in-marks",
         "D5, D6",
         "the log of an installed snapshot is begun before the marks durably say so",
-        (Instead(Superblock.store_durably, Superblock.store, within=Journal._begin_anew),),
+        (Instead(Superblock.store_durably, Superblock.store, within=Journal._switch_to_reset_segment),),
     ),
     Mutant(
         "reset-fsync",
         "D5, D6",
         "the marks name the first segment of a new log before it is fsynced",
         (
-            Skipped(SimFile.fdatasync, within=Journal._make_reset),
-            Skipped(SimDisk.fsync_folder, within=Journal._make_reset),
+            Skipped(SimFile.fdatasync, within=Journal._create_reset_segment),
+            Skipped(SimDisk.fsync_folder, within=Journal._create_reset_segment),
         ),
     ),
     Mutant(

@@ -45,7 +45,7 @@ MUTANTS: Final = (
         "end-of-what-is-synced",
         "seed 3000003",
         "what is not synced yet of a segment that is full counts as room that has to be zero",
-        (Around(Journal.reading, end_every_full_segment),),
+        (Around(Journal.expected_segment, end_every_full_segment),),
         faults=("slow", "power", "rot"),
         first=11,
     ),
