@@ -44,7 +44,11 @@ class LedgerMirror:
             _expect(change.transaction.legs, self._linked, change)
             touched = {name for leg in self._linked for name in (leg.debit_account, leg.credit_account)}
         elif change.account is not None:
-            _expect(self.accounts.setdefault(change.account_id, change.account) is change.account, True, change)
+            _expect(
+                self.accounts.setdefault(change.account_id, change.account) is change.account,
+                expected=True,
+                where=change,
+            )
             touched = {change.account_id}
         elif change.account_id:
             self._alter(change)
@@ -63,7 +67,7 @@ class LedgerMirror:
             _expect(real.get(name), own, name)
 
     def _note_id(self, id_: str, change: Change) -> None:
-        _expect(id_ in self.ids, False, change)
+        _expect(id_ in self.ids, expected=False, where=change)
         self.ids.add(id_)
 
     def _move(self, change: Change, transfer: TransferRecord) -> None:
@@ -98,7 +102,7 @@ class LedgerMirror:
 
     def _alter(self, change: Change) -> None:
         name = change.account_id
-        _expect(name in self.accounts, True, change)
+        _expect(name in self.accounts, expected=True, where=change)
         if change.kind == "account.frozen":
             self._frozen.add(name)
         elif change.kind == "account.unfrozen":

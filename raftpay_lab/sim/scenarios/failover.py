@@ -230,8 +230,9 @@ class SimStandby:
         cluster = restored_cluster(
             self._first.world, state, self.names, site, self._rng, is_by_host=self._scenario.is_by_host
         )
-        for member in cluster.members if self._has_drift else ():
-            member.clock_drift = DRIFT
+        if self._has_drift:
+            for member in cluster.members:
+                member.clock_drift = DRIFT
         self.missing_at_start = len(state.replica.archive.sealed.missing)
         self._begun = state.index, state.replica.machine.epoch
         self._trace.note("restored" if self.is_restored else "standby", state.index, f"is_wrong={self._is_wrong}")

@@ -37,9 +37,11 @@ def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: 
     """Plan node outages that end just before the spare would replace the node, during that, or long afterwards."""
     rng = random.Random(f"outages {seed}")
     usable = [kind for kind in _OUTAGES if kind in kinds]
+    if not layout.spares or not usable:
+        return []
     faults = []
     at_s = first_s
-    for number in range(_FIRST_NUMBER, _FIRST_NUMBER + 3) if layout.spares and usable else ():
+    for number in range(_FIRST_NUMBER, _FIRST_NUMBER + 3):
         at_s += rng.uniform(0.3, 1.5)
         lasts_s = layout.replace_after_s + rng.choice([rng.uniform(-0.3, 0.3), rng.uniform(0.5, 3.0), 3.0])
         faults.append(Fault(number, at_s, rng.choice(usable), "any", lasts_s, rng.getrandbits(48)))

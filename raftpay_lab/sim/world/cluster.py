@@ -236,7 +236,13 @@ def restored_cluster(
     )
     cluster = SimCluster(own, rng)
     members = {
-        name: Member(peer_address(name), client_address(name), True, rng.getrandbits(62) + 1, NEXT_COMMAND_VERSION)
+        name: Member(
+            peer=peer_address(name),
+            client=client_address(name),
+            is_voter=True,
+            incarnation=rng.getrandbits(62) + 1,
+            command_version=NEXT_COMMAND_VERSION,
+        )
         for name in names
     }
     disks = {member.name: member.disk for member in cluster.members}

@@ -183,14 +183,16 @@ class SimNode:
         try:
             await repair.repair(error)
         except CorruptionError as refusal:
-            world.schedule.after(0.0, self._end_if_running, process, f"refuses to start: {refusal}", True)
+            world.schedule.after(
+                0.0, partial(self._end_if_running, process, f"refuses to start: {refusal}", is_corrupt=True)
+            )
         except StorageError as failure:
-            world.schedule.after(0.0, self._end_if_running, process, str(failure), False)
+            world.schedule.after(0.0, partial(self._end_if_running, process, str(failure), is_corrupt=False))
         except PowerLossError:
             return  # `after_iteration` ends the process.
         else:
             world.invariants.counts.start_repairs += 1
-            world.schedule.after(0.0, self._end_if_running, process, "has repaired a file", False)
+            world.schedule.after(0.0, partial(self._end_if_running, process, "has repaired a file", is_corrupt=False))
 
     def _end_if_running(self, process: SimProcess, why: str, is_corrupt: bool) -> None:
         if self.process is process:
