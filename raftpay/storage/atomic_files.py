@@ -40,15 +40,17 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
 
     Raises the same errors as `write_file`.
     """
-    drawing_on_reserve(disk, len(data) + 1, lambda: run_steps(write_temporary(disk, name, [data])))
+    piece_bytes = len(data) + 1  # Even an empty file needs some space.
+    drawing_on_reserve(disk, piece_bytes, lambda: run_steps(write_temporary(disk, name, [data])))
     put_in_place(disk, temporary_name(name), name)
 
 
 def put_in_place(disk: Disk, temporary: str, name: str) -> None:
     """Durably rename a file that has already been fsynced. Raises StorageError."""
     disk.rename(temporary, name)
+    folder, _, _ = name.rpartition("/")
     try:
-        disk.fsync_folder(name.rpartition("/")[0])
+        disk.fsync_folder(folder)
     except DiskFullError as error:
         raise StorageError(f"{name} was replaced, but its folder could not be synced: {error}") from error
 

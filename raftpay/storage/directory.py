@@ -77,9 +77,9 @@ class DataDirectory:
         """
         _make(path)
         directory = cls(path, take_lock(path))
-        if found := contents(path):
+        if names := contents(path):
             directory.close()
-            raise DataDirectoryError(f"{path} is not empty: it contains {', '.join(found[:5])}")
+            raise DataDirectoryError(f"{path} is not empty: it contains {', '.join(names[:5])}")
         return directory
 
     def assign(self, cluster_id: str, node_name: str) -> None:
@@ -101,11 +101,11 @@ class DataDirectory:
                 )
             self.assign(cluster_id, node_name)
             return
-        found = _decode_identity(self.path, read_whole(self.disk, IDENTITY_NAME))
-        if found != (cluster_id, node_name):
+        owner_cluster, owner_node = _decode_identity(self.path, read_whole(self.disk, IDENTITY_NAME))
+        if owner_cluster != cluster_id or owner_node != node_name:
             raise DataDirectoryError(
-                f"{self.path} belongs to node {found[1]!r} of cluster {found[0]!r}; this is node {node_name!r} of "
-                f"cluster {cluster_id!r}. Correct `data` in the cluster file, or give this node its own directory"
+                f"{self.path} belongs to node {owner_node!r} of cluster {owner_cluster!r}; this is node {node_name!r} "
+                f"of cluster {cluster_id!r}. Correct `data` in the cluster file, or give this node its own directory"
             )
 
 

@@ -139,20 +139,22 @@ class RealFile:
         self.name = name
 
     def pread(self, size: int, offset: int) -> bytes:
-        done = 0
+        done_bytes = 0
         try:
             data = self._read(size, offset)
             if len(data) == size or not data:
                 return data
             parts = [data]
+            done_bytes = len(data)
             # Keep reading after a short read. It may have stopped at a bad sector, which only the next read reports.
-            while data and (done := sum(map(len, parts))) < size:
-                data = self._read(size - done, offset + done)
+            while data and done_bytes < size:
+                data = self._read(size - done_bytes, offset + done_bytes)
                 parts.append(data)
+                done_bytes += len(data)
             return b"".join(parts)
         except OSError as error:
             if error.errno in syscalls.UNREADABLE:
-                raise unreadable_error(self.name, offset + done, str(error.strerror)) from error
+                raise unreadable_error(self.name, offset + done_bytes, str(error.strerror)) from error
             raise storage_error(error, f"reading {self.name} at byte {offset}") from error
 
     def _read(self, size: int, offset: int) -> bytes:
@@ -160,9 +162,9 @@ class RealFile:
 
     def pwrite(self, data: bytes, offset: int) -> None:
         try:
-            done = os.pwrite(self._fd, data, offset)
-            while done < len(data):
-                done += os.pwrite(self._fd, memoryview(data)[done:], offset + done)
+            done_bytes = os.pwrite(self._fd, data, offset)
+            while done_bytes < len(data):
+                done_bytes += os.pwrite(self._fd, memoryview(data)[done_bytes:], offset + done_bytes)
         except OSError as error:
             raise storage_error(error, f"writing {self.name} at byte {offset}") from error
         RealFile.written_bytes += len(data)
@@ -231,7 +233,7 @@ class UncachedFile(RealFile):
         super().__init__(fd, name)
         self._is_direct = syscalls.try_bypass_cache(fd)
         if not self._is_direct:
-            syscalls.drop_cached(fd, 0, 0)
+            syscalls.drop_cached(fd, size=0, offset=0)  # A size of 0 means the whole file.
 
     def _read(self, size: int, offset: int) -> bytes:
         return syscalls.read_direct(self._fd, size, offset) if self._is_direct else super()._read(size, offset)
@@ -361,7 +363,7 @@ class RealPreallocation:
         self._file: RealFile | None = None
         self._error: StorageError | None = None
         self._is_name_durable = False
-        self._is_wanted = threading.Event()
+        self._must_stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"prepare {name}", daemon=True)
         self._thread.start()
 
@@ -370,9 +372,10 @@ class RealPreallocation:
             file = self._file = self._disk.create(self._name)
             file.preallocate(self._size)
             for offset in range(0, self._filled_bytes, ZERO_SLICE_BYTES):
-                if self._is_wanted.is_set():
+                if self._must_stop.is_set():
                     return
-                for start in range(offset, min(offset + ZERO_SLICE_BYTES, self._size), len(syscalls.ZEROS)):
+                slice_end = min(offset + ZERO_SLICE_BYTES, self._size)
+                for start in range(offset, slice_end, len(syscalls.ZEROS)):
                     file.pwrite(syscalls.ZEROS[: self._size - start], start)
                 file.fdatasync()
             self._disk.fsync_folder(os.path.dirname(self._name))
@@ -381,7 +384,7 @@ class RealPreallocation:
             self._error = detached(error)
 
     def take(self) -> RealFile:
-        self._is_wanted.set()
+        self._must_stop.set()
         self._thread.join()
         if self._error is not None:
             self.cancel()
@@ -393,7 +396,7 @@ class RealPreallocation:
         return self._is_name_durable
 
     def cancel(self) -> None:
-        self._is_wanted.set()
+        self._must_stop.set()
         self._thread.join()
         if self._file is not None:
             self._file.close()

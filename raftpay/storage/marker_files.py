@@ -154,8 +154,8 @@ def has_history_source(disk: Disk) -> bool:
 
 def read_history_source(disk: Disk) -> str:
     """Return the URL of the backup that has the missing history, or "" if none is recorded."""
-    found = read_whole(disk, HISTORY_SOURCE_NAME) if disk.exists(HISTORY_SOURCE_NAME) else b""
-    return found.decode("utf-8-sig", errors="replace").strip()
+    data = read_whole(disk, HISTORY_SOURCE_NAME) if disk.exists(HISTORY_SOURCE_NAME) else b""
+    return data.decode("utf-8-sig", errors="replace").strip()
 
 
 def read_history_key(disk: Disk) -> bytes:
@@ -180,10 +180,10 @@ LEASED_TARGETS_NAME: Final = "leased-targets"
 
 def record_leased_target(disk: Disk, url: str) -> list[str]:
     """Add `url`, unless it is "", to the backup targets where this node has a lease. Return the other ones."""
-    found = _read_leased_targets(disk)
-    if url and url not in found:
-        _write_leased_targets(disk, [*found, url])
-    return [other for other in found if other != url]
+    targets = _read_leased_targets(disk)
+    if url and url not in targets:
+        _write_leased_targets(disk, [*targets, url])
+    return [other for other in targets if other != url]
 
 
 def forget_leased_target(disk: Disk, url: str) -> None:

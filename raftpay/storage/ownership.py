@@ -26,7 +26,9 @@ def inherit_owner_below(folder: Path) -> None:
         return
     with suppress(OSError):
         owner = folder.stat()
-        for _, _, names, parent in os.fwalk(folder) if owner.st_uid != 0 else ():
+        if owner.st_uid == 0:
+            return
+        for _, _, names, parent in os.fwalk(folder):
             for name in names:
                 os.chown(name, owner.st_uid, owner.st_gid, dir_fd=parent, follow_symlinks=False)
 

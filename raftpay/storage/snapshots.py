@@ -87,12 +87,13 @@ def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[
         if is_here and file.name.endswith(LIST_SUFFIX):
             try:
                 data = read_whole(disk, file.name)
-                listed = [(each, disk.exists(each.name)) for each in decode_list(file.name, data)]
-                is_here = hashlib.sha256(data).digest() == file.digest or all(found for _, found in listed)
+                listed = [(item, disk.exists(item.name)) for item in decode_list(file.name, data)]
+                is_here = hashlib.sha256(data).digest() == file.digest or all(exists for _, exists in listed)
             except CorruptionError:
                 is_here = False
         yield file, is_here
-        yield from listed if is_here else ()
+        if is_here:
+            yield from listed
 
 
 def is_segment_file(name: str) -> bool:
@@ -396,9 +397,9 @@ class SnapshotStore:
 
     def check(self, info: SnapshotInfo, open_file: OpenFile | None = None) -> Steps:
         """Read a snapshot again to verify it. Raises CorruptionError if it has changed."""
-        found = SnapshotResult()
-        yield from self._verify(info.name, found, open_file)
-        if found.info != info:
+        reread = SnapshotResult()
+        yield from self._verify(info.name, reread, open_file)
+        if reread.info != info:
             raise _damaged(info.name, 0, "it is not the snapshot that was written")
 
     def lose(self, info: SnapshotInfo, reason: str) -> None:

@@ -6,6 +6,7 @@ import mmap
 import os
 import sys
 from contextlib import suppress
+from math import ceil
 from types import BuiltinFunctionType
 from typing import Final
 
@@ -19,7 +20,8 @@ ZEROS: Final = bytes(128 * 1024)
 def sync_file(fd: int) -> None:
     """Make the content of a file durable."""
     if not _try_full_sync(fd):
-        getattr(os, "fdatasync", os.fsync)(fd)
+        sync = getattr(os, "fdatasync", os.fsync)
+        sync(fd)
 
 
 def is_sync_plain() -> bool:
@@ -89,7 +91,7 @@ def try_bypass_cache(fd: int) -> bool:
 def read_direct(fd: int, size: int, offset: int) -> bytes:
     """Read like `os.pread` from a descriptor with O_DIRECT, which needs an aligned range and an aligned buffer."""
     skipped = offset % mmap.PAGESIZE
-    pages = (skipped + size) // mmap.PAGESIZE + bool((skipped + size) % mmap.PAGESIZE)
+    pages = ceil((skipped + size) / mmap.PAGESIZE)
     with mmap.mmap(-1, max(1, pages) * mmap.PAGESIZE) as buffer:
         count = os.preadv(fd, [buffer], offset - skipped)
         return buffer[skipped : min(count, skipped + size)]
