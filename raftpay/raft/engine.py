@@ -13,6 +13,17 @@ checks the state.
 
 The rules are in elections.py, replication.py, membership.py and read_index.py. PySyncObj (pysyncobj_state.py) holds the
 role, term and vote. Ids such as S1 and D1 refer to PySyncObj's defects in docs/internals/raft.md.
+
+These parts go beyond the Raft paper:
+
+- A *hello* is the first message on a connection. It describes the sender's disk and log.
+- A *watermark* is the highest term and index seen on a peer's disk. It reveals a disk that was restored from an old
+  copy (membership.py).
+- Two logs have *forked* if such a disk made them commit different entries. Nodes find that by comparing *outlines*,
+  which are short summaries of their logs (forks.py).
+- With a synchronous backup, the *gate* keeps a committed entry from being applied until the backup has it. The entry
+  is then *released* (release_gate.py).
+- *Cross-checks* travel with the heartbeats, and compare the members' clocks and ledgers (cross_checks.py).
 """
 
 import random
@@ -166,7 +177,7 @@ class Engine:
         """
         if not self.state.is_ready:
             raise NotLeaderError(self.leader)
-        return self._append_entry(REGULAR + payload, done)
+        return self._append_entry(REGULAR + payload, done)  # The first byte is the entry's type.
 
     def _append_entry(self, entry: bytes, done: ProposalDone) -> int:
         self._invariants.check_proposal(entry)
@@ -174,7 +185,7 @@ class Engine:
         # Bypass PySyncObj's command queue, in which a command can get stuck if the process is delayed.
         self.log.add(entry, index, self.state.term)
         self.applier.add_proposal(index, done)
-        self._adopt_members()
+        self._adopt_members()  # A new configuration takes effect as soon as it is in the log.
         for peer in self.replication.connected_followers():
             self._send_all(self.replication.take_entries_for(peer))
         return index
@@ -263,7 +274,7 @@ class Engine:
         if not self.elections.try_count_reply(peer, reply.term):
             return
         if reply.matched and reply.match_index > self.log.journal.last_index:
-            # The peer has acknowledged its own snapshot, so it has committed entries that this leader lacks.
+            # The peer acknowledges more than was sent. Its snapshot must have committed entries that this leader lacks.
             self.forks.record(peer, self.last_index)
             return
         if outgoing := self.replication.on_append_reply(peer, reply):
@@ -369,16 +380,18 @@ class Engine:
             would_be_lost = divergence.has_last_disputed_copy and snapshots.has_gap
             if not would_be_lost:
                 return
+        # A restart replays the entries after the snapshot, and those that once waited at the gate would wait again.
         if self.gate.has_ended and self.gate.passed_index > snapshots.index:
             snapshots.request("a restart would wait for a synchronous backup that has ended")
         snapshots.tick(self.applied_index, self.now())
 
     def _tick_as_leader(self) -> None:
         self._commit_replicated()
-        # If the event loop was blocked, the followers' replies may be waiting unread. That time is not their silence.
+        # If the event loop was blocked, the followers' replies may be waiting unread. Allow extra time for that.
         unread_s = max(0.0, self.now() - self.elections.listened_until_s())
         self.state.tick_as_leader(fallback_timeout_s=2 * self.timeouts.election_timeout_max_s + unread_s)
-        if self.state.role is not LEADER:
+        has_stepped_down = self.state.role is not LEADER
+        if has_stepped_down:
             self._events.note("steps_down", "steps down, because no majority answers")
         self.applier.advance()
         if self.state.role is LEADER and self.now() > self._heartbeat_due_s:
@@ -388,7 +401,8 @@ class Engine:
     def keep_alive(self) -> None:
         """Send overdue heartbeats or replies during slow work. It is safe to call while an entry is being applied."""
         now_s = self.now()
-        if self._kept_alive_s is not None and now_s <= self._kept_alive_s + self.timeouts.heartbeat_s:
+        has_just_sent = self._kept_alive_s is not None and now_s <= self._kept_alive_s + self.timeouts.heartbeat_s
+        if has_just_sent:
             return
         if self.state.role is not LEADER:
             if replies := self.elections.overdue_keep_alives():
@@ -685,6 +699,7 @@ class Engine:
     @property
     def may_answer(self) -> bool:
         """Return whether this node is a leader with a current state, and the members do not disagree on the ledger."""
+        # A new leader's state is current once it has applied its no-op. On full disks, it may be current without that.
         return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.dispute
 
     @property

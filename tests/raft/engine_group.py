@@ -244,7 +244,7 @@ class Lab:
             assert self.history.setdefault(index, payload) == payload, f"{name} applies another entry {index}"
             return payload
 
-        def on_role(role: int) -> None:
+        def on_role(role) -> None:
             if role == LEADER:
                 term = self.members[name].engine.term
                 assert self.leaders.setdefault(term, name) == name, f"two leaders in term {term}"

@@ -150,7 +150,7 @@ class Replication:
         return self._membership.stored_by_majority(self._log.journal.synced_index, matches)
 
     def missing_copies(self) -> list[str]:
-        """Return the followers that cannot store a new entry now, if the others are too few to commit it. Else []."""
+        """Return [] if enough disks can store a new entry to commit it. Otherwise return the unavailable followers."""
         membership = self._membership
         if not membership.needs_learners:
             return []  # The voters' disks are enough. If too few of them answer, this leader steps down.
@@ -398,7 +398,8 @@ class FollowerLog:
         until then, because one of them may be the last copy of a payment.
         """
         journal = self._log.journal
-        if not self._membership.is_renewed:
+        may_be_rolled_back = self._membership.is_renewed
+        if not may_be_rolled_back:
             return journal.last_index
         compared_index = self.match_index if self._has_matched(self._state.leader, self._state.term) else 0
         return max(self._state.commit_index, journal.committed_index, compared_index)
