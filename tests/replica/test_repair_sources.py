@@ -1,6 +1,7 @@
 """What a node that cannot start takes from its peers. test_start_repair.py has whole clusters."""
 
 from contextlib import closing
+from copy import deepcopy
 
 import pytest
 
@@ -8,6 +9,8 @@ from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError
 from raftpay.history.chain import lookup_of
 from raftpay.history.missing import mark_partial
 from raftpay.raft.options import RaftOptions
+from raftpay.replica.repair.files import FileFetcher
+from raftpay.replica.repair.survey import Inventory
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.stored import StoredReplica
@@ -16,8 +19,8 @@ from raftpay.storage.background import pause
 from raftpay.storage.journal_salvage import EntryId
 from raftpay.storage.marker_files import mark_if_diverged
 from raftpay.storage.snapshots import SUMMARY_SUFFIX
-from tests.lone_node import CLUSTER, PARTS, copy_of, node
-from tests.tables import expecting, table
+from tests.lone_node import CLUSTER, JOURNAL, PARTS, copy_of, node
+from tests.tables import expecting, nothing, table
 
 __all__ = ["node"]
 
@@ -42,7 +45,7 @@ class Peer:
         self.files = node.disk.files()
         self.snapshot = node.snapshots.newest
         self.sent = []
-        vars(self).update(facts)
+        vars(self).update(deepcopy(facts))
 
     async def start(self):
         self.is_listening = True
@@ -127,7 +130,11 @@ def ledger(_node, disk):
         "the snapshot with its tables": ([snapshot, tables], {}, PEERS_TERM),
         "a snapshot that is wrong there": ([snapshot], {"wrong": "snapshots"}, NO_COPY),
         "a snapshot that is gone there": ([snapshot], {"lacking": "snapshots"}, NO_COPY),
-        "a snapshot whose tables are gone there": ([snapshot, tables], {"lacking": "tables"}, NO_COPY),
+        "a snapshot whose tables are gone there": (
+            [snapshot, tables],
+            {"lacking": "tables"},
+            CorruptionError("If no node has tables/"),
+        ),
         "a snapshot for a disk that was rolled back": ([snapshot], {"is_old_copy": True}, NO_COPY),
         "the peer has another log": ([entry], {"reached": (), "forked": ["n2"]}, CorruptionError("the only copy")),
         "the peer is down": (
@@ -135,6 +142,7 @@ def ledger(_node, disk):
             {"reached": (), "ever_reached": (), "are_all_running": False},
             CorruptionError("start n2"),
         ),
+        "the peer is in the cluster file alone": ([snapshot], {"addresses": {}}, PEERS_TERM),
         "its votes": ([votes], {}, CorruptionError("`raftpay recover`")),
         "a ledger that has diverged": ([ledger, entry], {}, DivergedLedgerError("it differs")),
     },
@@ -157,6 +165,7 @@ def test_a_node_starts_only_with_all_that_it_had_and_in_the_term_of_a_fetched_sn
         assert replica.hard_state.term == outcome
         assert replica.hard_state.voted_for == (None if outcome == PEERS_TERM else "n2")
     assert set(disk.list("snapshots")) <= set(node.disk.list("snapshots"))
+    assert (node.schedule.now_s < 1) == peer.get("are_all_running", True)
 
 
 @pytest.fixture
@@ -223,13 +232,15 @@ def short_log(node):
     node.take_snapshot(compacts=True)
 
 
-def test_the_term_of_a_fetched_snapshot_cannot_be_forgotten_unnoticed(node, short_log, monkeypatch):
+@pytest.mark.parametrize("harm", [nothing, snapshot])
+def test_the_term_of_a_fetched_snapshot_cannot_be_forgotten_unnoticed(node, short_log, monkeypatch, harm):
     disk = copy_of_disk(node)
     old_votes = {name: content for name, content in disk.files().items() if name.startswith("hard")}
     snapshot(node, disk)
     node.result_of(repair_of(node, disk, Peer(node), monkeypatch).repair(CorruptionError("no snapshot")))
 
     disk.put_files(old_votes)
+    harm(node, disk)
 
     with pytest.raises(CorruptionError, match=f"reached term {PEERS_TERM}"):
         repaired(node, disk, Peer(node), monkeypatch)
@@ -283,3 +294,13 @@ def test_a_disk_that_keeps_no_repair_does_not_keep_the_node_busy_for_ever(node, 
 def test_damage_that_no_peer_could_replace_is_refused(node, short_log, monkeypatch):
     with pytest.raises(CorruptionError, match="`raftpay recover`"):
         node.result_of(repair_of(node, copy_of_disk(node), None, monkeypatch).repair(CorruptionError("unknown")))
+
+
+@pytest.mark.parametrize(("beyond", "count"), [(-9, 1), (0, 1), (1, 0)])
+def test_one_snapshot_is_fetched_and_only_if_it_has_the_lost_entry(node, short_log, beyond, count):
+    inventory = Inventory(copy_of_disk(node), JOURNAL, CorruptionError("an entry"))
+    peer = Peer(node, reached=["n2", "n3"], is_listening=True)
+
+    node.result_of(FileFetcher(inventory, peer, bool).fetch_snapshot_with(peer.snapshot.index + beyond))
+
+    assert inventory.fetched == [peer.snapshot.name] * count

@@ -40,6 +40,16 @@ def test_history_is_sealed_and_indexed_and_a_stop_leaves_nothing_running(node, r
     assert not replica.raft.failure.done()
 
 
+def test_raft_gets_the_digests_by_which_the_members_compare_their_ledgers(node, replica):
+    digests = []
+    replica.raft.record_digest = lambda index, digest, _turns: digests.append((index, digest))
+    node.run_s(1)
+
+    replica.pay(1)
+
+    assert digests == [replica.machine.samples[-1]]
+
+
 def test_a_replica_that_has_diverged_does_not_start_again(node, replica):
     replica.raft.fail(DivergedLedgerError("it differs"))
 
@@ -60,6 +70,7 @@ def test_an_entry_that_failed_is_shown_until_it_is_applied_and_never_skipped(nod
         raise error
 
     replica = SoleVoter(node).lead()
+    replica.pay(1)
     with monkeypatch.context() as patch:
         patch.setattr(Ledger, "apply", fail)
         patch.setattr(raftpay, "__version__", release)
@@ -69,11 +80,11 @@ def test_an_entry_that_failed_is_shown_until_it_is_applied_and_never_skipped(nod
     replica = SoleVoter(node, replica.shut_down())
     assert replica.failed_entry.index == failed_index
     replica.lead()
-    assert replica.ledger.transfer_count == (not pauses)
+    assert replica.ledger.transfer_count == (1 if pauses else 2)
     node.run_s(PAUSE_S * pauses)
     replica.pay(1)
 
-    assert (replica.ledger.transfer_count, replica.failed_entry, try_read_failure(replica.disk)) == (2, None, None)
+    assert (replica.ledger.transfer_count, replica.failed_entry, try_read_failure(replica.disk)) == (3, None, None)
 
 
 def in_job(kind):
@@ -183,7 +194,9 @@ def test_an_entry_waits_for_missing_history_which_is_indexed_once_it_is_whole(no
 def test_files_that_older_releases_cannot_read_are_written_only_after_the_upgrade(node):
     disk = None
     for version, is_upgraded in ((5, False), (6, True)):
-        replica = SoleVoter(node, disk, version=version).lead()
+        replica = SoleVoter(node, disk, version=version)
+        replica.raft.snapshots.is_worthwhile = lambda: False
+        replica.lead()
         if disk is None:
             replica.pay()
             replica.take_snapshot()
@@ -194,6 +207,18 @@ def test_files_that_older_releases_cannot_read_are_written_only_after_the_upgrad
         assert has_summaries(replica.snapshots.newest.header.files) == replica.archive.writes_row_major == is_upgraded
         assert replica.raft.snapshot_index < replica.raft.applied_index
         disk = replica.shut_down()
+
+
+@pytest.mark.parametrize("is_as_named", [True, False])
+def test_history_that_arrived_in_other_bytes_than_the_snapshot_names_gets_a_new_one(replica, is_as_named):
+    reasons = []
+    replica.raft.snapshots.request = reasons.append
+    replica.archive.has = lambda _file: is_as_named
+
+    for listener in replica.fetcher.on_complete:
+        listener()
+
+    assert len(reasons) == (not is_as_named)
 
 
 def test_derived_files_that_a_full_disk_kept_in_memory_are_written_once_there_is_room(node, replica):

@@ -5,10 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftpay.config import ScrubConfig
-from raftpay.history.chain import lookup_of
+from raftpay.errors import CorruptionError, StorageError
+from raftpay.history.chain import lookup_of, number_in
 from raftpay.raft.io.file_transfer import entry_name
 from raftpay.replica.scrubber import Scrubber, ScrubParts
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Journal
+from raftpay.storage.marker_files import read_scrub_position, save_scrub_position
 from tests.lone_node import JOURNAL, node
 from tests.replica.peer_files import PeerFiles
 from tests.tables import says, table
@@ -192,3 +195,46 @@ def test_a_file_that_reads_well_or_is_obsolete_at_the_second_look_is_not_damaged
     node.result_of(scrubber.check_now(rot(node, node.snapshots.newest.name)))
 
     assert (len(looks), scrubber.report.found, node.given_up) == (2, 0, [])
+
+
+@table(
+    "error, found, pending",
+    {
+        "the process has too many open files": (StorageError("EMFILE"), 0, ""),
+        "the disk keeps no repair": (CorruptionError("bad"), 1, "is corrupt again"),
+    },
+)
+def test_a_file_that_cannot_be_read_is_neither_replaced_nor_trusted_lightly(node, scrubber, error, found, pending):
+    def fail(_name):
+        raise error.with_traceback(None)
+
+    name = node.archive.files[0].name
+    node.raft.files.copies = ["intact"]
+    node.background.open = fail
+
+    node.result_of(scrubber.check_now(name))
+    assert (scrubber.report.found, scrubber.report.repaired) == (found, 0)
+    assert says("".join(scrubber.damaged), pending)
+
+    node.background.open = node.disk.open
+    node.result_of(scrubber.check_now(name))
+    assert (scrubber.report.repaired, scrubber.damaged) == (found, [])
+
+
+def test_a_pass_goes_on_where_the_last_one_was_interrupted_and_misses_nothing(node, scrubber, monkeypatch):
+    def open_file(name):
+        if name.endswith("-transfers.parquet"):
+            seen.append((number_in(name), read_scrub_position(node.disk)))
+        return node.disk.open(name)
+
+    monkeypatch.setattr("raftpay.replica.scrubber._SAVE_S", 0)
+    seen = []
+    node.pay(60)
+    for segment in node.ledger.segments():
+        run_steps(node.archive.seal(segment.rows()))
+    run_steps(save_scrub_position(node.disk, 2))
+    node.background.open = open_file
+
+    one_pass(node, scrubber)
+
+    assert (seen, read_scrub_position(node.disk)) == ([(2, 2), (0, 0), (1, 1)], 0)
