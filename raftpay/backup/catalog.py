@@ -501,7 +501,7 @@ class BackupHistory:
         It goes on until the first gap in the log. It may end earlier, but not before entry `last`.
         """
         newest = next(iter(self.snapshots), None)
-        is_loaded = self.earlier is None or newest is None or newest.index <= start_max
+        is_loaded = newest is None or newest.index <= start_max
         part = self if self.earlier is None or is_loaded else self.earlier.part(start_max, last)
         return part.reach(next((one for one in part.snapshots if one.index <= start_max), None))
 

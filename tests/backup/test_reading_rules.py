@@ -8,15 +8,18 @@ from raftpay.backup import objects
 from raftpay.backup.catalog import SnapshotObject
 from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.backup.points import index_at, rebuild_before
-from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupRepository, object_name
 from raftpay.backup.retention import expire
+from raftpay.backup.stores.bucket import END_MARKER
+from raftpay.backup.stores.store import part_name
 from raftpay.backup.upload import put_snapshot
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected, StorageError
+from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS, REGULAR
 from raftpay.storage.snapshots import snapshot_name
-from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, SIZES, node, unavailable
+from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, SIZES, URL, command, node, unavailable
 from tests.tables import expecting, table
 from tests.unsynced import without_fsync
 
@@ -111,6 +114,17 @@ def test_every_object_of_a_cluster_is_counted_and_verified(node, monkeypatch):
             BackupRepository(node.backups.store).read_all(history(node))
 
 
+def test_a_recovery_marks_the_ends_of_its_clusters_folders_if_it_may_write(node):
+    node.put_state(OWN)
+    node.put_state(RIVAL, cluster_id="other")
+    node.before["put"] = unavailable
+    node.target.open().try_mark_all_ends(CLUSTER)
+
+    node.backups.try_mark_all_ends(CLUSTER)
+
+    assert [name for name in node.objects if ".tail/" in name] == [f"log-pay-1-b.tail/{END_MARKER}"]
+
+
 # ---- rebuilding
 
 
@@ -165,6 +179,14 @@ def test_a_rebuilt_ledger_has_the_last_term_and_members(node, tmp_path, has_chan
         assert (state.term, state.members) == (node.raft.term, encode_members(node.raft.members))
 
 
+def test_a_lazy_rebuild_that_lacks_nothing_leaves_no_key_to_the_nodes(node, tmp_path):
+    node.ship(1, node.pay(40))
+    save(node, has_snapshot=False)
+
+    with rebuilt(node, tmp_path, lazy=LazyRestore(URL, pytest.fail)) as state:
+        assert (state.history_source, state.replica.archive.segments, state.replica.ledger.segments()) == (None, 1, [])
+
+
 # ---- points in time
 
 
@@ -179,6 +201,20 @@ def test_the_time_of_the_oldest_snapshot_is_the_first_that_can_be_restored(node,
     assert index_at(node.backups, history(node), time_ns) == 3
     with pytest.raises(Rejected, match="before the first backup"):
         index_at(node.backups, history(node), time_ns - 1)
+
+
+@pytest.mark.parametrize("index", [4, 5, 6], ids=["in a snapshot", "at its end", "after it"])
+def test_a_restore_before_a_transfer_keeps_the_one_that_is_a_nanosecond_older(node, tmp_path, index):
+    node.pay()
+    for number in (4, 5, 6):
+        payment = CreateTransfers([Transfer(f"t{number}", "alice", "bob", 1)])
+        node.raft.release(node.raft.commit(command(node.ledger.time + 1, payment)))
+        if number == 5:
+            save(node)
+    node.ship(1, 6)
+
+    with rebuild_before(node.backups, history(node), f"t{index}", tmp_path, SIZES) as state:
+        assert (state.index, state.replica.ledger.transfer_count) == (index - 1, index - 3)
 
 
 def test_what_a_closed_ledger_has_ignored_is_no_point_in_time(node):
@@ -260,6 +296,15 @@ def test_a_successor_that_was_never_opened_lets_no_ledger_expire(node, is_unopen
     expire(node.backups, CLUSTER, keep_days=1, now_ns=node.clock_ns())
 
     assert (old.name in node.objects) == stays
+
+
+def test_only_the_temporary_objects_that_are_days_old_expire(node):
+    names = [part_name(node.clock_ns() - days * DAY_S * 10**9, "a") for days in (0, 2, 9, 16)]
+    node.objects.update(dict.fromkeys(names, b""))
+
+    expire(node.backups, CLUSTER, keep_days=30, now_ns=node.clock_ns())
+
+    assert list(node.objects) == names[:1]
 
 
 # ---- keys

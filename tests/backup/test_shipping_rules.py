@@ -126,6 +126,114 @@ def test_a_leader_ships_at_once_if_payments_depend_on_it(node, change):
     assert shipped_end(node) == 3
 
 
+@table(
+    "leads, peers, is_first",
+    {
+        "behind another follower": (False, {}, False),
+        "which is down": (False, {"is_connected": False}, True),
+        "which has no vote": (False, {"is_voter": False}, True),
+        "a leader without followers": (True, {"is_connected": False}, False),
+    },
+)
+def test_the_first_voter_that_follows_and_is_up_ships_at_once(node, leads, peers, is_first):
+    for peer in node.raft.peers():
+        vars(peer).update(peers)
+    start(node, leads=leads, name="n1" if leads else "n4")
+
+    node.run_s(0.3)
+
+    assert bool(shipped_end(node)) == is_first
+
+
+def test_a_node_that_has_stood_in_for_a_while_saves_states_too(node):
+    shipper = start(node, leads=True)
+
+    node.run_s(5)
+    assert (shipped_end(node), shipper.shipped_index) == (2, 0)
+    node.run_s(3)
+    assert_restorable(node, shipper)
+
+    node.ship(3, node.pay())
+    node.run_s(1)
+    assert shipper.shipped_index == 0
+
+
+def test_a_node_that_cannot_save_states_leaves_the_log_to_another(node):
+    node.before["put states/v"] = unavailable
+    start(node)
+    node.run_s(5)
+
+    node.pay()
+    node.run_s(2)
+
+    assert shipped_end(node) == 2
+
+
+@table(
+    "config, change, is_hurried",
+    {
+        "nobody waits": ({}, nothing, False),
+        "a successor waits": ({}, lambda node: node.change_epoch(successor=RIVAL), True),
+        "only a leader has a lease to lose": (
+            {"lease_s": 30},
+            lambda node: [node.target.note_round_trip(2) for _ in range(2)],
+            False,
+        ),
+    },
+)
+def test_when_a_follower_ships_before_its_interval_is_over(node, config, change, is_hurried):
+    start(node, **config)
+    node.run_s(0.1)
+    node.pay()
+
+    change(node)
+    node.run_s(0.2)
+
+    assert (shipped_end(node) == 3) == is_hurried
+
+
+@pytest.mark.parametrize(("has_snapshot", "count", "states"), [(False, 1, 1), (False, 3, 2), (True, 3, 1)])
+def test_a_state_is_saved_once_the_log_outweighs_a_limit_and_the_snapshot(
+    node, monkeypatch, has_snapshot, count, states
+):
+    monkeypatch.setattr("raftpay.backup.snapshot_shipper._STATE_LOG_BYTES", 400)
+    node.pay(4)
+    if has_snapshot:
+        node.take_snapshot()
+    start(node)
+    node.run_s(1)
+
+    node.pay(count)
+    node.run_s(2)
+
+    assert len(stored(node, "states/")) == states
+
+
+def test_a_healthy_backup_is_read_back_only_a_little_at_a_time(node, monkeypatch):
+    monkeypatch.setattr("raftpay.backup.snapshot_shipper._READ_BACK_BYTES", 100)
+    start(node, interval_s=1)
+    for _ in range(3):
+        node.pay()
+        node.run_s(1)
+    reads = []
+    node.before["get log-"] = lambda: reads.append(round(node.schedule.now_s, -1))
+
+    node.run_s(22)
+
+    assert reads == [10, 20]
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_missing_key_is_reported_before_a_restored_ledger_opens(node, tmp_path, is_copy):
+    node.change_epoch(is_open=False, is_copy=is_copy)
+    shipper = start(node, key=tmp_path / "backup.key")
+
+    node.run_s(6)
+
+    assert says(shipper.info.failure, "" if is_copy else "backup.key")
+    assert shipper.info.behind_s < 1
+
+
 def test_small_blocks_are_merged_and_each_object_is_read_back_in_its_turn(node):
     shipper = start(node, interval_s=0.05)
     for _ in range(62):
@@ -370,6 +478,22 @@ def test_a_lost_block_is_shipped_again_for_standbys_although_a_snapshot_covers_i
     node.run_s(1)
 
     assert shipped_end(node) == 3
+
+
+@pytest.mark.parametrize("lost", [(4,), (5, 6), (4, 6)], ids=str)
+def test_exactly_the_lost_entries_are_shipped_again_however_many_blocks_that_takes(node, monkeypatch, lost):
+    monkeypatch.setattr("raftpay.backup.snapshot_shipper.READ_BYTES_MAX", 1)
+    node.ship(1, node.pay())
+    node.take_snapshot()
+    for index in range(4, node.pay(4) + 1):
+        if index not in lost:
+            node.ship(index, index)
+    shipper = start(node)
+
+    node.run_s(1)
+
+    assert [block.last for block in node.backups.log(CLUSTER, OWN).since(0)] == [3, 4, 5, 6, 7]
+    assert_restorable(node, shipper)
 
 
 @pytest.fixture

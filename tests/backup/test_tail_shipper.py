@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.config import BackupConfig
-from raftpay.errors import StorageError
+from raftpay.errors import DamagedFileError, StorageError
 from raftpay.replica.backup_mode import end_event
 from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, node, unavailable
 from tests.tables import nothing, says, table
@@ -165,3 +165,40 @@ def test_a_target_without_a_backup_is_not_marked(node, tail):
         node.result_of(tail.mark_target(3))
 
     assert node.objects == {}
+
+
+@pytest.mark.parametrize("gap", [0, 1])
+def test_the_journal_must_reach_back_to_the_end_of_the_backup(node, tail, gap):
+    last = node.pay(20, is_applied=False)
+    node.ship(4, node.journal.segments[-1].first_index - 1 - gap, is_tail=True)
+    node.raft.release(last - 1)
+    node.journal.compact_to(last - 1)
+
+    assert (ship(node, tail), node.wants_snapshot) == (last - gap, bool(gap))
+
+
+@pytest.mark.parametrize(
+    ("error", "checked"), [(DamagedFileError("journal", "damaged"), ["journal"]), (KeyError(), [])]
+)
+def test_damage_is_left_to_the_scrubber_and_a_bug_stops_the_leader(node, tail, error, checked):
+    def fail(*_args, **_options):
+        raise error
+
+    async def check_now(name):
+        names.append(name)
+
+    names = []
+    node.scrubber = SimpleNamespace(check_now=check_now)
+    node.journal.entries = fail
+
+    assert (ship(node, tail), names, len(node.raft.failures)) == (3, checked, not checked)
+    node.raft.failures.clear()
+
+
+def test_a_stopped_shipper_releases_nothing(node, tail):
+    ship(node, tail)
+    node.result_of(tail.stop())
+
+    node.pay(is_applied=False)
+
+    assert ship(node, tail) == 5

@@ -12,9 +12,9 @@ from click.testing import CliRunner, Result
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
-from raftpay.config import load, render_local
+from raftpay.config import StandbyConfig, load, render_local
 from raftpay.errors import ConfigError
-from raftpay.failover.host_restore import HostRestore
+from raftpay.failover.host_restore import HostRestore, first_members
 from raftpay.failover.quorum_loss import make_plan
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
@@ -26,6 +26,9 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.raft.engine_group import Clock, Lab
 from tests.replica.data_directory import CLUSTER, LAST, OPTIONS, node
+from tests.tables import expecting
+
+STANDBY = StandbyConfig("s3://backups/pay")
 
 
 @pytest.fixture(scope="module")
@@ -80,6 +83,31 @@ def test_a_spare_is_not_the_first_host(file: Path) -> None:
 
     with pytest.raises(ConfigError, match="n3 is a spare: restore a voter first"):
         HostRestore(config, "n3", None, is_copy=False, point="")
+
+
+@pytest.mark.parametrize(
+    ("standby", "is_copy", "is_same"), [(None, False, True), (STANDBY, False, False), (STANDBY, True, True)]
+)
+def test_a_host_that_would_be_a_standby_does_not_join_one_that_is_none(file, standby, is_copy, is_same) -> None:
+    config = load(file)
+    ticket = HostRestore(config, "n2", None, is_copy=is_copy, point="").ticket(7, 10)
+
+    with expecting(None if is_same else ConfigError("would not restore the same")):
+        host = HostRestore(replace(config, standby=standby), "n1", ticket, is_copy=is_copy, point="")
+        assert voters(host.members(7, 10)) == ["n2"]
+
+
+@pytest.mark.parametrize(
+    ("has_spare", "names", "zone"), [(False, ["n1", "n2", "n3"], ""), (True, ["n1", "n2"], "west")]
+)
+def test_a_spare_is_restored_without_a_vote_and_with_its_zone(file, has_spare, names, zone) -> None:
+    config = load(file)
+    config = replace(config, nodes={**config.nodes, "n3": replace(config.node("n3"), spare=has_spare, zone="west")})
+    ticket = HostRestore(config, "n1", None, is_copy=False, point="").ticket(7, 10)
+
+    member = HostRestore(config, "n3", ticket, is_copy=False, point="").members(7, 10)["n3"]
+
+    assert (voters(first_members(config)), member.is_spare, member.zone) == (names, has_spare, zone)
 
 
 def test_a_second_restore_without_the_ticket_is_another_cluster(file: Path, url: str) -> None:
