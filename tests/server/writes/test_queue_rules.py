@@ -94,6 +94,42 @@ def test_a_write_that_cannot_be_logged_is_refused_and_the_status_shows_a_lasting
     assert says(service.group_commit.refusal, shown)
 
 
+@table(
+    "change, outcome",
+    {"a follower": (lambda node: node.raft.step_down(), "not_leader"), "a leader": (nothing, "invalid")},
+)
+def test_only_a_leader_decodes_a_write(node, change, outcome):
+    change(node)
+
+    Writes(node).send("create_transfers", "garbage").assert_is(outcome)
+
+
+@pytest.mark.parametrize(("before", "sent_several", "waits"), [(1, False, False), (1, True, True), (2, False, True)])
+def test_only_a_lone_caller_does_not_wait_for_others_to_join_its_command(node, before, sent_several, waits):
+    service = LoneService(node)
+    calls = [service.send("update_account", "ann", {}) for _ in range(before)]
+    node.run_s(0.1)
+    calls[0].connection.sent_several = sent_several
+
+    service.send("update_account", "ann", {}, connection=calls[0].connection)
+
+    assert (node.raft.last_index == node.raft.applied_index) == waits
+
+
+def test_a_new_leader_expires_what_fell_due_under_the_old_one(node):
+    Writes(node).pay("a", flags=TransferFlag.PENDING, timeout_s=2)
+    node.raft.step_down()
+    node.run_s(3)
+    assert node.ledger.pending_count == 1
+
+    del node.raft.role, node.raft.is_ready
+    for listener in node.raft.on_role_change:
+        listener(node.raft.role)
+    node.run_s(1.1)
+
+    assert node.ledger.pending_count == 0
+
+
 def test_a_full_queue_refuses_the_next_write(node):
     service = Writes(node, queue_requests_max=1)
 

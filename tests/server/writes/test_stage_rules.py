@@ -181,3 +181,37 @@ def test_when_the_rows_of_two_batches_of_refunds_are_read_ahead(
     node.run_s(7)
 
     assert (taken, [call.outcome for call in calls]) == (steps, ["ok", "ok"])
+
+
+@table(
+    "first",
+    {
+        "it has reserved room": accounts("a"),
+        "it awaits receipts": ("create_transactions", [Transaction("x", [PAYMENT])]),
+    },
+)
+def test_the_refusal_of_a_wrapped_write_reaches_its_caller_and_stops_its_follower(node, first):
+    service = with_quotas(node)
+    node.raft.full_disk_reason = "full"
+    refused = service.ask(*first)
+    node.raft.full_disk_reason = ""
+
+    follower = service.ask(*transfers(PAYMENT), refused.message_id, connection=refused.connection)
+
+    refused.assert_is("disk_full")
+    follower.assert_is("unavailable: is to follow has failed")
+
+
+@table(
+    "request_, outcome",
+    {
+        "a full batch": (accounts("a", "b"), "ok"),
+        "one event more": (accounts("a", "b", "c"), "too_large: found 3"),
+        "no array": (("create_accounts", 7), "invalid: events"),
+        "a bad leg": (("create_transactions", [["x", [7]]]), "invalid: events[0].legs[0]"),
+    },
+)
+def test_what_does_not_get_as_far_as_the_first_stage(node, monkeypatch, request_, outcome):
+    monkeypatch.setattr("raftpay.server.rpc.rpc_calls.BATCH_EVENTS_MAX", 2)
+
+    LoneService(node).ask(*request_).assert_is(outcome)

@@ -1,0 +1,112 @@
+"""The facts by which rights, quotas and the queue judge a request, whether or not its quick scan succeeds."""
+
+from datetime import date
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from raftpay.errors import TooLargeError
+from raftpay.ledger import Account, AccountFlag, Command, Condition, Transaction, Transfer
+from raftpay.ledger import TransferFlag as Flag
+from raftpay.ledger.types import CALLERS_VERSION, ID_LENGTH_MAX, LEGS_MAX
+from raftpay.server.writes import requests
+from tests.tables import expecting, table
+
+ACCOUNT = Account("a", "EUR")
+PAYMENT = Transfer("t", "a", "b", 1)
+PART = Transfer("t", "", "", 1, flags=Flag.POST_PENDING | Flag.KEEP_REST, target_id="hold")
+# Encoded, this takes 2 KiB.
+MUCH = {f"k{n}": "v" * 251 for n in range(8)}
+PAIRS = {str(n): "v" for n in range(15)}
+CHECKS = {
+    Account: requests.check_create_accounts,
+    Transfer: requests.check_create_transfers,
+    Transaction: requests.check_create_transactions,
+}
+
+
+def checked(*events):
+    return CHECKS[type(events[0])](msgpack.encode(events))
+
+
+def logged(request, **options):
+    return msgpack.decode(requests.build_command(1, [request], **options)[1:], type=Command).requests[0]
+
+
+@pytest.fixture
+def unscanned(monkeypatch):
+    for name, result in {"accounts": (0, 0), "transfers": (0, 0, 0), "transactions": (0, 0)}.items():
+        monkeypatch.setattr(requests, f"scan_{name}", lambda _events, result=result: result)
+
+
+@pytest.mark.parametrize("is_scanned", [True, False])
+@table(
+    "event, facts",
+    {
+        "an account": (ACCOUNT, []),
+        "an imported account": (replace(ACCOUNT, flags=AccountFlag.IMPORTED), ["is_dated"]),
+        "a payment": (PAYMENT, []),
+        "an import": (replace(PAYMENT, flags=Flag.IMPORTED), ["is_dated"]),
+        "a value date": (replace(PAYMENT, value_date=date(2020, 1, 1)), ["is_dated"]),
+        "a forced hold": (replace(PAYMENT, flags=Flag.FORCED | Flag.PENDING), ["is_forced", "has_holds"]),
+    },
+)
+def test_no_form_of_a_request_hides_what_needs_a_right_or_a_quota(request, is_scanned, event, facts):
+    if not is_scanned:
+        request.getfixturevalue("unscanned")
+    batches = [[ACCOUNT, event]] if isinstance(event, Account) else [[PAYMENT, event], [Transaction("x", [event])]]
+
+    for events in batches:
+        assert [fact for fact in ("is_dated", "is_forced", "has_holds") if getattr(checked(*events), fact)] == facts
+
+
+@table(
+    "events, weight",
+    {
+        "payments": ([PAYMENT] * 3, 3),
+        "a partial capture makes two rows": ([PART], 2),
+        "much metadata": ([replace(PAYMENT, metadata=MUCH)], 2),
+        "each leg gets a copy": ([Transaction("x", [PAYMENT]), Transaction("y", [PAYMENT] * 3, metadata=MUCH)], 8),
+        "a reversal may have any number": ([Transaction("x", [], metadata=MUCH, reverses="y")], 2 + 2 * LEGS_MAX),
+    },
+)
+def test_how_much_of_a_command_a_request_takes(events, weight):
+    assert checked(*events).weight == weight
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+@table(
+    "event, count",
+    {
+        "an account": (replace(ACCOUNT, metadata=PAIRS), 15),
+        "a transfer": (replace(PAYMENT, metadata=PAIRS | {"more": "v"}), 16),
+        "a transaction": (Transaction("x", [replace(PAYMENT, metadata=PAIRS)], [Condition("a")] * 15, PAIRS), 45),
+        "many conditions": (Transaction("x", [PAYMENT], [Condition("a")] * 16), 16),
+    },
+)
+def test_pairs_and_conditions_are_counted_before_they_are_decoded(unscanned, monkeypatch, event, count, excess):
+    monkeypatch.setattr(requests, "ITEMS_MAX", count - excess)
+    monkeypatch.setattr(requests, "_UNCOUNTED_BYTES_MAX", 0)
+
+    with expecting(TooLargeError(f"found {count} pairs") if excess else None):
+        assert checked(event).event_count
+
+
+@table(
+    "event, cut",
+    {
+        "a long id": (replace(PAYMENT, id="t" * 600), replace(PAYMENT, id="t" * (ID_LENGTH_MAX + 1))),
+        "too much metadata": (replace(PAYMENT, metadata={"k": "v" * 99_999}), replace(PAYMENT, metadata={"": ""})),
+        "nothing": (replace(ACCOUNT, metadata=MUCH), replace(ACCOUNT, metadata=MUCH)),
+    },
+)
+def test_what_is_overlong_reaches_the_log_short_but_still_invalid(unscanned, event, cut):
+    other = ACCOUNT if isinstance(event, Account) else PAYMENT
+
+    assert logged(checked(other, event)).events == [other, cut]
+
+
+@pytest.mark.parametrize(("version", "by"), [(CALLERS_VERSION - 1, ""), (CALLERS_VERSION, "shop")])
+def test_the_caller_is_logged_from_the_version_on_that_knows_callers(version, by):
+    assert logged(requests.with_caller(checked(PAYMENT), "shop"), version=version).by == by
