@@ -394,6 +394,19 @@ def test_every_package_has_a_layer(modules: dict[str, Module]) -> None:
     assert {module.package for module in modules.values()} - LAYER_OF.keys() == set()
 
 
+def test_no_conditional_expression_is_nested(modules: dict[str, Module]) -> None:
+    nested = [
+        f"{module.path}:{inner.lineno}"
+        for module in modules.values()
+        for outer in module.nodes
+        if isinstance(outer, ast.IfExp)
+        for inner in ast.walk(outer)
+        if isinstance(inner, ast.IfExp) and inner is not outer
+    ]
+
+    assert nested == []
+
+
 def test_pickle_is_imported_nowhere(modules: dict[str, Module]) -> None:
     users = [
         name for name, module in modules.items() if any(used.split(".")[0] == "pickle" for _, used in module.imports)

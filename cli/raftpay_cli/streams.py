@@ -59,7 +59,7 @@ def secure() -> None:
     # If descriptor 0, 1 or 2 is closed, open /dev/null in its place. Otherwise the next socket or file would get that
     # number, and our output with it. /dev/null is opened read-only, so that lost output is still noticed.
     while (number := os.open(os.devnull, os.O_RDONLY)) <= _STDERR:
-        os.set_inheritable(number, True)
+        os.set_inheritable(number, True)  # noqa: FBT003
     os.close(number)
     sys.stdout, sys.stderr = _open_stream(_STDOUT, sys.stdout), _open_stream(_STDERR, sys.stderr)
 

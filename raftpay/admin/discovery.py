@@ -216,7 +216,9 @@ def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: Me
         if name not in found or found[name].status is None:
             found[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
     for name, address in in_force.items():
-        found.setdefault(name, SurveyedNode(name, address, True, None, "its client address is not known"))
+        found.setdefault(
+            name, SurveyedNode(name, address, is_member=True, status=None, problem="its client address is not known")
+        )
     shown = [node for node in found.values() if node.is_member or node.status is not None]
     return sorted(shown, key=lambda node: not node.is_member)
 

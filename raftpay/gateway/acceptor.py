@@ -58,7 +58,7 @@ class Acceptor:
         # This is None unless callers crowd in.
         self._end_of_crowd: asyncio.TimerHandle | None = None
         self._warnings = ThrottledLog(_log, "connections wait")
-        listener.setblocking(False)
+        listener.setblocking(False)  # noqa: FBT003
         # The worker that this one replaces may have left the queue short.
         self._restore_queue()
         self._watch()

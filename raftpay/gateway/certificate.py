@@ -79,7 +79,8 @@ def _try_validity(context: TlsContext) -> Validity | None:
     caller.verify_mode = ssl.CERT_NONE
     # OpenSSL serves some certificates that `cryptography` does not read, and callers may accept those.
     with contextlib.suppress(ssl.SSLError, ValueError, x509.InvalidVersion):
-        shown = x509.load_der_x509_certificate(handshake_in_memory(context, caller).getpeercert(True) or b"")
+        der = handshake_in_memory(context, caller).getpeercert(binary_form=True)
+        shown = x509.load_der_x509_certificate(der or b"")
         return Validity(int(shown.not_valid_before_utc.timestamp()), int(shown.not_valid_after_utc.timestamp()))
     _log.warning("the certificate's dates cannot be read, so /metrics does not report its expiry")
     return None

@@ -388,11 +388,15 @@ class OverlapSearch:
             is_many = 3 * same.total() >= smaller or same.total() > max(_FEW, smaller // 100)
             is_many |= 2 * matches > smaller or matches > max(2 * _FEW, smaller // 4)
             if matches and (is_mostly_paid or is_many or 0 < replaced_at < file.run.begun_at):
-                related.append(_Related(file, 2 * matches >= size, True))
+                related.append(_Related(file, 2 * matches >= size, is_certain=True))
             elif same:
                 slight.append((file, same))
         distinctive = await self._distinctive({pair for _, same in slight for pair in same}) if slight else set()
-        related += [_Related(file, False, False) for file, same in slight if not distinctive.isdisjoint(same)]
+        related += [
+            _Related(file, is_copied=False, is_certain=False)
+            for file, same in slight
+            if not distinctive.isdisjoint(same)
+        ]
         return sorted(related, key=lambda each: each.file.run.begun_at)
 
     async def _new_lines(self) -> Sketch:

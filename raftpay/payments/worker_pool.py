@@ -277,7 +277,7 @@ class WorkerPool:
 
     async def _start_worker(self) -> None:
         ours, theirs = socket.socketpair()
-        ours.setblocking(False)
+        ours.setblocking(False)  # noqa: FBT003
         with theirs:
             process = launch_worker(theirs)
         worker = WorkerHandle(process, self._events, self._loop.time())

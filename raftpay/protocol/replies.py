@@ -103,7 +103,7 @@ class LedgerClock(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.offset_minutes:
-            force_setattr(self, "has_offset", True)
+            force_setattr(self, "has_offset", True)  # noqa: FBT003
 
     @property
     def zone(self) -> timezone:

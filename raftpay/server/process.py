@@ -72,7 +72,7 @@ def _notify_systemd(path: str, message: str) -> None:
     """Send a message to systemd's socket. A path that begins with @ is in Linux's abstract socket namespace."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out:
         # The socket is non-blocking, so that a stuck systemd cannot stall the node.
-        out.settimeout(0)
+        out.setblocking(False)  # noqa: FBT003
         try:
             out.connect(path.replace("@", "\0", 1) if path.startswith("@") else path)
             out.send(message.encode())

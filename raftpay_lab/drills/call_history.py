@@ -80,9 +80,9 @@ def check_history(calls: Sequence[PaymentCall | ReadCall], records: Sequence[Tra
     try:
         _record(calls, records).audit(_log_of(calls, records), {})
     except ViolationError as error:
-        return HistoryVerdict(DrillFinding(LINEARIZABLE, False, str(error)), counts)
+        return HistoryVerdict(DrillFinding(LINEARIZABLE, is_good=False, found=str(error)), counts)
     listed = ", ".join(f"{counts[kind]:,} {words}" for kind, words in CALL_KINDS.items())
-    return HistoryVerdict(DrillFinding(LINEARIZABLE, True, listed), counts)
+    return HistoryVerdict(DrillFinding(LINEARIZABLE, is_good=True, found=listed), counts)
 
 
 def _kind_of(call: PaymentCall | ReadCall) -> str:

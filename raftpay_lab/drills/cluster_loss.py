@@ -314,4 +314,4 @@ def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe)
     with rebuild_ledger(backups, replace(recipe, states={**recipe.states, memory.index: state}), None, WindowSizes()):
         pass  # The rebuild compares its digest with that of each state.
     said = f"digest {memory.digest[:16]} at log entry {memory.index:,}, as in the memory of {live.status.name}"
-    return DrillFinding("the restored ledger is that of the running cluster", True, said)
+    return DrillFinding("the restored ledger is that of the running cluster", is_good=True, found=said)

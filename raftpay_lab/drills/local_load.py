@@ -82,7 +82,7 @@ class LocalLoad:
             try:
                 self._check()
             except RaftpayError as error:
-                drill_log.findings.append(DrillFinding(NOT_CHECKED, False, str(error)))
+                drill_log.findings.append(DrillFinding(NOT_CHECKED, is_good=False, found=str(error)))
                 # Count the silence at the end as an outage too.
                 payers.acks.append(Ack(time.monotonic(), 0, 0.0))
         self._read_timeline()

@@ -67,7 +67,7 @@ def run_drill(drill_log: DrillLog, out: Path, body: Callable[[Path], None]) -> t
         except ConfigError:
             raise
         except RaftpayError as error:
-            drill_log.findings.append(DrillFinding("the drill ran to its end", False, str(error)))
+            drill_log.findings.append(DrillFinding("the drill ran to its end", is_good=False, found=str(error)))
         report = conclude(drill_log)
         save(report, folder)
         return report, folder

@@ -37,7 +37,16 @@ def made(tmp_path, count=3, **more):
 
 def members_of(config, spare=""):
     return [
-        MemberInfo(name, node.peer, node.client, name != spare, True, 1, zone=f"z{name}", is_spare=name == spare)
+        MemberInfo(
+            name,
+            node.peer,
+            node.client,
+            name != spare,
+            connected=True,
+            match_index=1,
+            zone=f"z{name}",
+            is_spare=name == spare,
+        )
         for name, node in config.nodes.items()
     ]
 

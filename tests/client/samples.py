@@ -28,7 +28,7 @@ STATUS = NodeStatus(
     pendings=0,
     uptime_s=1.5,
     has_quorum=True,
-    peers=[PeerInfo("n2", True, 8), PeerInfo("n3", False, None)],
+    peers=[PeerInfo("n2", connected=True, match_index=8), PeerInfo("n3", connected=False, match_index=None)],
     data_directory="/data/n1",
     pid=42,
 )

@@ -41,7 +41,9 @@ async def test_an_address_that_is_down_may_be_the_original_unless_the_copy_names
     down = await free_address()
     async with peers() as (copy,), AsyncClient([down, copy.address]) as client:
         listed = [copy.address, down] if is_member else [copy.address]
-        members = MemberList(1, None, [MemberInfo("n", "", one, True, True, None) for one in listed])
+        members = MemberList(
+            1, None, [MemberInfo("n", "", one, is_voter=True, connected=True, match_index=None) for one in listed]
+        )
         copy.epoch = COPY
         copy.usual = lambda asked: asked.answer_with(members) if asked.method == "members" else asked.answer()
 

@@ -18,7 +18,15 @@ async def cluster(*, sick=-1, lagging=-1, kind=AsyncClient):
     """The first of three nodes leads, and the client has looked for the others."""
     async with peers(3) as nodes, kind([node.address for node in nodes]) as client:
         members = [
-            MemberInfo(f"n{n}", "peer:1", node.address, True, True, 1, sickness="its disk is slow" * (n == sick))
+            MemberInfo(
+                f"n{n}",
+                "peer:1",
+                node.address,
+                is_voter=True,
+                connected=True,
+                match_index=1,
+                sickness="its disk is slow" * (n == sick),
+            )
             for n, node in enumerate(nodes)
         ]
 

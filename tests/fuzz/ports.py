@@ -249,18 +249,18 @@ def is_met(line: Line) -> bool:
 
 def hello(sender: str, receiver: str, *, members_index: int = 5) -> Hello:
     return Hello(
-        PROTOCOL_VERSION,
-        CLUSTER,
-        sender,
-        receiver,
-        f"{sender}:1",
-        7,
-        False,
-        members_index,
-        1,
-        1,
-        1,
-        1,
+        version=PROTOCOL_VERSION,
+        cluster_id=CLUSTER,
+        sender=sender,
+        receiver=receiver,
+        address=f"{sender}:1",
+        incarnation=7,
+        is_fresh=False,
+        members_index=members_index,
+        command_version=1,
+        bootstrap_id=1,
+        term=1,
+        last_index=1,
         knows_pings=True,
     )
 

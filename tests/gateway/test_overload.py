@@ -32,7 +32,7 @@ class Callers(contextlib.ExitStack):
 
     def connect(self):
         caller = self.enter_context(socket.socket())
-        caller.setblocking(False)
+        caller.setblocking(False)  # noqa: FBT003
         caller.connect_ex(self.listener.getsockname())
         return caller
 

@@ -112,7 +112,9 @@ class Http:
 def request_of(target, headers=(), remote="127.0.0.1") -> HttpRequest:
     """A GET from any address, whose connection is closed."""
     connection = SimpleNamespace(remote=remote, has_ended=False, transport=_ClosedTransport())
-    return HttpRequest("GET", target, "1.1", CIMultiDict(headers), True, connection=connection, is_complete=True)
+    return HttpRequest(
+        "GET", target, "1.1", CIMultiDict(headers), keep_alive=True, connection=connection, is_complete=True
+    )
 
 
 class _ClosedTransport(asyncio.Transport):
@@ -161,7 +163,7 @@ def certify(folder, *, shift_s=0) -> ssl.SSLContext:
     now += datetime.timedelta(seconds=shift_s)
     hosts = [x509.IPAddress(ipaddress.ip_address("127.0.0.1")), x509.DNSName("gateway.example.org")]
     unsigned = x509.CertificateBuilder(name, name, key.public_key(), 1, now - hour, now + hour)
-    signed = unsigned.add_extension(x509.SubjectAlternativeName(hosts), False).sign(key, hashes.SHA256())
+    signed = unsigned.add_extension(x509.SubjectAlternativeName(hosts), critical=False).sign(key, hashes.SHA256())
     pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
     (folder / "crt").write_bytes(signed.public_bytes(pem))
     (folder / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))

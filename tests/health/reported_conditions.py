@@ -8,7 +8,7 @@ from raftpay.protocol.status import HistoryInfo, PauseInfo
 ALL = "n1 n2 n3"
 CLOSED = EpochInfo(2, is_open=False)
 UNINFORMED = {"epoch": EpochInfo(2, is_open=False, origin_id=7), "founding_id": 8}
-SHIPS = ShippingInfo(True, 1.0, "")
+SHIPS = ShippingInfo(is_shipping=True, behind_s=1.0, problem="")
 
 
 def standby(story, problem="", **more):
@@ -44,11 +44,17 @@ REPORTED = [
     ("loss_open", 0, lambda s: s.says(ALL, losses=[LossInfo(7, 1, 10**18, 0, "open")])),
     (None, 0, lambda s: s.says(ALL, losses=[LossInfo(7, 1, 10**18, 0, "untracked"), LossInfo(8, 1, 1, 8, "waived")])),
     ("several_ledgers", 0, lambda s: s.says("n1 n2", founding_id=7).says("n3", founding_id=8)),
-    ("backup_stalled", 1, lambda s: s.says(ALL, shipping=ShippingInfo(True, 1.0, "", damage="a bad object"))),
+    (
+        "backup_stalled",
+        1,
+        lambda s: s.says(ALL, shipping=ShippingInfo(is_shipping=True, behind_s=1.0, problem="", damage="a bad object")),
+    ),
     (
         "cannot_back_up",
         0,
-        lambda s: s.says(ALL, shipping=SHIPS).says("n3", shipping=ShippingInfo(False, 1, "", failure="no key")),
+        lambda s: s.says(ALL, shipping=SHIPS).says(
+            "n3", shipping=ShippingInfo(is_shipping=False, behind_s=1, problem="", failure="no key")
+        ),
     ),
     ("cannot_back_up", 0, lambda s: s.says("n1 n2", shipping=SHIPS)),
     ("spare_unusable", 0, lambda s: s.says("n1", spare_problem="n4 does not answer")),

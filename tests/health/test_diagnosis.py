@@ -72,7 +72,11 @@ SICK = {
         "n2",
         "slow_disk",
     ),
-    "backup": (lambda s: s.says("n1", shipping=ShippingInfo(True, 90.0, "no route")), "n1", "backup_stalled"),
+    "backup": (
+        lambda s: s.says("n1", shipping=ShippingInfo(is_shipping=True, behind_s=90.0, problem="no route")),
+        "n1",
+        "backup_stalled",
+    ),
     "damage": (lambda s: s.says("n2", scrub=ScrubInfo(damaged=["archive/1: crc"])), "n2", "damage"),
     "repaired damage": (lambda s: s.change("n2", 50, 51, damage_found=1), "n2", "damage"),
     "certificate": (lambda s: s.says("n3", certificate_expires_s=START_S + 86_400), "n3", "certificate_expiring"),
@@ -155,7 +159,7 @@ def test_the_only_good_node_is_not_compared_with_one_that_fetches():
 )
 def test_an_outage_that_waits_for_a_catch_up_says_so(is_ready, match_index, conditions):
     report = CatchUpInfo(step="log", source="n1", elapsed_s=30, left_entries=900, is_gaining=True, left_s=180)
-    peers = [PeerInfo("n2", False, 900), PeerInfo("n3", True, match_index)]
+    peers = [PeerInfo("n2", connected=False, match_index=900), PeerInfo("n3", connected=True, match_index=match_index)]
     story = Story().says("n1", role="leader", is_ready=is_ready, commit_index=900, peers=peers)
 
     diagnosis = story.says("n3", catch_up=report).down("n2").diagnosis()

@@ -42,7 +42,7 @@ class ColdDisk:
 
     def _fetch(self, misses):
         self._wait_for([(miss.file.fileno(), at, miss.size_bytes) for miss in misses for at in miss.offsets])
-        return [self._gather(miss.file.fileno(), miss.offsets, miss.size_bytes, False) for miss in misses]
+        return [self._gather(miss.file.fileno(), miss.offsets, miss.size_bytes, may_wait=False) for miss in misses]
 
     def _wait_for(self, pieces):
         if False in [self._is_cached(*piece) for piece in pieces]:

@@ -46,7 +46,7 @@ def open_pages(folder):
 
 
 def try_read(pages, offset=OFFSET):
-    return native.sealing.gather(pages.descriptor, array("q", [offset]), 20, False)
+    return native.sealing.gather(pages.descriptor, array("q", [offset]), 20, may_wait=False)
 
 
 def is_mapped():

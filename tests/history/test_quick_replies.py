@@ -81,7 +81,7 @@ class WholeReplies:
         self.reads = self.waits = 0
         (folder / "probe").write_bytes(b"x")
         with closing(PagedFile(archive.read_cache.open(RealDisk(folder), "probe"), archive.read_cache)) as pages:
-            if native.sealing.gather(pages.descriptor, array("q", [0]), 1, False) is None:
+            if native.sealing.gather(pages.descriptor, array("q", [0]), 1, may_wait=False) is None:
                 pytest.skip("this file system cannot read from the page cache alone")
 
     def control_misses(self):

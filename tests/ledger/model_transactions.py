@@ -100,7 +100,7 @@ def _attempt(model: "LedgerModel", t: Transaction, time: int) -> Receipt:
         leg = _as_entered(t, legs, i)
         if leg.id in (t.id, *state.transfers, *state.transactions, *state.failed):
             return refusal("leg_id_taken", leg=i)
-        name, stored = model.transfer(leg, time, False)
+        name, stored = model.transfer(leg, time, is_import_batch=False)
         if stored is None:
             return refusal(name, leg=i)
         model.keep(stored)

@@ -226,7 +226,7 @@ def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_
     whole = msgspec.msgpack.encode([Transaction("t", legs, metadata={"k": "v"}), Transaction("u", legs[:1])])
     assert scan_transactions(whole)[0] == 3
 
-    bounded = msgspec.msgpack.encode([Transaction("v", legs[:1], [Condition("a", -300, None, True)])])
+    bounded = msgspec.msgpack.encode([Transaction("v", legs[:1], [Condition("a", -300, None, with_holds=True)])])
     undoing = msgspec.msgpack.encode([Transaction("w", reverses="t")])
     assert [scan_transactions(one)[0] for one in (bounded, undoing)] == [1, 256]
     damaged = (

@@ -38,7 +38,10 @@ REQUESTS = {
         "me",
     ),
     "transactions": CreateTransactions(
-        [Transaction("x", [LEG], [Condition("a", -900, None, True)], {"k": "v"}), Transaction("y", reverses="x")]
+        [
+            Transaction("x", [LEG], [Condition("a", -900, None, with_holds=True)], {"k": "v"}),
+            Transaction("y", reverses="x"),
+        ]
     ),
 }
 
@@ -147,7 +150,7 @@ def test_a_piece_outside_its_file_is_damage(
 def test_impossible_offsets_and_sizes_are_not_gathered(offsets: list[int], size: int, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(100))
     with (tmp_path / "file").open("rb") as file:
-        assert native.sealing.gather(file.fileno(), array("q", offsets), size, True) is None
+        assert native.sealing.gather(file.fileno(), array("q", offsets), size, may_wait=True) is None
 
 
 @pytest.mark.parametrize("ends", [[9, 4], [-1, 4], [3, 2, 4], [2, 5]])

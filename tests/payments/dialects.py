@@ -104,7 +104,7 @@ def save(dice):
         rows.insert(dice.randint(0, len(rows)), dice.choice([[], [""] * 5]))
     rows = [["Payroll December 2026"], ["Created:", "26.12.2026"]] * (dice.random() < 0.2) + rows
     if is_workbook:
-        return Saved(workbook(rows), payments, True)
+        return Saved(workbook(rows), payments, is_ordinary=True)
     separator, end = dice.choice(",;\t|"), dice.choice(["\n", "\r\n", "\r\n", "\r"])
     text = (f"sep={separator}{end}" if dice.random() < 0.1 else "") + joined(dice, rows, separator, end)
     encoding = dice.choice([encoding, encoding, "utf-8", "utf-8-sig", "utf-16", "utf-16-le"])

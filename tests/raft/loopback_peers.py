@@ -29,7 +29,19 @@ def hello_from(
     bootstrap_id: int = 1,
 ) -> Hello:
     return Hello(
-        version, cluster, sender, receiver, address, 77, False, members_index, 1, bootstrap_id, 1, 1, knows_pings=True
+        version=version,
+        cluster_id=cluster,
+        sender=sender,
+        receiver=receiver,
+        address=address,
+        incarnation=77,
+        is_fresh=False,
+        members_index=members_index,
+        command_version=1,
+        bootstrap_id=bootstrap_id,
+        term=1,
+        last_index=1,
+        knows_pings=True,
     )
 
 

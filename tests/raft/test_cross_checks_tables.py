@@ -37,7 +37,7 @@ def test_what_begins_and_ends_a_dispute(clock, reports, disputed_index):
 
     for peer, verb, index in map(str.split, reports.split(", ")):
         if verb == "leads":
-            detector.record_majority(0, 0, False)
+            detector.record_majority(0, 0, is_in_doubt=False)
         else:
             detector.record_follower_sample(peer, int(index), 7 if verb == "agrees" else 8)
         clock.now_s += 0.25

@@ -144,7 +144,7 @@ def test_a_pre_vote_needs_the_shortest_election_timeout_of_silence(lab, name, si
     assert lab.members[name].engine.elections.answer_pre_vote(PreVote(2, 2, 1)).granted == is_granted
 
 
-GRANTED = ("n3", PreVoteReply(2, True))
+GRANTED = ("n3", PreVoteReply(term=2, granted=True))
 
 
 @pytest.mark.parametrize(
@@ -152,12 +152,12 @@ GRANTED = ("n3", PreVoteReply(2, True))
     [
         ([GRANTED], CANDIDATE, 2),
         ([GRANTED, GRANTED], CANDIDATE, 2),
-        ([("n3", PreVoteReply(1, True))], FOLLOWER, 1),
-        ([("n3", PreVoteReply(3, True))], FOLLOWER, 1),
-        ([("n9", PreVoteReply(2, True))], FOLLOWER, 1),
-        ([("n1", PreVoteReply(1, False)), GRANTED], CANDIDATE, 2),
-        ([("n1", PreVoteReply(5, False)), GRANTED], FOLLOWER, 5),
-        ([("n9", PreVoteReply(5, False)), GRANTED], CANDIDATE, 2),
+        ([("n3", PreVoteReply(term=1, granted=True))], FOLLOWER, 1),
+        ([("n3", PreVoteReply(term=3, granted=True))], FOLLOWER, 1),
+        ([("n9", PreVoteReply(term=2, granted=True))], FOLLOWER, 1),
+        ([("n1", PreVoteReply(term=1, granted=False)), GRANTED], CANDIDATE, 2),
+        ([("n1", PreVoteReply(term=5, granted=False)), GRANTED], FOLLOWER, 5),
+        ([("n9", PreVoteReply(term=5, granted=False)), GRANTED], CANDIDATE, 2),
         ([("n1", heartbeat(1)), GRANTED], FOLLOWER, 1),
         # Of two pre-votes that cross, that of the lower name goes on.
         ([("n1", PreVote(2, 2, 1)), GRANTED], FOLLOWER, 1),
@@ -167,7 +167,7 @@ GRANTED = ("n3", PreVoteReply(2, True))
         ([GRANTED, ("n3", Vote(1))], CANDIDATE, 2),
         ([GRANTED, ("n9", Vote(2))], CANDIDATE, 2),
         ([GRANTED, ("n1", heartbeat(2)), ("n3", Vote(2))], FOLLOWER, 2),
-        ([GRANTED, ("n3", AppendReply(2, True, 2, 1))], CANDIDATE, 2),
+        ([GRANTED, ("n3", AppendReply(term=2, matched=True, match_index=2, prev_index=1))], CANDIDATE, 2),
         ([GRANTED, ("n3", Vote(2)), ("n9", HeartbeatReply(5, 0, 0))], LEADER, 2),
     ],
 )
@@ -187,7 +187,7 @@ def test_votes_of_different_terms_do_not_add_up(clock):
     for term, voter in enumerate(["n1", "n3", "n4"], 1):
         time_out(lab)
         for peer in ("n1", "n3"):
-            candidate.receive(peer, PreVoteReply(term, True))
+            candidate.receive(peer, PreVoteReply(term=term, granted=True))
         candidate.receive(voter, Vote(term))
 
         assert (candidate.role, candidate.term) == (CANDIDATE, term)
@@ -199,7 +199,7 @@ def test_a_late_winner_drops_the_pre_vote_for_its_next_try(lab, follower):
     follower.receive("n3", Vote(2))
     take(lab, "n2", "n1")
 
-    follower.receive("n1", PreVoteReply(3, True))
+    follower.receive("n1", PreVoteReply(term=3, granted=True))
 
     assert (follower.role, follower.term) == (LEADER, 2)
     assert take(lab, "n2", "n1") == []
@@ -215,7 +215,15 @@ def test_a_late_winner_drops_the_pre_vote_for_its_next_try(lab, follower):
         ([("n3", replace(heartbeat(4), held_index=2)), ("n3", heartbeat(5)), ("n3", RequestVote(3, 2, 1))], 5, 2),
         ([("n1", TimeoutNow(1)), ("n3", Vote(2))], 2, 1),
         # Entry 3 is not committed before the leader's own fsync.
-        ([("n1", TimeoutNow(1)), ("n1", Vote(2)), ("n3", AppendReply(2, True, 3, 1))], 2, 2),
+        (
+            [
+                ("n1", TimeoutNow(1)),
+                ("n1", Vote(2)),
+                ("n3", AppendReply(term=2, matched=True, match_index=3, prev_index=1)),
+            ],
+            2,
+            2,
+        ),
     ],
 )
 def test_a_hello_tells_a_peer_all_that_its_messages_have_shown_of_its_disk(follower, messages, term, index):

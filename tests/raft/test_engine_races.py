@@ -250,5 +250,5 @@ def test_a_silent_follower_is_sent_one_window_of_the_real_size():
         progress.record_sent(index, window_bytes // 4)
     assert not progress.has_room(window_bytes)
 
-    progress.record_reply(AppendReply(1, True, 2, 1), last_index=9)
+    progress.record_reply(AppendReply(term=1, matched=True, match_index=2, prev_index=1), last_index=9)
     assert progress.has_room(window_bytes)

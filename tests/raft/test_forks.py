@@ -237,7 +237,7 @@ def test_a_leader_reports_a_follower_that_acknowledges_more_than_there_is(lab):
     leader = lab.elect("n1")
     commit_index = leader.commit_index
 
-    leader.receive("n2", AppendReply(leader.term, True, leader.last_index + 50, 1))
+    leader.receive("n2", AppendReply(term=leader.term, matched=True, match_index=leader.last_index + 50, prev_index=1))
 
     assert forks(lab)["n1"] == ["n2"]
     assert leader.commit_index == leader.match_index("n2") == commit_index

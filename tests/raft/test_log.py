@@ -98,7 +98,7 @@ def test_an_installed_snapshot_takes_effect_without_a_tick(lab, has_leader):
     assert (members(lab, "n2"), engine.membership.counts("n3")) == (["n1", "n2"], False)
     assert [start.first_index for start in engine.log.outline().starts] == [9]
     assert reads == [None]
-    assert take(lab, "n2", "n1") == [AppendReply(1, True, 9, 1)] * has_leader
+    assert take(lab, "n2", "n1") == [AppendReply(term=1, matched=True, match_index=9, prev_index=1)] * has_leader
 
 
 @pytest.mark.parametrize(("before_first", "needs_snapshot"), [(1, False), (2, True)])
@@ -108,7 +108,9 @@ def test_a_follower_needs_a_snapshot_only_if_its_next_entry_is_gone(lab, before_
     first_index = leader.log.journal.first_index
     assert first_index > 3
 
-    leader.receive("n2", AppendReply(1, False, first_index - before_first, leader.last_index))
+    leader.receive(
+        "n2", AppendReply(term=1, matched=False, match_index=first_index - before_first, prev_index=leader.last_index)
+    )
 
     assert bool(take(lab, "n1", "n2", AppendEntries)) != needs_snapshot
     assert leader.replication.unavailable_followers() == ["n2"] * needs_snapshot
@@ -127,7 +129,7 @@ def test_a_follower_skips_the_entries_that_its_snapshot_has(lab, previous):
     engine.receive("n1", message)
     lab.sync("n2")
 
-    assert take(lab, "n2", "n1") == [AppendReply(1, True, 7, 1)]
+    assert take(lab, "n2", "n1") == [AppendReply(term=1, matched=True, match_index=7, prev_index=1)]
     engine.receive("n1", replace(message, prev_term=0))
     assert engine.forks.peers == ({"n1": 5} if previous == 5 else {})
 

@@ -279,7 +279,7 @@ def test_a_node_that_is_removed_disturbs_nobody(lab: Lab) -> None:
     lab.settle()
     term = engine.term
 
-    engine.receive("n3", AppendReply(term + 5, False, 1, 1))
+    engine.receive("n3", AppendReply(term=term + 5, matched=False, match_index=1, prev_index=1))
     lab.run_s(2.0)
 
     assert (engine.role, engine.term) == (LEADER, term)

@@ -50,9 +50,13 @@ def test_the_progress_of_a_follower(events, match_index, next_index, in_flight, 
             case "sent", last:
                 progress.record_sent(int(last), size_bytes=100)
             case "matched", index:
-                progress.record_reply(AppendReply(1, True, int(index), 1), last_index=20)
+                progress.record_reply(
+                    AppendReply(term=1, matched=True, match_index=int(index), prev_index=1), last_index=20
+                )
             case "refused", previous, hint:
-                progress.record_reply(AppendReply(1, False, int(hint), int(previous)), last_index=20)
+                progress.record_reply(
+                    AppendReply(term=1, matched=False, match_index=int(hint), prev_index=int(previous)), last_index=20
+                )
             case _:
                 progress.reset_connection()
 
@@ -75,7 +79,7 @@ def test_each_acknowledgement_makes_room_in_the_window(clock):
 
     assert sent_indexes(lab) == [3, 4]
     for acknowledged, following in [(3, [5]), (3, []), (4, [6]), (6, [])]:
-        leader.receive("n2", AppendReply(1, True, acknowledged, 1))
+        leader.receive("n2", AppendReply(term=1, matched=True, match_index=acknowledged, prev_index=1))
         assert sent_indexes(lab) == following
 
 

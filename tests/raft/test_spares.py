@@ -291,7 +291,7 @@ def test_a_successor_gets_the_place_that_the_old_member_has_by_then(clock, meanw
 
 def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_being_replaced(clock):
     lab = half_replaced(clock)
-    with taken_out([Returns(MemberChanges._is_fit_to_vote, False)]):
+    with taken_out([Returns(MemberChanges._is_fit_to_vote, value=False)]):
         lab.wipe("n4")
         wait(lab, 0.5)
     lab.kill("n4")
@@ -305,7 +305,7 @@ def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_bei
 
 def test_a_successor_that_leads_removes_the_old_member_once_it_has_all_history(clock):
     lab = cluster(clock, spares=0)
-    with taken_out([Returns(MemberChanges._has_history, False)]):
+    with taken_out([Returns(MemberChanges._has_history, value=False)]):
         leader(lab).changes.add("n4", new_member("n4:1", "n4:2", replaces="n3"), nothing)
         lab.join("n4")
         wait(lab, 1)
@@ -325,7 +325,7 @@ def test_a_successor_that_leads_removes_the_old_member_once_it_has_all_history(c
 
 def test_a_member_that_is_about_to_be_removed_is_not_used_as_a_spare(clock):
     lab = cluster(clock, spares=0)
-    with taken_out([Returns(MemberChanges._has_history, False)]):
+    with taken_out([Returns(MemberChanges._has_history, value=False)]):
         leader(lab).changes.add("n4", new_member("n4:1", "n4:2", replaces="n3"), nothing)
         lab.join("n4")
         wait(lab, AFTER_S)
@@ -353,7 +353,9 @@ def test_older_releases_never_lead_a_spare(clock):
         Lab(clock, command_version=4).elect("n1").changes.add("n4", new_member("a:1", "a:2", is_spare=True), nothing)
     with pytest.raises(MembershipError, match="need command version 5"):
         Lab(clock, size=4, is_bootstrapped=False, command_version=4, spares=["n4"]).bootstrap()
-    assert msgspec.msgpack.decode(encode_members({"n1": Member("a", "b", True, 7, 5)})) == {"n1": ["a", "b", 1, 7, 5]}
+    assert msgspec.msgpack.decode(
+        encode_members({"n1": Member("a", "b", is_voter=True, incarnation=7, command_version=5)})
+    ) == {"n1": ["a", "b", 1, 7, 5]}
 
     lab = cluster(clock)
     lab.command_versions["n3"] = 4
@@ -389,21 +391,24 @@ def _at_once(right, members, *, old, new, why=None):
 
 _IN_ORDER = test_the_spare_votes_first_and_the_dead_voter_stays_a_member
 WITHOUT = {
-    "the time": (Returns(SparePolicy._is_gone, True), test_a_rolling_reboot_changes_nothing),
+    "the time": (Returns(SparePolicy._is_gone, value=True), test_a_rolling_reboot_changes_nothing),
     "of this term": (
         Around(SparePolicy.plan_replacement, _since_the_start),
         test_a_new_leader_restarts_the_wait_before_a_spare_replaces_a_voter,
     ),
     "the other voters": (Around(SparePolicy._decide, _heedless), test_all_other_voters_must_be_in_touch),
-    "the pause": _ignoring("is_paused", False),
-    "the target": _ignoring("peers_have_seen_target", True),
-    "the history": (Returns(HistoryCopies.is_known_partial, False), test_a_spare_must_have_all_history),
-    "a current spare": (Returns(SparePolicy._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
+    "the pause": _ignoring("is_paused", value=False),
+    "the target": _ignoring("peers_have_seen_target", value=True),
+    "the history": (Returns(HistoryCopies.is_known_partial, value=False), test_a_spare_must_have_all_history),
+    "a current spare": (Returns(SparePolicy._is_current, value=True), test_a_spare_must_have_kept_up_for_a_while),
     "zones": (
-        Returns(SparePolicy._gives_majority, False),
+        Returns(SparePolicy._gives_majority, value=False),
         lambda clock: test_no_zone_gains_a_majority(clock, "abca", "n3"),
     ),
-    "an answer just now": (Returns(SparePolicy._has_just_answered, True), test_a_spare_that_has_just_died_gets_no_vote),
+    "an answer just now": (
+        Returns(SparePolicy._has_just_answered, value=True),
+        test_a_spare_that_has_just_died_gets_no_vote,
+    ),
     "promote first": (Around(rules.with_replacement_begun, _at_once), _IN_ORDER),
     "never remove": (Instead(rules.without_vote, rules.without_member), _IN_ORDER),
     "the second change": (Returns(MemberChanges._demoted, None), test_a_new_leader_makes_the_second_change),

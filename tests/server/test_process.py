@@ -47,7 +47,7 @@ async def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         path = str(tmp_path / "notify")
         systemd.bind(f"\0{path}" if is_abstract else path)
-        systemd.settimeout(0)
+        systemd.setblocking(False)  # noqa: FBT003
         monkeypatch.setenv("NOTIFY_SOCKET", f"@{path}" if is_abstract else path)
         monkeypatch.setenv("WATCHDOG_USEC", "2000")
 
@@ -62,7 +62,7 @@ async def test_systemd_is_asked_for_more_time_while_a_start_goes_on(tmp_path, mo
     monkeypatch.setattr("raftpay.server.process._START_EXTENSION_S", 1)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(path := str(tmp_path / "notify"))
-        systemd.settimeout(0)
+        systemd.setblocking(False)  # noqa: FBT003
         monkeypatch.setenv("NOTIFY_SOCKET", path)
 
         loop = asyncio.get_running_loop()

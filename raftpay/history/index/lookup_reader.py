@@ -381,7 +381,7 @@ class ColumnarLookup(LookupFile):
 
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
         if not len(places) or not self.header.sections["reference_ends"].size:
-            return np.full(len(places), True)
+            return np.ones(len(places), dtype=bool)
         first = min(places[0], places[-1])
         last = max(places[0], places[-1])
         ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)

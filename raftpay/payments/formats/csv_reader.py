@@ -269,7 +269,7 @@ class CsvReader:
                 continue
             is_clean = not _BAD_CHARACTER.search(text) if not text.isascii() else "\0" not in text
             if is_clean and end == "\n" and '"' not in text and "\r" not in text:
-                yield from zip(count(number + 1), whole, repeat(end), repeat(True))
+                yield from zip(count(number + 1), whole, repeat(end), repeat(True))  # noqa: FBT003
                 number += len(whole)
                 continue
             for line in whole:

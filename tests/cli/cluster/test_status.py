@@ -73,9 +73,9 @@ def test_a_node_in_trouble_is_named_with_what_to_do(nodes: list[NodeStatus], sai
 def test_the_network_is_named_only_if_a_running_node_is_not_reached():
     others = status("n2"), status("n3")
 
-    assert "peer ports" not in told(status("n1", peers=[PeerInfo("n2", True)]), *others)
+    assert "peer ports" not in told(status("n1", peers=[PeerInfo("n2", connected=True)]), *others)
     assert "n1 does not reach n2. If that lasts, check their peer ports" in told(
-        status("n1", peers=[PeerInfo("n2", False)]), *others
+        status("n1", peers=[PeerInfo("n2", connected=False)]), *others
     )
 
 
@@ -102,8 +102,8 @@ def test_a_cluster_that_cannot_lose_another_node_says_so(third, advice):
     assert ("healthy" in diagnosis.summary) == (advice is None)
 
 
-WATCHING = ShippingInfo(False, 2.0, "")
-STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
+WATCHING = ShippingInfo(is_shipping=False, behind_s=2.0, problem="")
+STALLED = ShippingInfo(is_shipping=True, behind_s=90.0, problem="there is no folder /mnt/backup")
 
 
 @pytest.mark.parametrize(
@@ -119,15 +119,35 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
             1,
             "stalled for 90 s. n2 reports: there is no folder /mnt/backup",
         ),
-        ({"shipping": ShippingInfo(True, 1.0, "")}, {"shipping": STALLED}, 0, "n2, backup: there is no folder"),
-        ({"shipping": STALLED}, {"shipping": ShippingInfo(True, 1.0, "", has_caught_up=False)}, 1, "stalled for 90 s"),
-        ({"shipping": STALLED, "ledger_time": 90 * 10**9}, {"shipping": ShippingInfo(True, 1.0, "")}, 1, "for 90 s"),
-        ({"shipping": WATCHING}, {"shipping": WATCHING}, 0, "n1 leads"),
-        ({"shipping": ShippingInfo(False, 40.0, "")}, {}, 1, "stalled for 40 s"),
-        ({}, {"shipping": ShippingInfo(True, 0.0, "")}, 1, "n1 has no [backup] in its cluster file"),
         (
-            {"shipping": ShippingInfo(True, 1.0, "")},
-            {"shipping": ShippingInfo(True, 9.0, "", True, "x")},
+            {"shipping": ShippingInfo(is_shipping=True, behind_s=1.0, problem="")},
+            {"shipping": STALLED},
+            0,
+            "n2, backup: there is no folder",
+        ),
+        (
+            {"shipping": STALLED},
+            {"shipping": ShippingInfo(is_shipping=True, behind_s=1.0, problem="", has_caught_up=False)},
+            1,
+            "stalled for 90 s",
+        ),
+        (
+            {"shipping": STALLED, "ledger_time": 90 * 10**9},
+            {"shipping": ShippingInfo(is_shipping=True, behind_s=1.0, problem="")},
+            1,
+            "for 90 s",
+        ),
+        ({"shipping": WATCHING}, {"shipping": WATCHING}, 0, "n1 leads"),
+        ({"shipping": ShippingInfo(is_shipping=False, behind_s=40.0, problem="")}, {}, 1, "stalled for 40 s"),
+        (
+            {},
+            {"shipping": ShippingInfo(is_shipping=True, behind_s=0.0, problem="")},
+            1,
+            "n1 has no [backup] in its cluster file",
+        ),
+        (
+            {"shipping": ShippingInfo(is_shipping=True, behind_s=1.0, problem="")},
+            {"shipping": ShippingInfo(is_shipping=True, behind_s=9.0, problem="", has_caught_up=True, damage="x")},
             1,
             "would fail",
         ),
@@ -182,7 +202,10 @@ def test_a_certificate_that_is_good_for_longer_is_not_mentioned() -> None:
 
 
 def test_the_age_of_the_last_good_drill_of_the_backup_is_shown(tmp_path: Path) -> None:
-    node, config = status("n1", shipping=ShippingInfo(True, 0.0, "")), tmp_path / "cluster.toml"
+    node, config = (
+        status("n1", shipping=ShippingInfo(is_shipping=True, behind_s=0.0, problem="")),
+        tmp_path / "cluster.toml",
+    )
     before = told(node, config=config)
     for number, (drill, is_good, days) in enumerate([("restore", True, 9), ("restore", False, 5), ("node", True, 1)]):
         began = datetime.datetime.now(tz=datetime.UTC) - datetime.timedelta(days=days)

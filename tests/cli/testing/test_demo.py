@@ -28,7 +28,7 @@ GOOD = DemoResult(
     lost=0,
     altered=0,
     doubled=0,
-    findings=[DrillFinding("another node took over", True, "n1 led in term 1, n2 in term 2")],
+    findings=[DrillFinding("another node took over", is_good=True, found="n1 led in term 1, n2 in term 2")],
     books=[CurrencyTotals("EUR", 30, 0, 1_234_567, 0, 1_234_567), CurrencyTotals("JPY", 10, 0, 5000, 0, 5000)],
     digests={"n1": "d", "n2": "d", "n3": "d"},
     applied_index=9,
@@ -82,7 +82,7 @@ def test_the_report_fits_into_eighty_columns() -> None:
 
 
 def test_a_check_that_fails_is_named_and_says_where_the_logs_are() -> None:
-    lost = DrillFinding("every payment is there", False, "1 lost: p2")
+    lost = DrillFinding("every payment is there", is_good=False, found="1 lost: p2")
     text = printed(msgspec.structs.replace(GOOD, is_good=False, lost=1, findings=[*GOOD.findings, lost]))
 
     assert "FAILED: every payment is there: 1 lost: p2" in text

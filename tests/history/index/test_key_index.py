@@ -163,9 +163,11 @@ def test_pieces_are_gathered_however_close_they_lie(tmp_path, size):
         for count in (0, 1, 30, 300):
             drawn = dice.choices(range(len(data) - size + 1), k=count)
             for offsets in (drawn, sorted(drawn * 2), sorted(drawn, reverse=True)):
-                found = native.sealing.gather(file.fileno(), array("q", offsets), size, True)
+                found = native.sealing.gather(file.fileno(), array("q", offsets), size, may_wait=True)
                 assert found == b"".join(data[offset : offset + size] for offset in offsets)
-        assert native.sealing.gather(file.fileno(), array("q", [len(data) - size, len(data)]), size, True) is None
+        assert (
+            native.sealing.gather(file.fileno(), array("q", [len(data) - size, len(data)]), size, may_wait=True) is None
+        )
 
 
 @compiled
@@ -423,7 +425,9 @@ def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
 
     assert jobs_of_a_search() > 0
     file = RealDisk(tmp_path).open(archive.index.runs[0].name)
-    can_try = native.IS_COMPILED and native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is not None
+    can_try = (
+        native.IS_COMPILED and native.sealing.gather(file.fileno(), array("q", [0]), 1, may_wait=False) is not None
+    )
     file.close()
     waits.clear()
     # Now the files are open, and the kernel has their pages.

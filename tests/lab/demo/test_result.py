@@ -108,7 +108,7 @@ def test_refused_lines_are_not_counted_as_acknowledged() -> None:
 
 
 def test_one_finding_that_fails_fails_the_whole() -> None:
-    good, bad = DrillFinding("this", True, "yes"), DrillFinding("that", False, "no")
+    good, bad = DrillFinding("this", is_good=True, found="yes"), DrillFinding("that", is_good=False, found="no")
 
     assert concluded(findings=[good]).is_good
     assert not concluded(findings=[good, bad]).is_good

@@ -15,7 +15,7 @@ from raftpay_lab.drills.runner import CLUSTERS_NAME, PAGE_NAME, run_drill
 from raftpay_lab.drills.standards import answers
 from raftpay_lab.drills.verification import DrillFinding
 
-GOOD = DrillFinding("the ledgers are the same", True, "on 3 nodes")
+GOOD = DrillFinding("the ledgers are the same", is_good=True, found="on 3 nodes")
 
 
 def course_of_a_loss(*, first_payment_s: float = 9.0, lost_age_s: float = 0.7) -> DrillLog:
@@ -149,7 +149,7 @@ def test_strikes_are_shown_by_kind() -> None:
 
 def test_a_loss_and_a_failed_check_are_red_and_nothing_else_is() -> None:
     drill_log = course_of_a_loss()
-    drill_log.findings = [GOOD, DrillFinding("nothing is paid twice", False, "one was")]
+    drill_log.findings = [GOOD, DrillFinding("nothing is paid twice", is_good=False, found="one was")]
     clean = course_of_a_loss()
     clean.lost = PaymentSums(0, {})
     red = re.compile(r'<(?:div|tr) class="?bad"?><\w+>([^<]*)')

@@ -85,7 +85,7 @@ def never(check):
 NO_LARGE_PROBE = Skipped(AutoPromoter._check_room)
 # What happens, what the standby then says, and the condition taken out. The first cluster is lost, unless ALIVE has it.
 CONDITIONS = {
-    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(AutoPromoter._is_named, True)),
+    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(AutoPromoter._is_named, value=True)),
     "armed by itself": (forged, "not written by", Instead(ArmingState.sealed, lambda self, keys: self)),
     "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(AutoPromoter._cancelled)),
     "every leader has a lease": (

@@ -32,7 +32,20 @@ def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int)
     def attach(name: str) -> SimLinks:
         def hello(peer: str) -> Hello:
             return Hello(
-                PROTOCOL_VERSION, "sim", name, peer, "sim:1", 1, False, 0, 1, 1, 1, 1, Watermark(0, 0, 0), True
+                version=PROTOCOL_VERSION,
+                cluster_id="sim",
+                sender=name,
+                receiver=peer,
+                address="sim:1",
+                incarnation=1,
+                is_fresh=False,
+                members_index=0,
+                command_version=1,
+                bootstrap_id=1,
+                term=1,
+                last_index=1,
+                watermark=Watermark(0, 0, 0),
+                knows_pings=True,
             )
 
         loop = NodeLoop(schedule, rate=1.0, offset_s=0.0)  # type: ignore[abstract]

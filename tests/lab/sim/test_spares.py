@@ -109,10 +109,10 @@ def _demoted_first(listed, *, old, new, why=None):
 
 
 WITHOUT = {
-    "a reboot changes nothing": (Returns(SparePolicy._is_gone, True), test_a_rolling_reboot_changes_nothing),
-    "no zone gains": (Returns(SparePolicy._gives_majority, False), test_a_spare_in_the_wrong_zone_stays_a_spare),
+    "a reboot changes nothing": (Returns(SparePolicy._is_gone, value=True), test_a_rolling_reboot_changes_nothing),
+    "no zone gains": (Returns(SparePolicy._gives_majority, value=False), test_a_spare_in_the_wrong_zone_stays_a_spare),
     "a pause holds": (
-        Returns(ServerRaftHost.is_automation_paused, False),
+        Returns(ServerRaftHost.is_automation_paused, value=False),
         test_a_pause_outlasts_wrong_clocks_and_then_expires,
     ),
     "never fewer": (

@@ -58,7 +58,7 @@ class Caller:
     def __init__(self, node: Node, hello: object) -> None:
         self.node = node
         self.socket = socket.create_connection((HOST, node.port), timeout=DEADLINE_S)
-        self.socket.setblocking(False)
+        self.socket.setblocking(False)  # noqa: FBT003
         self.bytes = b""
         self.received: list[Any] = []
         self.say(hello)

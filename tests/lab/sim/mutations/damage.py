@@ -28,7 +28,7 @@ MUTANTS: Final = (
     mutant(
         "start-fetches-entries",
         "a starting node takes no entry from a peer",
-        Returns(SalvagedJournal.fill, False),
+        Returns(SalvagedJournal.fill, value=False),
         REPAIRED,
     ),
     mutant(
@@ -40,7 +40,7 @@ MUTANTS: Final = (
     mutant(
         "start-waits-for-peers",
         "a starting node asks only the peers that are connected at once",
-        Returns(FilePeer.are_all_running, True),
+        Returns(FilePeer.are_all_running, value=True),
         REPAIRED,
     ),
     mutant(

@@ -95,7 +95,7 @@ MUTANTS: Final = (
         "pre-vote-stickiness",
         "S16",
         "a pre-vote is granted also by those who hear the leader, and by the leader",
-        (Returns(Elections._has_leader, False),),
+        (Returns(Elections._has_leader, value=False),),
         first=7,
     ),
     Mutant(

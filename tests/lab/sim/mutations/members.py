@@ -25,7 +25,7 @@ MUTANTS: Final = (
         "one-change-at-a-time",
         "S10",
         "a change of the members is proposed while another is under way",
-        (Returns(MemberChanges.is_under_way, False),),
+        (Returns(MemberChanges.is_under_way, value=False),),
         first=4,
     ),
     Mutant(
@@ -91,7 +91,7 @@ MUTANTS: Final = (
         "older-copies",
         "rebuild",
         "a node whose directory was put back to an older copy counts as what it was",
-        (Returns(PeerWatermarks.shows_rollback, False),),
+        (Returns(PeerWatermarks.shows_rollback, value=False),),
         faults=("copy",),
     ),
     Mutant(

@@ -56,7 +56,7 @@ MUTANTS: Final = (
         "cut-at-conflicts",
         "S1",
         "a follower cuts what a message repeats, whether or not a term differs",
-        (Returns(is_conflict, True),),
+        (Returns(is_conflict, value=True),),
         first=22,
     ),
     Mutant(
@@ -121,7 +121,7 @@ MUTANTS: Final = (
         "commit-own-term",
         "5.4.2",
         "a leader commits entries of earlier terms by counting",
-        (Returns(Replication.is_of_this_term, True),),
+        (Returns(Replication.is_of_this_term, value=True),),
         faults=("exile", "kill"),
     ),
     Mutant(

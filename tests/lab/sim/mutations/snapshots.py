@@ -24,7 +24,7 @@ def acknowledge_then_install(
     install: Callable[..., bool], engine: Engine, info: SnapshotInfo, become: Callable[[], None]
 ) -> bool:
     if info.index > engine.applied_index and engine.role != LEADER:
-        engine._send(engine.leader, AppendReply(engine.term, True, info.index, 1))
+        engine._send(engine.leader, AppendReply(term=engine.term, matched=True, match_index=info.index, prev_index=1))
     return install(engine, info, become)
 
 
@@ -44,7 +44,7 @@ MUTANTS: Final = (
         "older-snapshots",
         "S4",
         "a snapshot that is behind the state is fetched and installed over it",
-        (Returns(Engine._has_applied, False),),
+        (Returns(Engine._has_applied, value=False),),
         first=6,
     ),
     Mutant(
