@@ -457,3 +457,20 @@ def test_which_answers_to_rival_writers_a_store_may_give(is_there, answers, refu
         check_put_new(SimpleNamespace(put_new=put_new, has=names.__contains__, remove=names.remove))
 
     assert (bool(names), list(remaining)) == (stays, [])
+
+
+@as_root
+def test_a_writer_outside_the_folders_group_does_not_open_the_backup_to_its_own(shared):
+    os.chown(shared, SERVICE, GROUP)
+    shared.chmod(0o770)
+
+    with acting_as(SERVICE):
+        FolderStore(shared).put_new("log/a", b"")
+
+    assert [stat.S_IMODE((shared / name).stat().st_mode) for name in ("log", "log/a")] == [0o700, 0o600]
+
+
+def test_an_unmounted_volume_is_neither_opened_nor_scanned_as_empty(tmp_path):
+    for use in (lambda path: open_store(path.as_uri()), lambda path: list(FolderStore(path).scan("log"))):
+        with pytest.raises(ConfigError, match="volume is mounted"):
+            use(tmp_path / "unmounted")

@@ -52,6 +52,7 @@ from tests.failover.disks import (
     write_disks,
 )
 from tests.lone_node import CLUSTER, OWN, command, node
+from tests.replica import data_directory
 from tests.tables import expecting, says, table
 from tests.unsynced import without_fsync
 
@@ -375,3 +376,10 @@ def test_nothing_is_written_if_anything_has_changed_since_the_plan(tmp_path, cha
         recover(tmp_path, plan)
 
     assert {file.name for file in (tmp_path / "new").glob("*/*")} == {"lock"}
+
+
+def test_a_recovery_cannot_stop_before_history_that_is_sealed(tmp_path):
+    path = data_directory.node(tmp_path / "n1")
+
+    with pytest.raises(Rejected, match="has applied and sealed entries after"):
+        make_plan([path], data_directory.SIZES, to_index=data_directory.SNAPSHOT_AT + 1)
