@@ -8,8 +8,8 @@ gets back `Retry` or `GiveUp`. routing.py chooses the next node, and error_messa
 3. A request that may have happened is retried only if it cannot happen twice. That holds for queries, and for writes
    that have ids, such as transfers.
 4. In each *round*, every known node is asked at most once. Between rounds there is a pause with jitter.
-5. While no leader is known, one request of a client searches for it and the others wait. Otherwise each of hundreds of
-   calls would ask every node ten times a second, in the middle of an election.
+5. While no leader is known, one request of a client, the *searcher*, looks for it and the others wait. Otherwise each
+   of hundreds of calls would ask every node ten times a second, in the middle of an election.
 """
 
 from enum import Enum, IntEnum
@@ -31,7 +31,7 @@ from raftpay.client.error_messages import (
 from raftpay.client.routing import Destination, Router
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.protocol import OPERATIONS, RetryKind, Welcome
-from raftpay.protocol.recovery import ANNOUNCED_METHODS, TIME_LEFT
+from raftpay.protocol.recovery import ANNOUNCED_METHODS, TIME_LEFT_SEPARATOR
 from raftpay.wire.rpc import LACKS_HISTORY, LACKS_TIME, RpcError
 
 # The pauses of the leader search are short, because an election takes only about 300 ms.
@@ -40,11 +40,10 @@ SEARCH_PAUSE_S_MAX: Final = 0.1
 # After this many pauses the client assumes an outage rather than an election, and lets the pauses grow longer.
 ELECTION_PAUSES: Final = 10
 OUTAGE_PAUSE_S_MAX: Final = 0.3
-# While one request searches for the leader, the others wait up to this long. Then they search too, since a silent node
-# may be blocking the first. They keep waiting if the first is only pausing between two rounds over the nodes.
+# A request that waits for the searcher checks at least this often whether the searcher may be stuck at a silent node.
 WAIT_FOR_SEARCH_S: Final = 0.2
-# After this many pauses a waiting request searches for the leader itself, even if another request is searching.
-WAITS_FOR_SEARCH_MAX: Final = 8
+# Once in this many of its pauses, a waiting request asks the nodes itself, even if the searcher is not stuck.
+OWN_SEARCH_EVERY_PAUSES: Final = 8
 # The first and the longest pause before retrying a node that is slow, overloaded or lacks history.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
@@ -179,10 +178,11 @@ class RetryState:
         self.failures.add_refusal(self.address, error)
         if error.code == "not_leader":
             self.router.accept_leader_hint(error.leader, by=self.address)
-        if not error.is_unsupported:
-            self._is_supported_somewhere = True
-        elif self._may_find_newer_node:
+        if error.is_unsupported and self._may_find_newer_node:
             return self._move_to_next_node()
+        knows_request = not error.is_unsupported
+        if knows_request:
+            self._is_supported_somewhere = True
         if meaning.retry_at is _RetryAt.NO_NODE:
             return self._reject(error)
         could_happen_twice = meaning.may_have_effect and self._kind is RetryKind.NOT_IDEMPOTENT
@@ -218,7 +218,10 @@ class RetryState:
         return Retry(pause_s=0.0)
 
     def skip_node(self, reason: str) -> Decision:
-        """Move on to another node without sending anything, because this node serves the wrong ledger."""
+        """Move on to another node without sending anything, because this node serves the wrong ledger.
+
+        No attempt was made, so this is no retry. Do not call it for a pinned request, which accepts any ledger.
+        """
         self.failures.add_skipped(self.address, reason)
         self.router.record_failure(self.address)
         return self._move_to_next_node()
@@ -315,8 +318,8 @@ class RetryState:
         if searcher is self:
             return False
         may_searcher_be_stuck = not searcher.is_between_rounds
-        has_waited_enough = self._pause_count % WAITS_FOR_SEARCH_MAX == 0
-        if may_searcher_be_stuck or has_waited_enough:
+        is_own_search_due = self._pause_count % OWN_SEARCH_EVERY_PAUSES == 0
+        if may_searcher_be_stuck or is_own_search_due:
             return False
         self._pause_count += 1
         return True
@@ -446,13 +449,13 @@ def leaves_no_trace(method: str, error: RpcError | None) -> bool:
     `error` is None if there was no reply.
     """
     if error is None:
-        name_without_deadline = method.partition(TIME_LEFT)[0]
+        name_without_deadline = method.partition(TIME_LEFT_SEPARATOR)[0]
         operation = OPERATIONS.get(name_without_deadline)
         return operation is not None and operation.kind is RetryKind.QUERY
     if error.code == "restored":
-        return True
+        return True  # The node has refused the client for knowing an earlier ledger, whatever the request was.
     meaning = _meaning_of(error)
-    is_rejection = meaning.retry_at is _RetryAt.NO_NODE
+    is_rejection = meaning.retry_at is _RetryAt.NO_NODE  # The caller gets this as the ledger's final answer.
     return not meaning.may_have_effect and not is_rejection
 
 

@@ -90,9 +90,9 @@ class LossInfo(Struct, frozen=True):
 
 
 # A client sends these methods only to a node that names them in its Welcome. It can do without them, but less quickly.
-# TIME_LEFT stands for all methods with that suffix, as in "create_transfers@950" for a caller who waits 950 ms more.
-TIME_LEFT: Final = "@"
-ANNOUNCED_METHODS: Final = ("balance_with_currency", TIME_LEFT)
+# The separator stands for all methods with a deadline, such as "create_transfers@950" for 950 ms that are left.
+TIME_LEFT_SEPARATOR: Final = "@"
+ANNOUNCED_METHODS: Final = ("balance_with_currency", TIME_LEFT_SEPARATOR)
 
 
 class Welcome(EpochInfo, frozen=True):

@@ -87,7 +87,7 @@ class CatchUpWatch:
         report = _with_speed(self._position(commit_index, now_s), self._reports)
         self._reports.append(report)
         if now_s >= self._log_due_s:
-            self._log_due_s = now_s + min(_LOG_EVERY_S_MAX, report.elapsed_s)
+            self._log_due_s = now_s + min(_LOG_EVERY_S_MAX, report.elapsed_s)  # This doubles the interval.
             self._events.note("catching_up", report.progress)
 
     def _position(self, commit_index: int, now_s: float) -> CatchUpInfo:
@@ -109,8 +109,8 @@ def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpI
     """Add whether the node gains on its leader, and how long its current step will take at the recent speed."""
     if not earlier:
         return report
-    # Loading a snapshot shows no progress, so it counts as gaining by itself. But it must span two reports, because
-    # each retry of a failed fetch begins with a brief load.
+    # Loading a snapshot shows no progress, so it counts as gaining by itself. But the load must span two reports,
+    # because each retry of a failed fetch begins with a brief one.
     is_still_loading = report.step == "load" and earlier[-1].step == "load"
     oldest = earlier[0]
     is_gaining = (

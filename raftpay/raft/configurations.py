@@ -34,7 +34,7 @@ from raftpay.raft.messages import Hello
 
 # Entry 1 is written by PySyncObj and is the same in every log. The first configuration counts as being at this index.
 BOOTSTRAP_INDEX: Final = 1
-VOTERS_MAX: Final = 7
+MEMBERS_MAX: Final = 7
 # The fewest voters that a removal can leave. With a single voter, losing one disk would lose payments.
 VOTERS_MIN: Final = 2
 # The first command version whose nodes understand spares. An older leader would promote a spare to voter.
@@ -60,10 +60,11 @@ class Member(Struct, frozen=True, array_like=True):
     client: str
     # False for a learner, which receives the log but does not count towards a majority.
     is_voter: bool
-    # The random id of the node's data directory, or 0 until the node has joined.
+    # The random id of the node's data directory. The leader records it when a spare or a node of a restored cluster
+    # connects, and when any other new node has caught up. It is 0 until then.
     incarnation: int
-    # The newest command version that the node can apply, or 0 until a node that was added has joined. A spare joins
-    # when it connects, and any other new node when it has caught up.
+    # The newest command version that the node can apply. For a node that an operator has added, it is 0 until the
+    # incarnation is recorded. The nodes of a restored cluster have a version from the start.
     command_version: int
     # True for a spare, which has no vote until it replaces a failed voter. A voter that is being replaced is marked as
     # a spare first, and loses its vote in the next configuration.
@@ -166,7 +167,7 @@ def voters(members: Members) -> list[str]:
 
 
 def intended_voters(members: Members) -> list[str]:
-    """Return the members that are meant to vote: all that are not spares and have joined."""
+    """Return the members that are meant to vote: all that are not spares, and whose incarnation is recorded."""
     return [name for name, member in members.items() if member.incarnation and not member.is_spare]
 
 
@@ -210,8 +211,8 @@ def with_member(members: Members, name: str, new: Member) -> Members:
             raise MembershipError(f"{address} belongs to {owners[address]}; {name} needs addresses of its own")
     if new.replaces:
         _check_replaceable(members, new.replaces)
-    elif len(members) >= VOTERS_MAX:
-        raise MembershipError(f"there are {len(members)} members, and {VOTERS_MAX} is the maximum; remove one first")
+    elif len(members) >= MEMBERS_MAX:
+        raise MembershipError(f"there are {len(members)} members, and {MEMBERS_MAX} is the maximum; remove one first")
     return {**members, name: new}
 
 
@@ -234,10 +235,11 @@ def without_member(members: Members, name: str) -> Members:
         if member.replaces == name:
             # The replacement ends here. The new member stays a spare only if the removed one was a spare too.
             remaining[other] = replace(member, replaces="", is_spare=member.is_spare and members[name].is_spare)
-    count = sum(remaining[other].is_voter for other in intended_voters(remaining))
-    if count < VOTERS_MIN:
+    # A voter that is being replaced is not among the intended voters, because it is about to lose its vote.
+    lasting_voter_count = sum(remaining[other].is_voter for other in intended_voters(remaining))
+    if lasting_voter_count < VOTERS_MIN:
         raise MembershipError(
-            f"without {name} there would be {count} voter, expected at least {VOTERS_MIN}: "
+            f"without {name} there would be {lasting_voter_count} voter, expected at least {VOTERS_MIN}: "
             "add another node first (`raftpay member add`)"
         )
     return remaining
@@ -313,7 +315,7 @@ def initial_members(
 
 
 def version_of(members: Members) -> int:
-    """Return the lowest command version of the members, or 0 if none of them has connected yet."""
+    """Return the lowest command version of the members whose incarnation is recorded, or 0 if there are none."""
     return min((member.command_version for member in members.values() if member.incarnation), default=0)
 
 
@@ -337,8 +339,8 @@ def with_upgrade_finished(members: Members, hellos: Mapping[str, Hello], version
 
     Raises MembershipError unless every member is connected and knows that version.
     """
-    joined = [name for name, member in members.items() if member.incarnation]
-    for name in joined:
+    recorded_names = [name for name, member in members.items() if member.incarnation]
+    for name in recorded_names:
         if name not in hellos:
             raise MembershipError(
                 f"{name} is not connected to the leader, and may have an older release: start it, or remove it from "
@@ -346,5 +348,5 @@ def with_upgrade_finished(members: Members, hellos: Mapping[str, Hello], version
             )
         if hellos[name].known_version < version:
             raise MembershipError(f"{name} runs an older release: upgrade it first. Nothing was changed")
-    upgraded = {name: replace(members[name], command_version=version) for name in joined}
+    upgraded = {name: replace(members[name], command_version=version) for name in recorded_names}
     return {**members, **upgraded}

@@ -17,6 +17,7 @@ role, term and vote. Ids such as S1 and D1 refer to PySyncObj's defects in docs/
 These parts go beyond the Raft paper:
 
 - A *hello* is the first message on a connection. It describes the sender's disk and log.
+- A *keep-alive* is a heartbeat reply that a follower sends unasked, for example while it is too busy to read.
 - A *watermark* is the highest term and index seen on a peer's disk. It reveals a disk that was restored from an old
   copy (membership.py).
 - Two logs have *forked* if such a disk made them commit different entries. Nodes find that by comparing *outlines*,
@@ -28,7 +29,7 @@ These parts go beyond the Raft paper:
 
 import random
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -257,7 +258,7 @@ class Engine:
             return
         conflict_index = try_find_committed_conflict(self.log.journal, message)
         if conflict_index is not None:
-            # The logs have forked. A heartbeat normally reveals that first, but not one from an earlier release.
+            # The logs have forked. The outline in a heartbeat normally shows that first, but raftpay 0.6.0 sends none.
             self.forks.record(peer, conflict_index)
             self.state.forget_leader()
             return
@@ -266,7 +267,7 @@ class Engine:
         self._commit_to(self.follower_log.committable_index(message.commit_index))
         if self.log.journal.is_full:
             # Report the full disk now, without waiting for a heartbeat.
-            self._send(peer, HeartbeatReply(term=self.term, round=0, sent_us=0, is_full=True))
+            self._send(peer, HeartbeatReply.keep_alive(self.term, is_full=True))
         if reply is not None:
             self._send(peer, reply)
 
@@ -291,10 +292,11 @@ class Engine:
             self.leader_commit_index = message.commit_index
             self.timeouts.scale_to(message.round_trip_us)
             self.cross_checks.on_leader_check(message.cross_check)
-            self.membership.watermarks.note(peer, index=message.held_index)
+            self.membership.watermarks.note(peer, index=message.synced_commit_index)
             self._commit_to(self.follower_log.committable_index(message.commit_index))
             if self.gate.is_holding:
-                # Entries wait for the synchronous backup here. This makes the leader report how far it has applied.
+                # A restarted leader may not know that entries wait at our gate. Any `Applied` sets its `gate.was_used`,
+                # and it then says with each heartbeat what we may apply.
                 self._send(peer, Applied(index=self.applied_index))
         reply = HeartbeatReply(
             term=self.term,
@@ -309,7 +311,7 @@ class Engine:
         if self.elections.try_count_reply(peer, reply.term):
             self.replication.on_heartbeat_reply(peer, reply)
             self.full_disks.on_report(peer, is_full=reply.is_full)
-            if reply.sent_us:  # A keep-alive has no send time, so it gives no round trip.
+            if not reply.is_keep_alive:
                 round_trip_us = int(self.now() * 1e6) - reply.sent_us
                 self.membership.record_round_trip(peer, round_trip_us)
                 self.cross_checks.on_heartbeat_reply(peer, reply)
@@ -324,7 +326,7 @@ class Engine:
         self._heartbeat_due_s = self.now() + self.timeouts.heartbeat_s
         self._replicate_to(self.replication.connected_followers())
 
-    def _replicate_to(self, peers: Iterable[str]) -> None:
+    def _replicate_to(self, peers: Sequence[str]) -> None:
         """Send each peer a heartbeat, then its missing entries or a probe, and a snapshot offer if it needs one."""
         self._send_heartbeats(peers)
         for peer in peers:
@@ -336,8 +338,8 @@ class Engine:
         heartbeat = self.replication.heartbeat(self.cross_checks.make_leader_check())
         for peer in peers:
             if self.gate.was_used:
-                # Tell the follower which entries the synchronous backup has, even one that is not applied here yet.
-                # If the follower applies that entry first, this leader learns that it is stuck (reasons.py).
+                # The follower may apply all that has passed our gate, even an entry that we have yet to apply.
+                # A leader that its followers overtake in this way hands over (`stuck` in reasons.py).
                 self._send(peer, Applied(index=max(self.applied_index, self.gate.passed_index)))
             progress = self.replication.followers.get(peer)
             if progress is None or progress.is_probing:
@@ -364,7 +366,7 @@ class Engine:
         if self.state.role is LEADER:
             self._tick_as_leader()
         else:
-            has_backlog = self.applied_index < self.gate.read_index
+            has_backlog = self.applied_index < self.gate.visible_index
             self._send_all(self.elections.tick(has_backlog=has_backlog))
             self.applier.advance()
         self._advance_reads()
@@ -375,9 +377,9 @@ class Engine:
     def _tick_snapshots(self, snapshots: Snapshotter) -> None:
         divergence = self.cross_checks.divergence
         if divergence.may_have_diverged:
-            # Save such a ledger only if it is the last copy, and a gap in the log would prevent a restart. That is
-            # safe, because a snapshot is validated when it is loaded.
-            would_be_lost = divergence.has_last_disputed_copy and snapshots.has_gap
+            # This node's ledger may be the wrong one, so it is saved only if a restart would lose it for good.
+            # Saving it is safe, because a snapshot is validated when it is loaded.
+            would_be_lost = divergence.have_opponents_lost_disks and snapshots.is_restart_impossible
             if not would_be_lost:
                 return
         # A restart replays the entries after the snapshot, and those that once waited at the gate would wait again.
@@ -436,8 +438,11 @@ class Engine:
         if self.state.role is LEADER and self.state.commit_index < self.log.journal.last_index:
             self._commit_to(self.replication.committable_index())
             if self.state.applied_index < self.state.commit_index and self._is_backlog_small():
-                self.applier.advance()  # Apply at once, because clients are waiting.
-            elif self.gate.released_index > 0:  # The backup is synchronous, and must have the entries first.
+                self.applier.advance()  # Clients are waiting. The gate asks for a release if one is needed.
+                return
+            # Nothing is applied now, but a synchronous backup can begin to store what is committed.
+            has_backup_released_entries = self.gate.released_index > 0
+            if has_backup_released_entries:
                 self._host.request_release()
 
     def release(self, index: int) -> None:
@@ -479,7 +484,7 @@ class Engine:
     def _confirm_read(self, on_confirmed: ReadConfirmed) -> None:
         """Ask a majority whether this node still leads, and then call `on_confirmed` with the read index."""
         request = Confirm(term=self.state.term, round=self.replication.begin_round())
-        self.reads.wait_confirmed(request.round, self.gate.read_index, on_confirmed)
+        self.reads.wait_confirmed(request.round, self.gate.visible_index, on_confirmed)
         if confirmers := self.replication.confirmers():
             for peer in confirmers:
                 self._send(peer, request)
@@ -504,12 +509,12 @@ class Engine:
         if not self.may_answer:
             send_reply(NO_READ_INDEX)
             return
-        if message.applied_index < self.gate.read_index:
+        if message.applied_index < self.gate.visible_index:
             self._send_heartbeats([peer])  # This tells the follower what it may apply.
         # If the two nodes are a majority and in the same term, the request itself shows that this node still leads.
         is_confirmed = message.term == self.term and self.membership.is_majority([peer])
         if is_confirmed:
-            send_reply(self.gate.read_index)
+            send_reply(self.gate.visible_index)
         else:
             self._confirm_read(send_reply)
 
@@ -561,7 +566,7 @@ class Engine:
         self.state.record_disconnected(peer)
         self.cross_checks.clocks.forget(peer)
         if peer == self.leader:
-            self.reads.abandon(peer)
+            self.reads.abandon(leader_hint=peer)  # The peer may well still lead, and clients may reach it.
 
     def on_hang_up(self, peer: str) -> None:
         """Handle the closing of a peer's connection to this node. If the peer was the leader, campaign soon."""
@@ -593,7 +598,7 @@ class Engine:
             self.full_disks.followers.clear()
             if self.snapshots is not None:
                 self.snapshots.compaction.pinned = None
-        self.reads.abandon(None)
+        self.reads.abandon(leader_hint=None)
         self._on_role(role)
 
     # ---- snapshots (Raft paper 7) -----------------------------------------------------------------------------------
@@ -700,7 +705,9 @@ class Engine:
     def may_answer(self) -> bool:
         """Return whether this node is a leader with a current state, and the members do not disagree on the ledger."""
         # A new leader's state is current once it has applied its no-op. On full disks, it may be current without that.
-        return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.dispute
+        return (
+            self.state.is_ready or self.full_disks.may_read_before_no_op
+        ) and not self.cross_checks.divergence.dispute
 
     @property
     def is_full(self) -> bool:

@@ -36,6 +36,7 @@ RaftEventKind = Literal[
 # A node logs a burst of up to BURST_LINES events, and then only LINES_PER_S. The next line says how many were skipped.
 BURST_LINES: Final = 100
 LINES_PER_S: Final = 1.0
+# `note_once` remembers at most this many lines.
 _REMEMBERED_MAX: Final = 64
 
 

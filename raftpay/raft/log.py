@@ -39,8 +39,8 @@ SLICE_BYTES_MAX: Final = 256 * 1024
 class RaftLog:
     """Combines one node's journal, hard state and configurations. PySyncObj calls the methods with camelCase names.
 
-    `snapshot` is the snapshot from which the state machine was restored, if any. A journal that `has_gaps` is under
-    repair, and its log has no outline.
+    `snapshot` is the snapshot from which the state machine was restored, if any. Pass `has_gaps` for a journal that
+    is under repair. Its terms are then not read, so `outline` does not describe it.
     """
 
     def __init__(
@@ -134,7 +134,8 @@ class RaftLog:
     def is_fresh(self) -> bool:
         """Return whether the log has no configuration and only entry 1, which every log starts with."""
         has_only_first_entry = self.journal.first_index == 1 and self.journal.last_index == 1
-        return has_only_first_entry and self.configurations.index == 0
+        has_configuration = self.configurations.index > 0
+        return has_only_first_entry and not has_configuration
 
     @property
     def bootstrap_id(self) -> int:

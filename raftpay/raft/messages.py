@@ -3,7 +3,7 @@
 On the wire, a message is an array whose first element is its tag. Unlike in PySyncObj, nothing is ever unpickled.
 """
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Self
 
 import msgspec
 from msgspec import Meta, Struct
@@ -191,7 +191,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py).
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
-    held_index: Count = 0
+    synced_commit_index: Count = 0
     # Unused. Releases 0.4.0 and 0.5.0 have this field, so no other can take its place.
     is_busy: bool = False
     # The outline of the leader's log. It is sent only until the follower's log is known to match.
@@ -209,6 +209,14 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
     sent_us: Count
     cross_check: FollowerCrossCheck = FollowerCrossCheck()
     is_full: bool = False
+
+    @classmethod
+    def keep_alive(cls, term: int, *, is_full: bool) -> Self:
+        return cls(term=term, round=0, sent_us=0, is_full=is_full)
+
+    @property
+    def is_keep_alive(self) -> bool:
+        return self.sent_us == 0
 
 
 class Confirm(Struct, frozen=True, array_like=True, tag=23):

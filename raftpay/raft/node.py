@@ -46,6 +46,8 @@ logger = logging.getLogger("raftpay.raft")
 # A node without a configuration logs what it is waiting for after HINT_FIRST_S, and then every HINT_EVERY_S.
 HINT_FIRST_S = 3.0
 HINT_EVERY_S = 30.0
+# A handover that an operator has asked for may take this many election timeouts.
+_HANDOVER_TIMEOUTS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +121,7 @@ class RaftNode:
         self.history = self._engine.membership.history
         self.history.applied_index = lambda: self.applied_index
         self.health = HealthMonitor(
-            options.heartbeat_s / 4,
+            options.tick_s,
             now=self._now,
             cpu_s=self._parts.cpu_s,
             sent_bytes=lambda: self._transport.sent_bytes,
@@ -219,7 +221,7 @@ class RaftNode:
         engine = self._engine
         return (
             engine.may_answer
-            and engine.cross_checks.has_heard
+            and engine.cross_checks.knows_majority_clocks
             and not self.failure.done()
             and not self._handover.is_pending
         )
@@ -299,7 +301,7 @@ class RaftNode:
     @property
     def is_voter(self) -> bool:
         """Return whether this node's vote counts, as far as it knows."""
-        return self._engine.membership.counts_self
+        return self._engine.membership.has_own_vote
 
     @property
     def is_spare(self) -> bool:
@@ -400,9 +402,9 @@ class RaftNode:
         return describe_full_disks(full) if full else ""
 
     @property
-    def missing_copies(self) -> list[str]:
+    def followers_blocking_commit(self) -> list[str]:
         """Return the members that cannot store a write now, if that leaves this leader too few disks to commit one."""
-        return self._engine.replication.missing_copies()
+        return self._engine.replication.followers_blocking_commit()
 
     def propose(self, payload: bytes) -> asyncio.Future[object]:
         """Append an entry, and return a future for the result of applying it.
@@ -479,7 +481,7 @@ class RaftNode:
     async def remove_member(self, name: str) -> None:
         """Remove a node, and wait for the commit. Raises like `add_member`. A leader to be removed hands over first."""
         if name == self.options.name and self._engine.is_ready:
-            await self.transfer_leadership(self.options.election_timeout_max_s * 4)
+            await self.transfer_leadership(self.options.election_timeout_max_s * _HANDOVER_TIMEOUTS)
             raise NotLeaderError(self.leader)
         await self._change_members(lambda done: self._engine.changes.remove(name, done))
 
@@ -519,7 +521,7 @@ class RaftNode:
     async def hand_over_to(self, name: str) -> int:
         """Hand leadership to the named member, and return its new term. Raises like `add_member`."""
         self.check_successor(name)
-        timeout_s = 4 * self._engine.timeouts.election_timeout_max_s
+        timeout_s = _HANDOVER_TIMEOUTS * self._engine.timeouts.election_timeout_max_s
         await self._handover.to_one_of([name], timeout_s)
         if self.leader == self.options.name:
             raise MembershipError(
@@ -581,7 +583,7 @@ class RaftNode:
         elif isinstance(message, (LeadRequest, LeadReply)):
             self.lead_requests.receive(peer, message)
         else:
-            if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
+            if isinstance(message, HeartbeatReply) and not message.is_keep_alive and self._leads_in(message.term):
                 self.health.round_trips[peer].add(self._now() - message.sent_us / 1e6)
             self._driver.call(self._engine.receive, peer, message)
 

@@ -70,6 +70,11 @@ class RaftOptions:
             )
 
     @property
+    def tick_s(self) -> float:
+        """Return the interval of the engine's timer, which is short enough to send each heartbeat nearly on time."""
+        return self.heartbeat_s / 4
+
+    @property
     def own_address(self) -> str:
         """Return the address on which this node listens for its peers."""
         return self.listen or self.peers[self.name]
@@ -77,4 +82,5 @@ class RaftOptions:
     @property
     def frame_bytes_max(self) -> int:
         """Return the size of the longest peer message: a full batch that ends with an entry of maximum size."""
-        return self.append_bytes_max + self.entry_bytes_max + 64 * 1024
+        overhead_bytes = 64 * 1024
+        return self.append_bytes_max + self.entry_bytes_max + overhead_bytes

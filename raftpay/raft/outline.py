@@ -56,8 +56,9 @@ class TermStarts:
             entry = journal.entry(index)
             self.append(index, entry.term, entry.payload)
             index += 1
-            if self._starts[-1].command_index:
-                # The term's first command is known, so skip to the first entry of the next term.
+            is_first_command_known = self._starts[-1].command_index > 0
+            if is_first_command_known:
+                # Skip to the first entry of the next term.
                 index = bisect_right(range(journal.last_index + 1), entry.term, lo=index, key=journal.term_at)
 
     def append(self, index: int, term: int, payload: bytes) -> None:
@@ -90,7 +91,7 @@ class TermStarts:
 def read_committed_ns(journal: Journal) -> int:
     """Return the time of the last committed command, or 0 if the journal does not show it."""
     last_index = min(journal.committed_index, journal.last_index)
-    # Each term begins with a no-op, so the last command may be several entries back.
+    # Each term begins with a no-op, so the last command may be several entries back. Search TERMS_MAX entries at most.
     first_index = max(journal.first_index, last_index - TERMS_MAX + 1)
     with suppress(DamagedFileError):
         for index in reversed(range(first_index, last_index + 1)):
@@ -163,7 +164,7 @@ def _try_find_shared_conflict(ours: LogOutline, theirs: LogOutline) -> int | Non
 
 
 def _try_find_second_leader(ours: LogOutline, theirs: LogOutline) -> int | None:
-    """Return the index of a term's first command if the logs begin that term differently. It had two leaders then."""
+    """Return the index of a term's first command if the logs begin that term differently, as under two leaders."""
     our_starts = {start.term: start for start in ours.starts if start.command_crc}
     for their_start in theirs.starts:
         our_start = our_starts.get(their_start.term)

@@ -176,7 +176,7 @@ class Lifecycle:
             return ""
         if self._raft.fork:
             return _FORKED
-        if missing := self._raft.missing_copies:
+        if missing := self._raft.followers_blocking_commit:
             return (
                 f"too few members can store a payment, because these are down or being refilled: {', '.join(missing)}. "
                 "Start them. Payments resume by themselves once a majority has caught up"

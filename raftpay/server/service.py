@@ -287,7 +287,7 @@ class Service:
         if entry is not None and "metadata" in entry.withheld:
             call.refuse(FORBIDDEN, f"{entry.name} was granted access without the right to change an account's metadata")
             return
-        self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
+        self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_action=True)
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 

@@ -94,7 +94,7 @@ class SynchronousBackupOperations:
                 "from every node's file, restart the nodes one by one, and run this again"
             )
         act = check_single_request(end_event(call.caller.recorded_name), "`raftpay backup synchronous --end`")
-        self._group_commit.submit(call, act, is_single=True)
+        self._group_commit.submit(call, act, is_action=True)
 
     # ---- waiting for one request
 

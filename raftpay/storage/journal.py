@@ -3,8 +3,9 @@
 Raft calls `append` for each entry. To make the entries durable, it gets a job from `begin_sync`, runs that in another
 thread, and passes it to `complete_sync`. Except for that job, only one thread uses the journal.
 
-See journal_format.py for the bytes, segment.py for a single file, superblock.py for the metadata file, and
-journal_recovery.py for opening after a crash. These rules hold:
+The entries are in files called *segments* (segment.py). The *superblock* is a small file of metadata, such as the last
+synced index (superblock.py). Its *mirror* is a copy outside the journal's folder, and each write to that is durable.
+See journal_format.py for the bytes, and journal_recovery.py for opening after a crash. These rules hold:
 
 1. An append is one write to preallocated space. Only entries up to the result of `complete_sync` are durable.
 2. A segment is all zeros after its last record. A truncation is first recorded in the superblock, then carried out, and
@@ -15,7 +16,7 @@ journal_recovery.py for opening after a crash. These rules hold:
 4. A new segment's file name is synced together with its first entries, and in any case before the next segment is
    written. So a power failure cannot lose one segment and keep a later one.
 5. Corrupt data that was rewritten (`rewrite`) counts as synced only after the next sync.
-6. A sync first makes the entries durable, and then durably records the last one's index (superblock_mirror.py). So the
+6. A sync first makes the entries durable, and then records the last one's index in the mirror. So the
    loss of a synced entry is never mistaken for an interrupted write.
 """
 
@@ -86,7 +87,7 @@ class Journal:
         self._segments = segments  # The segment files, oldest first. There is at least one.
         self._active = segments[-1]  # The segment to which entries are appended.
         self._allocator = SegmentAllocator(disk, options.reserve_bytes)
-        self._gate = SyncGate()
+        self._fsync_guard = SyncGate()  # Lets one fsync run at a time, and remembers the first that failed.
         self._failure: StorageError | None = None  # Once this is set, the journal refuses all writes (rule 3).
         self._jobs: list[SyncJob] = []  # The fsync jobs that have begun and are not completed yet.
         self._retired: list[DiskFile] = []  # Deleted files that stay open while an fsync job may use them.
@@ -183,7 +184,7 @@ class Journal:
         while position > 0 and self._segments[position].first_index > self.synced_index + 1:
             position -= 1
         mirror_write = self._superblock.prepare_mirror_write(**self._fields_synced_to(self.last_index))
-        job = SyncJob(self._disk, self._gate, self._segments[position:], mirror_write)
+        job = SyncJob(self._disk, self._fsync_guard, self._segments[position:], mirror_write)
         self._jobs.append(job)
         return job
 
@@ -196,20 +197,22 @@ class Journal:
         if self._retired or self._obsolete:
             self._close_retired()
         if not job.is_done and self._failure is None:
-            self._failure = self._gate.failure or StorageError("a sync of the journal was given up")
+            self._failure = self._fsync_guard.failure or StorageError("a sync of the journal was given up")
         self._check_writable()
         if job.syncs_folder:
             for segment in job.segments:
                 segment.is_name_durable = True
         self.synced_index = max(self.synced_index, job.index)
-        # The job has normally recorded the synced index too. A full disk, a vote or a truncation can spoil that.
-        is_recorded = job.is_mirrored and self._superblock.try_adopt(job.mirror_write.slot)
-        if not is_recorded:
+        # The job's last step was to record the synced index in the mirror (rule 6). Repeat that step if a full disk
+        # prevented it, or if a vote or a truncation has changed the metadata since the job began.
+        written_metadata = job.mirror_write.slot
+        is_mirror_current = job.is_mirrored and self._superblock.try_adopt(written_metadata)
+        if not is_mirror_current:
             self._store(self._superblock.store_in_mirror, **self._fields_synced_to(self.synced_index))
         self._durable_committed_index = self._superblock.current.committed_index
         if self.synced_index == self.last_index and self.committed_index > self._durable_committed_index:
             # Entries were committed during this sync, and no other sync is due that would save the commit index.
-            self._store(self._superblock.store, committed_index=self.committed_index)
+            self._store(self._superblock.store_unsynced, committed_index=self.committed_index)
         return self.synced_index
 
     def sync(self) -> int:
@@ -229,11 +232,11 @@ class Journal:
         if index > self.committed_index:
             self.committed_index = index
             if self.synced_index == self.last_index:
-                self._store(self._superblock.store, committed_index=index)
+                self._store(self._superblock.store_unsynced, committed_index=index)
 
     @property
     def vote_progress(self) -> int:
-        """Return the highest `HardStateFile.vote_progress` that has been recorded here."""
+        """Return the recorded term and vote as one rising number: twice the term, plus 1 after a vote in it."""
         return self._superblock.current.vote_progress
 
     def record_vote_progress(self, vote_progress: int) -> None:
@@ -279,7 +282,9 @@ class Journal:
         """Begin to preallocate the next segment. In case the disk lacks space, try again a little further on."""
         self._prepare_at_offset += max(1, self._active.size // 16)
         name = segment_name(self._active.number + 1)
-        self._allocator.prepare(name, self._next_size(), is_filled=self._active.has_short_entries)
+        # Filling a file with zeros speeds up its later fsyncs, which pays only if there are many small ones.
+        is_worth_filling = self._active.has_short_entries
+        self._allocator.prepare(name, self._next_size(), is_filled=is_worth_filling)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
         """Start writing to the next segment. A DiskFullError leaves the journal unchanged."""
@@ -317,7 +322,7 @@ class Journal:
         """Make the active segment's file name durable. Any failure is final, even one for a full disk."""
         try:
             self._disk.fsync_folder("journal")
-            self._failure = self._gate.failure  # This fsync proves nothing if an earlier one has failed.
+            self._failure = self._fsync_guard.failure  # This fsync proves nothing if an earlier one has failed.
         except StorageError as error:
             self._failure = error
         self._check_writable()
@@ -429,7 +434,7 @@ class Journal:
         if index == self.last_index + 1:
             return
         segment = self._segment_of(index)
-        with self._gate.exclusive():
+        with self._fsync_guard.exclusive():
             try:
                 self._truncate(segment, index)
             except StorageError as error:
@@ -509,7 +514,7 @@ class Journal:
             first_index=index + 1,
             previous_term=term,
         )
-        with self._gate.exclusive():
+        with self._fsync_guard.exclusive():
             try:
                 self._allocator.cancel()
                 self._create_reset_segment(header)
@@ -679,8 +684,9 @@ class Journal:
         except StorageError as error:
             self._failure = error
             raise
-        first_unsynced_index = min(self.synced_index + 1, index)
-        self.synced_index = max(self.first_index, first_unsynced_index) - 1
+        compacted_index = self.first_index - 1
+        last_untouched_index = max(index - 1, compacted_index)
+        self.synced_index = min(self.synced_index, last_untouched_index)
         for job in self._jobs:
             job.index = min(job.index, self.synced_index)
 
@@ -689,7 +695,7 @@ class Journal:
     def close(self) -> None:
         """Close the files without syncing. This waits for a running sync, and a job that has not started fails."""
         self._allocator.cancel()
-        with self._gate.exclusive():
+        with self._fsync_guard.exclusive():
             self._jobs.clear()
             self._close_retired()
             for segment in self._segments:

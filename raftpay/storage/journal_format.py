@@ -7,9 +7,9 @@ A record starts at a multiple of 8 in the file, after the previous one:
     record crc u32, header crc u32, magic u32, length u32, index u64, term u64, durable index u64, payload, padding to 8
 
 The record crc covers everything after it up to the end of the payload. The header crc covers only the fields from
-`magic` to `durable index`. So a header can be trusted even if its payload is torn, and can be found after a bad record
-(`find_headers`). Both crcs are seeded with the journal's random salt, so that no client can craft a payload that passes
-for a record.
+`magic` to `durable index`. So a header can be trusted even if its payload is *torn* (only partly written), and can be
+found after a bad record (`find_headers`). Both crcs are seeded with the journal's random salt, so that no client can
+craft a payload that passes for a record. The durable index is the last that was synced when the record was written.
 
 After a power failure, an unsynced write may be cut off at any multiple of 8 bytes, with zeros after the cut. The
 padding is 0xFF, so a last word of zeros reveals an incomplete record. Earlier releases padded with zeros.
@@ -52,7 +52,7 @@ SUPERBLOCK_SLOT_BYTES: Final = 4096
 _SUPERBLOCK_MAGIC = b"raftpayM"
 _SUPERBLOCK = struct.Struct("<8sIQQIQQQQ")
 _U64 = struct.Struct("<Q")
-_TERMS = struct.Struct("<QQ")
+_TERM_AND_VOTE = struct.Struct("<QQ")
 
 
 def cluster_hash(cluster_id: str) -> int:
@@ -228,7 +228,7 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     truncate_offset: int  # The byte offset in `truncate_segment` from which that segment is being erased.
     committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
     synced_term: int = 0  # The term of the entry at `synced_index`, or 0 from a release up to 0.6.0.
-    vote_progress: int = 0  # The hard state's `vote_progress` has been at least this high.
+    vote_progress: int = 0  # Twice the node's term, plus 1 after a vote in that term. It may lag.
 
     @property
     def recency(self) -> tuple[int, ...]:
@@ -253,8 +253,8 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
         body += _U64.pack(self.committed_index)
         # Append the last two fields with a third crc, which is seeded with the first. If an earlier release overwrites
         # the start of the slot and leaves these fields behind, their crc no longer matches.
-        terms = _TERMS.pack(self.synced_term, self.vote_progress)
-        return b"".join((body, _U32.pack(crc32c(body)), terms, _U32.pack(crc32c(terms, first_crc))))
+        term_and_vote = _TERM_AND_VOTE.pack(self.synced_term, self.vote_progress)
+        return b"".join((body, _U32.pack(crc32c(body)), term_and_vote, _U32.pack(crc32c(term_and_vote, first_crc))))
 
 
 def try_read_superblock_slot(data: bytes, name: str, cluster: int) -> SuperblockSlot | None:
@@ -279,11 +279,11 @@ def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
     second_start = _SUPERBLOCK.size + _CRC_BYTES
     second_end = second_start + _U64.size
     third_start = second_end + _CRC_BYTES
-    third_end = third_start + _TERMS.size
+    third_end = third_start + _TERM_AND_VOTE.size
     if _has_crc_at(data, second_end, crc32c(data[:second_end])):
         values += _U64.unpack_from(data, second_start)
         if _has_crc_at(data, third_end, crc32c(data[third_start:third_end], first_crc)):
-            values += _TERMS.unpack_from(data, third_start)
+            values += _TERM_AND_VOTE.unpack_from(data, third_start)
     return version, SuperblockSlot(*values)
 
 

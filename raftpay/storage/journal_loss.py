@@ -13,25 +13,30 @@ from raftpay.storage.superblock_mirror import MIRROR_NAME
 
 
 def check_has_journal(disk: Disk, cluster_id: str) -> None:
-    """Raise CorruptionError if a node has lost its journal, and no current mirror says how far it reached."""
+    """Raise CorruptionError if a node has lost its journal, and cannot tell which entries it had.
+
+    The superblock's mirror lies outside the journal's folder, and records the last synced entry. A loss passes here if
+    that mirror is up to date: opening the journal then reports the missing entries, and peers can supply them.
+    """
     if not disk.exists(HARD_STATE_NAME):
         return
-    superblock = Superblock.open(disk, cluster_hash(cluster_id))
+    superblock = Superblock.open(disk, cluster_hash(cluster_id))  # A lost superblock is made anew from its mirror.
     if superblock is None:
         if _has_run(disk, cluster_id):
             problem = f"{SUPERBLOCK_NAME} is missing or empty, but this node had a journal"
             raise CorruptionError(problem, advice=REBUILD_ADVICE)
         return
     with closing(superblock):
-        slot = superblock.current
+        metadata = superblock.current
     has_only_superblock = [f"journal/{name}" for name in disk.list("journal")] == [SUPERBLOCK_NAME]
-    has_lost_entries = slot.synced_index > 0 and has_only_superblock
-    # Release 0.6.0 does not update the mirror. So after a downgrade, the hard state may have gone on without it.
-    if (
-        has_lost_entries
-        and slot.vote_progress > 0
-        and slot.vote_progress < HardStateFile.open(disk, cluster_id).vote_progress
-    ):
+    has_lost_entries = metadata.synced_index > 0 and has_only_superblock
+    has_recorded_term = metadata.vote_progress > 0
+    if not has_lost_entries or not has_recorded_term:
+        return
+    # Release 0.6.0 does not update the mirror. A later term or vote in the hard state shows that the node went on
+    # without the mirror, as after a downgrade.
+    is_mirror_outdated = metadata.vote_progress < HardStateFile.open(disk, cluster_id).vote_progress
+    if is_mirror_outdated:
         raise CorruptionError(f"the journal is missing, and {MIRROR_NAME} is out of date", advice=REBUILD_ADVICE)
 
 

@@ -1,7 +1,7 @@
 """Recovers a journal when it is opened: tells a torn tail from corruption, and completes interrupted operations.
 
 A *torn tail* is the end of a write that a power failure has interrupted. The *fault* is the first entry that is missing
-or wrong.
+or wrong. The *superblock* is the journal's file of metadata, and its *mirror* is a copy outside the journal's folder.
 
 1. If the fault is known to have been synced, the journal is corrupt, and none of its entries is changed. That can be
    known from the superblock, from any record before the fault, or from any valid record header after it.
@@ -80,7 +80,7 @@ def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], J
         superblock.store_durably()
         # A killed process may have removed segments without syncing the folder. They must not return.
         disk.fsync_folder("journal")
-        # It may also have created the mirror without syncing its name.
+        # That process may also have created the mirror without syncing the mirror's name.
         disk.fsync_folder("")
         scan.finish_reset()
         scan.finish_compaction()
@@ -155,7 +155,8 @@ class _Scan:
 
     def finish_truncation(self) -> None:
         """Repeat a truncation that the superblock records as incomplete."""
-        if self.superblock.current.truncate_segment:
+        is_truncating = self.superblock.current.truncate_segment != 0
+        if is_truncating:
             self.erase_truncated()
             self.recovery.finished_truncation = True
 
@@ -298,8 +299,9 @@ class _Scan:
     def check_synced_term(self) -> None:
         """Raise CorruptionError if the last synced entry has another term than the superblock records (rule 4)."""
         slot = self.superblock.current
+        is_term_recorded = slot.synced_term != 0  # Releases up to 0.6.0 did not record it.
         for segment in self.segments:
-            if slot.synced_term and segment.first_index <= slot.synced_index <= segment.last_index:
+            if is_term_recorded and segment.first_index <= slot.synced_index <= segment.last_index:
                 term = segment.terms[slot.synced_index - segment.first_index]
                 if term != slot.synced_term:
                     raise CorruptionError(

@@ -12,7 +12,7 @@ The end of the log is found by placing the fetched entries where they were, unti
 A journal cannot be salvaged if:
 - its records are out of order, as after a misdirected write; or
 - one of its files is an older version, with entries that a truncation had removed; or
-- it has lost both its superblock and the mirror of that.
+- it has lost both its superblock and the superblock's mirror.
 """
 
 from bisect import bisect_right
@@ -94,11 +94,11 @@ class SalvagedJournal:
         self._segments: dict[int, bytes] = {}
         # The number of each segment with an intact header, by its first index.
         self._segment_starts: dict[int, int] = {}
-        # The term of the entry before each of these segments, by its index.
+        # The term of the entry just before each of these segments, by that entry's index.
         self._terms_before_segments: dict[int, int] = {}
         self._salt = 0
         self._synced_index = 0
-        # The highest `HardStateFile.vote_progress` that the superblock records.
+        # The node's term and vote by the superblock: twice the term, plus 1 after a vote in that term.
         self.vote_progress = 0
         self.committed_index = 0
         # The last synced entry by the superblock. Releases up to 0.6.0 leave its term at 0.
@@ -268,7 +268,7 @@ class SalvagedJournal:
         else:
             # The end of the log is lost. The log of the current term's leader may replace it, as in replication.
             last_lacking_index = max(index, self._synced_index)
-            must_verify_before = before.log_index > 0
+            must_verify_before = before.log_index > 0  # No entry precedes the first, so none can be a witness.
             later = EntryId(log_index=last_lacking_index, term=current_term)
         witnesses: tuple[EntryId, ...]
         if before.term == later.term:
@@ -283,7 +283,7 @@ class SalvagedJournal:
     def _is_cut_short(self, index: int, next_index: int) -> bool:
         """Return whether a segment ends with entry `index`, although the next one begins only with `next_index`.
 
-        It may then be an older version of its file, whose last entries were replaced since.
+        The segment's file may then be an older version, whose last entries were replaced since.
         """
         span = self._span_of(index)
         surviving = self._next_surviving(index - 1)
@@ -432,7 +432,10 @@ def _records_max(data: bytes) -> int:
 
 def _are_adjacent(first: _Span | None, second: _Span | None) -> bool:
     """Return whether two consecutive entries can be at these places. None is an unknown place."""
-    if first is None or second is None or second.start == SEGMENT_HEADER_BYTES:
+    if first is None or second is None:
+        return True
+    begins_segment = second.start == SEGMENT_HEADER_BYTES
+    if begins_segment:
         return True
     return (first.number, first.stop) == (second.number, second.start)
 

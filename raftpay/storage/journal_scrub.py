@@ -64,6 +64,7 @@ def check_segment(expected: ExpectedSegment, open_file: OpenFile, damage: Segmen
         index = segment.first_index
         while index <= segment.last_index:
             yield
+            # Take at least one entry, even if it is larger than a step.
             last = max(index, segment.last_fitting(index, segment.last_index, STEP_BYTES))
             damage.entries += _damaged(segment, index, last)
             index = last + 1

@@ -9,7 +9,7 @@ come furthest.
 | --- | --- | --- | --- |
 | `store_durably` | the first two slots and the mirror, with a sync after each | a power failure | yes |
 | `store_in_mirror`, `prepare_mirror_write` | the mirror, with a sync | a power failure | no |
-| `store` | the third slot, without a sync | a killed process | no |
+| `store_unsynced` | the third slot, without a sync | a killed process | no |
 
 Only `store_durably` may lower a field. The other methods write slots that earlier releases ignore. They keep the
 sequence number, so that after a downgrade the next durable write of such a release takes precedence.
@@ -96,7 +96,7 @@ class Superblock:
         intact.sort(key=lambda position: slots[position].sequence)
         return cls(file, mirror, current, durable_slots=damaged + intact)
 
-    def store(self, **changes: int) -> None:
+    def store_unsynced(self, **changes: int) -> None:
         """Update these fields without an fsync, so that a power failure may lose the update."""
         self.current = replace(self.current, **changes)
         try:

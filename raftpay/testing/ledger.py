@@ -103,9 +103,9 @@ class InMemoryLedger:
     # Carry out one decoded request. `request` is Any because its type depends on the operation.
     def _handle(self, call: Call, operation: Operation[Any, Any], request: Any) -> None:
         if isinstance(request, CheckedRequest):
-            self._write(call, request, is_single=False)
+            self._write(call, request, is_action=False)
         elif isinstance(request, ActionRequest):
-            self._write(call, check_action(request, LOCAL_CALLER), is_single=True)
+            self._write(call, check_action(request, LOCAL_CALLER), is_action=True)
         elif operation in QUERIES:
             self._query(call, QUERIES[operation].answer, request, MESSAGE_BYTES_MAX)
         elif operation in (Operations.changes, Operations.packed_changes):
@@ -119,7 +119,7 @@ class InMemoryLedger:
         else:
             call.refuse(UNSUPPORTED, "an in-memory ledger has no nodes and no tokens. Use the fixture raftpay_cluster")
 
-    def _write(self, call: Call, request: CheckedRequest, *, is_single: bool) -> None:
+    def _write(self, call: Call, request: CheckedRequest, *, is_action: bool) -> None:
         # A part of a long list must not take effect after the part before it has failed.
         earlier = call.connection.last_write
         call.connection.last_write = call
@@ -133,7 +133,7 @@ class InMemoryLedger:
             call.refuse(*failure.value)
             return
         (applied,) = self._apply([with_caller(request, LOCAL_CALLER)])
-        reply = reply_to(applied, is_single=is_single)
+        reply = reply_to(applied, is_action=is_action)
         if isinstance(reply, AppliedTransactions):
             # The ledger returns no receipt for a transaction that already exists, so look that receipt up.
             receipts = [

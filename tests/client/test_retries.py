@@ -29,9 +29,9 @@ def two_seekers() -> list[RetryState]:
 def test_others_leave_the_search_to_the_first_but_not_for_ever() -> None:
     first, other = two_seekers()
 
-    rests = [other.try_extend_pause() for _ in range(retries.WAITS_FOR_SEARCH_MAX)]
+    rests = [other.try_extend_pause() for _ in range(retries.OWN_SEARCH_EVERY_PAUSES)]
 
-    assert rests == [True] * (retries.WAITS_FOR_SEARCH_MAX - 1) + [False]
+    assert rests == [True] * (retries.OWN_SEARCH_EVERY_PAUSES - 1) + [False]
     assert not first.try_extend_pause()
 
 

@@ -414,7 +414,7 @@ def test_two_of_five_hosts_cannot_open_the_ledger(backup: Backup) -> None:
 
     async def scenario() -> None:
         async with running(config, "n1", "n2") as (cluster, client):
-            await until(lambda: cluster.nodes["n1"].raft.missing_copies == ["n3", "n4", "n5"])
+            await until(lambda: cluster.nodes["n1"].raft.followers_blocking_commit == ["n3", "n4", "n5"])
             asking = await cluster.client(cluster.nodes["n1"])
             assert "restore and start n3, n4, n5" in (await asking.refusal("open_books"))[1]
 

@@ -289,7 +289,7 @@ class Lab:
             members=lambda index: self.members[name].engine.log.members_at(index),
             term_starts=lambda index: self.members[name].engine.log.term_starts.encode_up_to(index),
             install=lambda info, become: self.members[name].engine.install(info, become),
-            is_voter=lambda: self.members[name].engine.membership.counts_self,
+            is_voter=lambda: self.members[name].engine.membership.has_own_vote,
             cluster_id=CLUSTER,
         )
 

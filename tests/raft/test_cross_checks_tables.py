@@ -92,16 +92,16 @@ def test_a_second_reading_of_a_peers_clock(sent_ns, clock_ns, offset_ns):
 
 def test_a_leader_knows_the_clocks_of_the_connected_followers_and_tells_them_the_time(lab):
     checks = lab.members["n1"].engine.cross_checks
-    assert not checks.has_heard
+    assert not checks.knows_majority_clocks
     lab.elect("n1")
     lab.run_s(0.1)
-    assert checks.has_heard
+    assert checks.knows_majority_clocks
     assert lab.members["n2"].engine.cross_checks.clocks.agreed_ns is not None
 
     lab.isolate("n1")
 
     assert checks.clocks.known == ["n1"]
-    assert checks.has_heard
+    assert checks.knows_majority_clocks
 
 
 @pytest.mark.parametrize(("digest", "is_disputed"), [(7, False), (8, True)])

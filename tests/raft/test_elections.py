@@ -211,8 +211,12 @@ def test_a_late_winner_drops_the_pre_vote_for_its_next_try(lab, follower):
         ([("n3", RequestVote(4, 2, 1))], 4, 0),
         ([("n3", RequestVote(4, 1, 0))], 4, 0),
         ([("n3", PreVote(4, 2, 1))], 0, 0),
-        ([("n3", replace(heartbeat(4), held_index=2))], 4, 2),
-        ([("n3", replace(heartbeat(4), held_index=2)), ("n3", heartbeat(5)), ("n3", RequestVote(3, 2, 1))], 5, 2),
+        ([("n3", replace(heartbeat(4), synced_commit_index=2))], 4, 2),
+        (
+            [("n3", replace(heartbeat(4), synced_commit_index=2)), ("n3", heartbeat(5)), ("n3", RequestVote(3, 2, 1))],
+            5,
+            2,
+        ),
         ([("n1", TimeoutNow(1)), ("n3", Vote(2))], 2, 1),
         # Entry 3 is not committed before the leader's own fsync.
         (

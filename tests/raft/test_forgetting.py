@@ -97,6 +97,6 @@ def test_only_a_leader_whose_own_disk_is_full_or_that_lacks_a_majority_with_room
             leader.full_disks.on_report(peer, is_full=peer in full)
 
         assert leader.full_disks.blocking == blocking.split()
-        assert leader.full_disks.needs_no_commit == bool(blocking)
+        assert leader.full_disks.may_read_before_no_op == bool(blocking)
     lab.propose(b"not applied yet")
-    assert not leader.full_disks.needs_no_commit
+    assert not leader.full_disks.may_read_before_no_op

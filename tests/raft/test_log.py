@@ -95,7 +95,7 @@ def test_an_installed_snapshot_takes_effect_without_a_tick(lab, has_leader):
 
     assert engine.install(SnapshotInfo("9-1", SnapshotHeader(0, 9, 1, two, []), 100, bytes(32)), lambda: None)
 
-    assert (members(lab, "n2"), engine.membership.counts("n3")) == (["n1", "n2"], False)
+    assert (members(lab, "n2"), engine.membership.has_vote("n3")) == (["n1", "n2"], False)
     assert [start.first_index for start in engine.log.outline().starts] == [9]
     assert reads == [None]
     assert take(lab, "n2", "n1") == [AppendReply(term=1, matched=True, match_index=9, prev_index=1)] * has_leader

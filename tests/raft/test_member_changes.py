@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from raftpay.errors import MembershipError, NotLeaderError, ProtocolError
-from raftpay.raft.configurations import VOTERS_MAX, decode_members, new_member, with_member, without_vote
+from raftpay.raft.configurations import MEMBERS_MAX, decode_members, new_member, with_member, without_vote
 from raftpay.raft.io.transport import refusal
 from raftpay.raft.messages import AppendReply, Vote
 from raftpay.raft.role import FOLLOWER, LEADER
@@ -64,7 +64,7 @@ def test_a_wiped_node_learns_and_then_votes_again(lab: Lab) -> None:
     wiped = lab.wipe("n3")
     lab.settle()
 
-    assert wiped.engine.membership.counts_self
+    assert wiped.engine.membership.has_own_vote
     assert voters(lab, "n1") == ["n1", "n2", "n3"]
     assert lab.members["n1"].engine.membership.members["n3"].incarnation != before
     # One change took its vote, another gave it to the new disk.
@@ -90,7 +90,7 @@ def test_a_wiped_node_is_rebuilt_from_a_snapshot(clock: Clock) -> None:
     wiped = lab.wipe("n3")
     lab.run_s(3.0)
 
-    assert wiped.engine.membership.counts_self
+    assert wiped.engine.membership.has_own_vote
     assert [payload for _, payload in wiped.applied] == lab.acknowledged
 
 
@@ -102,12 +102,12 @@ def test_the_old_disk_of_a_node_that_comes_back_learns_like_an_empty_one(lab: La
     lab.kill("n3")
     lab.disks["n3"] = old
     lab.start("n3")
-    assert lab.members["n3"].engine.membership.counts_self  # as far as it knows
+    assert lab.members["n3"].engine.membership.has_own_vote  # as far as it knows
 
     lab.connect_all()
     lab.settle()
 
-    assert lab.members["n3"].engine.membership.counts_self
+    assert lab.members["n3"].engine.membership.has_own_vote
     assert len(lab.members["n1"].journal.indexes_starting_with(0x10)) == 4
 
 
@@ -134,13 +134,13 @@ def test_a_majority_of_the_members_must_store_an_entry_however_few_vote(clock: C
 
     assert engine.role == LEADER
     assert lab.acknowledged == []
-    assert engine.replication.missing_copies() == (["n2", "n3"] if size == 3 else ["n2", "n3", "n4"])
+    assert engine.replication.followers_blocking_commit() == (["n2", "n3"] if size == 3 else ["n2", "n3", "n4"])
 
     lab.connect("n1", "n2")
     lab.run_s(1.0)
     assert lab.acknowledged == [b"money"]
     assert "n2" in voters(lab, "n1")
-    assert engine.replication.missing_copies() == []
+    assert engine.replication.followers_blocking_commit() == []
 
 
 def test_a_member_is_not_removed_while_the_others_have_too_few_disks_without_it(clock: Clock) -> None:
@@ -207,7 +207,7 @@ def test_a_node_that_is_added_learns_before_it_counts(lab: Lab) -> None:
     lab.isolate("n3")
     lab.settle()
     assert voters(lab, "n1") == ["n1", "n2", "n3", "n4"]
-    assert lab.members["n4"].engine.membership.counts_self
+    assert lab.members["n4"].engine.membership.has_own_vote
 
 
 def test_a_learner_is_not_counted_for_commits_and_cannot_be_elected(lab: Lab) -> None:
@@ -456,7 +456,7 @@ def test_a_learner_leads_if_its_newer_log_keeps_every_voter_from_winning(lab: La
 
 
 def test_a_cluster_of_the_largest_size_takes_only_a_replacement_for_a_member() -> None:
-    full = {f"n{number}": new_member(f"n{number}:1", f"n{number}:2") for number in range(VOTERS_MAX)}
+    full = {f"n{number}": new_member(f"n{number}:1", f"n{number}:2") for number in range(MEMBERS_MAX)}
 
     with pytest.raises(MembershipError, match="is the maximum; remove one first"):
         with_member(full, "new", new_member("new:1", "new:2"))

@@ -43,7 +43,7 @@ def test_a_role_belongs_to_one_disk(clock, letter, obstacle):
     engine = group_of(clock, f"{letter}vv").members["n1"].engine
     membership = engine.membership
 
-    assert membership.counts_self == (letter == "v")
+    assert membership.has_own_vote == (letter == "v")
     assert membership.is_learner == (letter in "ls")
     assert membership.is_spare == (letter == "s")
     assert engine.elections.obstacle[-10:] == obstacle
@@ -59,7 +59,7 @@ def test_a_node_that_has_less_than_a_peer_saw_gives_up_its_role_at_once(lab, inc
 
     leader.on_hello(replace(hello, watermark=Watermark(incarnation, term, index)))
 
-    assert leader.is_ready == leader.membership.counts_self == (not is_rollback)
+    assert leader.is_ready == leader.membership.has_own_vote == (not is_rollback)
     assert lab.renewed == ["n1"] * is_rollback
 
 
@@ -70,7 +70,7 @@ def test_a_node_that_has_less_than_a_peer_saw_gives_up_its_role_at_once(lab, inc
 def test_a_leader_names_the_learners_without_which_it_cannot_commit(clock, letters, down, missing):
     _, leader = leader_of(clock, letters, down)
 
-    assert leader.replication.missing_copies() == missing.split()
+    assert leader.replication.followers_blocking_commit() == missing.split()
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def test_an_older_copy_and_one_crash_lose_nothing(lab: Lab) -> None:
     lab.connect_all()
     lab.run_s(5.0)
     assert lab.members["n3"].applied[-1][1] == b"money"
-    assert lab.members["n2"].engine.membership.counts_self
+    assert lab.members["n2"].engine.membership.has_own_vote
 
 
 def test_an_older_copy_learns_and_then_votes_again(lab: Lab) -> None:
@@ -66,7 +66,7 @@ def test_an_older_copy_learns_and_then_votes_again(lab: Lab) -> None:
     lab.run_s(2.0)
 
     assert len(lab.members["n1"].journal.indexes_starting_with(0x10)) == 2  # It learns; it votes.
-    assert lab.members["n2"].engine.membership.counts_self
+    assert lab.members["n2"].engine.membership.has_own_vote
     lab.check_outcome()
 
 

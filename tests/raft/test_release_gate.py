@@ -33,7 +33,7 @@ def test_an_entry_passes_once_it_is_released_or_applied_elsewhere(lab, released,
     for each in applied_elsewhere:
         leader.receive("n2", Applied(each))
 
-    assert leader.gate.read_index == index
+    assert leader.gate.visible_index == index
     assert leader.should_apply_now == (index > 2)
     lab.run_s(0.1)
     assert applied(lab) == [index] * 3
@@ -95,7 +95,7 @@ def test_the_end_of_a_synchronous_backup_frees_all_entries_and_brings_one_snapsh
     assert leader.snapshots.index == 0
 
     lab.host.is_synchronous = False
-    assert (leader.gate.read_index, leader.gate.is_holding) == (5, False)
+    assert (leader.gate.visible_index, leader.gate.is_holding) == (5, False)
     lab.run_s(0.1)
     write(lab, 1)
 

@@ -113,7 +113,7 @@ def test_a_heartbeat_vouches_only_for_what_is_committed_and_on_the_leaders_disk(
 
     heartbeat = leader.replication.heartbeat(leader.cross_checks.make_leader_check())
 
-    assert (heartbeat.commit_index, heartbeat.held_index) == (3, 2)
+    assert (heartbeat.commit_index, heartbeat.synced_commit_index) == (3, 2)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_a_follower_can_store_entries_while_it_is_connected_and_answers(lab, is_
         lab.disconnect("n1", "n3")
 
     assert leader.replication.unavailable_followers() == unable
-    assert leader.replication.missing_copies() == []
+    assert leader.replication.followers_blocking_commit() == []
 
 
 def append(previous, previous_term, terms, *, commit_index=1):

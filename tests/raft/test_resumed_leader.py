@@ -50,7 +50,7 @@ def test_a_resumed_leader_applies_only_what_its_peers_have_committed(false_count
     lab.run_s(1)
 
     lab.check_outcome()
-    assert lab.members["n1"].engine.membership.counts_self
+    assert lab.members["n1"].engine.membership.has_own_vote
 
 
 def test_a_snapshot_leaves_no_false_entry_in_the_log_of_a_resumed_leader():

@@ -126,7 +126,7 @@ async def test_garbage_from_many_callers_is_logged_once_and_then_counted(caplog)
 
         for _ in range(3):
             await send_garbage()
-        peers[0].transport._unauthenticated._next_s = 0.0  # The minute is over.
+        peers[0].transport._log_throttle._next_s = 0.0  # The minute is over.
         await send_garbage()
 
     assert caplog.text.count("peer connection closed") == 1

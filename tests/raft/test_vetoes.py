@@ -60,7 +60,7 @@ def test_a_fork_between_logs_that_share_no_index_lasts_until_they_agree(lab, nam
 
     assert engine.forks.peers == forks
     assert engine.elections.lacks_committed_entry == (not forks), "a forked peer has no veto"
-    assert engine.membership.counts_self, "nor does it show a rollback"
+    assert engine.membership.has_own_vote, "nor does it show a rollback"
     assert lab.renewed == [name] * len(forks)
     engine.on_hello(replace(hello, outline=None))
     assert engine.forks.peers == forks
@@ -136,7 +136,7 @@ def test_a_dispute_about_the_ledger_stops_reads(lab):
 
     assert not leader.may_answer
     lab.wipe("n2")
-    assert leader.cross_checks.divergence.has_last_disputed_copy
+    assert leader.cross_checks.divergence.have_opponents_lost_disks
 
 
 def test_each_read_of_a_follower_gets_its_own_answer(lab):

@@ -144,7 +144,7 @@ class Cluster:
 
         await until(lambda: has_leader() or all(map(has_met, engines)))
         if not has_leader():
-            candidate = random.choice([one for one in engines if one.membership.counts_self])
+            candidate = random.choice([one for one in engines if one.membership.has_own_vote])
             for one in engines:
                 deadline_s = one.elections.deadline_s
                 one.elections.on_leader_hang_up()

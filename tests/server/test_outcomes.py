@@ -67,7 +67,7 @@ def depose(node):
             "unavailable",
         ),
         "the log has forked": (raft(fork="n2"), "ok", "unavailable: forked", "unavailable"),
-        "too few copies": (raft(missing_copies=["n2"]), "ok", "unavailable: too few", "unavailable"),
+        "too few copies": (raft(followers_blocking_commit=["n2"]), "ok", "unavailable: too few", "unavailable"),
         "the disks fill up": (raft(full_disk_reason="full"), "ok", "disk_full", "disk_full"),
         "the node stops": (lambda node: node.service.group_commit.close(), "ok", "ok", "unavailable: stopping"),
         "it cannot wait": (lambda node: node.service.group_commit.abandon(), "unknown", "unavailable: stopping", "ok"),

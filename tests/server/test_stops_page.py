@@ -38,11 +38,11 @@ ONE_REQUEST = None
 DECISIONS = {
     RaftNode.is_ready: {
         "may_answer": Engine.may_answer,
-        "has_heard": NEW_LEADER,
+        "knows_majority_clocks": NEW_LEADER,
         "failure.done": "Every node stops at the same log entry",
         "is_pending": NEW_LEADER,
     },
-    Engine.may_answer: {"is_ready": NEW_LEADER, "needs_no_commit": DISKS_FULL, "dispute": DISPUTE},
+    Engine.may_answer: {"is_ready": NEW_LEADER, "may_read_before_no_op": DISKS_FULL, "dispute": DISPUTE},
     RaftNode.waits_for: {
         "mismatch": WAITING,
         "refusal": WAITING,

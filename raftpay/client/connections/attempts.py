@@ -23,7 +23,7 @@ from raftpay.client.routing import Destination, Router
 from raftpay.errors import detached
 from raftpay.futures import resolve
 from raftpay.protocol import Welcome
-from raftpay.protocol.recovery import TIME_LEFT
+from raftpay.protocol.recovery import TIME_LEFT_SEPARATOR
 from raftpay.wire.names import DnsPendingError
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
@@ -199,10 +199,10 @@ def _with_deadline(method: str, connection: Connection, retry_state: RetryState)
 
 def with_time_left(method: str, node: Welcome, left_s: float) -> str:
     """Append the caller's remaining milliseconds to the method's name, if the node can use that information."""
-    if left_s >= _ANNOUNCED_DEADLINE_S_MAX or TIME_LEFT not in node.methods:
+    if left_s >= _ANNOUNCED_DEADLINE_S_MAX or TIME_LEFT_SEPARATOR not in node.methods:
         return method
     left_ms = max(0, ceil(left_s * 1000))
-    return f"{method}{TIME_LEFT}{left_ms}"
+    return f"{method}{TIME_LEFT_SEPARATOR}{left_ms}"
 
 
 class DirectAttempt(Struct, eq=False):

@@ -50,8 +50,8 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 REQUESTS_IN_FLIGHT_MAX: Final = 2
 # Once this many requests are set aside, none is halved any more, because each is retried about once a second.
 SET_ASIDE_MAX: Final = 1024
-# A call that is set aside is not retried with less time left than this, or than a quarter of its deadline if that is
-# shorter. The deadline could pass before the refusal arrives, which would leave the outcome unknown.
+# A call that is set aside is retried only with this much time left (or a quarter of its deadline, if that is less).
+# Otherwise the deadline could pass before the refusal arrives, which would leave the outcome unknown.
 LAST_ATTEMPT_S: Final = 0.5
 # By rule 8, a call fails early if it has at most this much time left, and has used up half of its deadline.
 SHED_S: Final = 1.0
@@ -236,7 +236,7 @@ class Batcher(ABC, Generic[ResultsT]):
     async def finish(self, call: BatchedCall) -> ResultsT:
         """Wait for the results of a call's events, and return them. Raises ClientError."""
         if call.request is not None:
-            # A pipelined call is passed to this method only after the previous one has succeeded.
+            # The caller finishes its parts in order. So the previous part has succeeded, and this one may be retried.
             previous_succeeded = call.request.previous_succeeded
             if previous_succeeded is not None and not previous_succeeded.done():
                 previous_succeeded.set_result(None)
@@ -399,10 +399,12 @@ class Batcher(ABC, Generic[ResultsT]):
             request.retry_state.record_success()
             self._deliver_results(request, reply)
             self._end_request(request)
-        elif request.previous_succeeded is None:
+            return
+        is_pipelined = request.previous_succeeded is not None
+        if not is_pipelined:
             request.task = self._loop.create_task(self._retry(request, reply))
         else:
-            # This is a pipelined request, which may have failed only because the previous one has.
+            # The request may have failed only because the previous one has.
             error = reply.error if isinstance(reply, RpcResponse) else None
             request.retry_state.record_pipelined_failure(error)
             request.task = self._loop.create_task(self._retry(request, first_reply=None))

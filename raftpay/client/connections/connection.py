@@ -35,7 +35,9 @@ from raftpay.wire.rpc import (
 
 # The size limit of a response. It fits the longest linked chain, even if every event has the largest metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
+# At most this many requests may await their responses on one connection.
 UNANSWERED_MAX: Final = 1024
+# The watchdog waits at least this long between two checks.
 _CHECK_DELAY_S_MIN: Final = 0.001
 # An election is usually over before a leader has been silent for _ELECTION_S. Until then, check more often.
 _ELECTION_S: Final = 1.2
@@ -174,7 +176,7 @@ class Connection(asyncio.Protocol):
         return message_id
 
     def take_message_id(self) -> int:
-        self._last_id = self._last_id % MESSAGE_ID_MAX + 1
+        self._last_id = self._last_id % MESSAGE_ID_MAX + 1  # The ids wrap around, and skip _CONNECTION_ERROR_ID.
         return self._last_id
 
     @property

@@ -8,7 +8,7 @@ from typing import Final
 
 # Scan for calls past their deadline at most this often, because there may be very many calls.
 EXPIRE_EVERY_S: Final = 0.01
-# The steps of a NodeTimeout. Connecting needs fewer turns of the event loop, so it succeeds even if each turn is slow.
+# A NodeTimeout runs out in this many steps, each of at least one turn of the event loop. Connecting needs fewer turns.
 _STEP_COUNT: Final = 16
 
 

@@ -1,15 +1,18 @@
 """Decides whether a node has the ledger that the user meant, or belongs to a *foreign* cluster.
 
+A cluster's *ancestors* are the clusters that it was restored from. A ledger is *live* if it takes payments, unlike a
+standby or a closed ledger. A test copy does not count as live.
+
 An address can lead anywhere. Behind a forwarded port, a follower names its leader as 127.0.0.1:7201, where a local
 cluster may listen. And the port of a stopped node may be taken by another cluster. So every handshake is checked:
 1. If the addresses are from a cluster file, a node must have that file's cluster id. Restores and standbys keep the id.
 2. At an address that the user did not give, a node must belong to a cluster that was met at a given address, or to one
    that was restored from it.
-3. Once the client has met a live ledger, a node at a given address must share an ancestor with it. That ends when no
-   node of that ledger answers any more, because a development cluster may have been made anew on the same ports.
+3. Once the client has met a live ledger, a node at a given address must share an ancestor with that ledger. This rule
+   is lifted when none of the ledger's nodes answers, as a development cluster may have been made anew on those ports.
 
-Rules 2 and 3 know a cluster by its bootstrap id (`founding_id`). Its *ancestors* are the clusters that it was restored
-from. Nodes before release 0.4.0 name neither, so only rule 1 applies to them and to the addresses that they name.
+Rules 2 and 3 know a cluster by its bootstrap id (`founding_id`). Nodes before release 0.4.0 name neither that id nor
+their ancestors, so only rule 1 applies to them and to the addresses that they name.
 live_ledger.py chooses among the clusters that pass.
 """
 

@@ -27,6 +27,7 @@ from raftpay.futures import cancel_and_wait
 from raftpay.protocol import Operations, Request, Welcome
 from raftpay.protocol.ledger_state import LedgerState, state_of
 
+# A probe waits this long for a node's answer.
 ANSWER_S_MAX: Final = 0.5
 # The first and the longest pause after a node has named a leader that does not answer, such as the silent one.
 CONFIRMED_PAUSE_S: Final = 0.1
@@ -121,7 +122,8 @@ class LeaderProbe:
 
     def _verify_leader(self) -> None:
         """Ask the supposed leader who leads. Its last handshake may be from before an election."""
-        if self._router.leader is None or len(self._chooser.given) == 1:
+        wants_one_node = len(self._chooser.given) == 1  # A user who gives a single address means exactly that node.
+        if self._router.leader is None or wants_one_node:
             return
         connection = self._connections.ready(self._router.leader)
         # The handshake of an older release does not name the leader.

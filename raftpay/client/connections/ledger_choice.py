@@ -23,7 +23,7 @@ from raftpay.wire.rpc import RpcError, RpcResponse, decode_value
 
 # How often a client with several addresses asks the nodes for new members, and whether a standby has taken over.
 GREET_EVERY_S: Final = 5.0
-# A cluster that has closed the client's connection to make room is dialled only once in this many such turns.
+# A cluster that has closed the client's connection to make room is dialled only once in this many GREET_EVERY_S.
 _FULL_CLUSTER_REDIAL_TURNS: Final = 13
 # How long a search for the live ledger waits for nodes to answer. Its result is then reused for the same time.
 SEARCH_S: Final = 0.75
@@ -52,7 +52,7 @@ class LedgerChooser:
         self._begin_dial: Callable[[str], asyncio.Future[Any]] | None = begin_dial
         # What the client knows about its ledger. Until it has met an open ledger, each request needs a new handshake.
         self.known: Final = known
-        # For each lineage, how many of `known.request_counts` may still get a reply. After a fork, the parent's cannot.
+        # The requests that may still get a reply, by lineage. After a fork, the parent's requests are not counted.
         self._in_flight_counts: Counter[int] = Counter()
         # Called after each handshake, so that the router can follow changes of membership and of the leader.
         self.on_greeting: Callable[[Connection], None] = lambda _: None
@@ -86,10 +86,12 @@ class LedgerChooser:
         self.known.clusters.given_ledger.accept(connection.address, connection.welcome, is_given=is_given)
         self.known.roles = frozenset(connection.welcome.roles)
         # A user who gives a single address wants exactly that node or proxy, so do not track other members.
-        if len(self.given) > 1 and connection.welcome.founding_id:
+        is_bootstrapped = connection.welcome.founding_id != 0
+        if len(self.given) > 1 and is_bootstrapped:
             self.known.clusters.record_handshake(connection.address, connection.welcome)
             self.on_greeting(connection)
-            if self._timer is None and self._begin_dial is not None:
+            is_pool_open = self._begin_dial is not None
+            if self._timer is None and is_pool_open:
                 self._timer = self._loop.call_later(GREET_EVERY_S, self._greet_periodically, 0)
 
     def _learn_lineage(self, connection: Connection) -> None:
@@ -179,7 +181,8 @@ class LedgerChooser:
 
     def _may_know_other_cluster(self, node: Welcome) -> bool:
         """Return whether any known address may belong to a different cluster than this node."""
-        if len(self.given) == 1 or node.is_copy:
+        wants_one_node = len(self.given) == 1
+        if wants_one_node or node.is_copy:
             return False
         accounted_for = {*node.members, *self.known.clusters.former}
         return not accounted_for.issuperset(self._known_addresses())
@@ -342,7 +345,7 @@ class LedgerChooser:
         self._in_flight_counts[node_lineage] += 1
 
         def handle_restored(refusal: RpcResponse) -> None:
-            # Such a request was refused only because the node had not yet heard of the client's choice.
+            # A request from before the present choice was refused only because the node had not heard of that choice.
             was_sent_before_choice = announced_lineage is None or announced_lineage != known.lineage
             if was_sent_before_choice or self._try_follow_successor(connection.welcome):
                 on_reply(replace(refusal, error=_RETRY_AFTER_HANDSHAKE))

@@ -5,6 +5,7 @@ server/lifecycle.py), which ledger_choice.py collects. Foreign clusters are left
 
 A cluster is known by its bootstrap id (`founding_id`), and its *ancestors* are the clusters that it was restored from.
 A ledger is known by its *lineage*, a number that changes whenever a recovery may have lost payments.
+A ledger is *live* if it takes payments, unlike a standby or a closed one. A *test copy* is made by `restore --copy`.
 
 1. A cluster counts as permanently replaced once a ledger restored from it has been opened, even if it never finds out.
 2. Of the other clusters, the one with the best `LedgerState` is used. A test copy never replaces or outranks a cluster.
@@ -13,7 +14,7 @@ A ledger is known by its *lineage*, a number that changes whenever a recovery ma
 4. A client belongs to the first open ledger that it meets, and announces that lineage in its handshakes. Nodes with
    another lineage refuse its writes. But a replaced cluster may still call itself live, so the choice is *tentative* at
    first. Until the ledger has answered a request, or may have taken a write, the client may move on to its successor.
-5. A client uses a test copy (`restore --copy`) only if all the client's addresses belong to that copy.
+5. A client uses a test copy only if all the client's addresses belong to that copy.
 6. Before a client accepts a ledger that might be stale, it searches its other addresses for a better one.
 7. No write takes effect before its client belongs to a ledger. A node may win an election, or open its ledger, between
    its handshake and the write. So until then the client announces NO_LINEAGE, for which every ledger refuses writes.
@@ -29,7 +30,7 @@ from raftpay.client.connections.given_ledger import BoundAddresses, GivenLedger
 from raftpay.protocol import EpochInfo, Greeting, NodeStatus, Welcome
 from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState, state_of
 
-# A lineage is 0 or a random number of 63 bits, so no ledger has this one.
+# A real lineage is 0 or a random number of 63 bits, so in practice no ledger has this one.
 NO_LINEAGE: Final = 2**63 - 1
 
 
@@ -96,8 +97,9 @@ class KnownClusters:
     def rank(self, node: Welcome) -> tuple[int, ...]:
         """Return a sort key that puts nodes in the order of how likely they are to have the live ledger."""
         is_empty = not node.founding_id and state_of(node) is LedgerState.LEADERLESS
-        # False sorts first. The last item prefers the newest epoch.
-        return is_empty, node.is_copy, self.is_replaced(node), state_of(node).rank, -node.number
+        epoch_number = node.number
+        # False sorts first, and so does the newest epoch.
+        return is_empty, node.is_copy, self.is_replaced(node), state_of(node).rank, -epoch_number
 
     def skip_reason(self, node: Welcome, others: Iterable[Welcome] = ()) -> str | None:
         """Return why a request should not go to this node, or None. `others` are the nodes that currently answer."""
@@ -173,8 +175,8 @@ class KnownLedger:
 def undecided_reason(node: Welcome, others: Iterable[Welcome]) -> str | None:
     """Return why a new client must not belong to this node's ledger yet, or None.
 
-    A node without a leader does not say whether its ledger is open. If it descends from a ledger that is not known to
-    be live, it may have replaced that one, and a client that chose the old ledger now could never write again.
+    Another cluster may have been restored from this node's ledger, and have no leader yet. That cluster cannot say
+    whether it has taken over. If it has, a client that chose this node's ledger now could never write again.
     """
     if state_of(node) not in MAYBE_STALE:
         return None

@@ -27,7 +27,7 @@ from raftpay.wire.tls import OutgoingTls
 CONNECT_TIMEOUT_S: Final = 1.0
 # How long a request that could go to another node waits for a connection. The dial goes on without it.
 HEAD_START_S: Final = 0.1
-# It waits longer for the supposed leader. The other nodes would only point back to it, and each costs a handshake.
+# The same wait for the supposed leader is longer. Other nodes would only point back to it, and each costs a handshake.
 LEADER_HEAD_START_S: Final = 0.4
 # The first and the longest pause before dialling a node again that was too slow or too full to accept the client.
 REDIAL_PAUSE_S: Final = 0.1
@@ -78,7 +78,8 @@ class ConnectionPool:
     def _usable_connection(self, address: str) -> Connection | None:
         """Return the connection to this address if it is open and needs no new handshake."""
         connection = self._open.get(address)
-        if connection is None or not connection.is_open or self.known.lineage is None:
+        has_chosen_ledger = self.known.lineage is not None
+        if connection is None or not connection.is_open or not has_chosen_ledger:
             return None
         if self.chooser.foreign_reason(connection) is not None:
             return None

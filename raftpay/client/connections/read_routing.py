@@ -28,14 +28,14 @@ from raftpay.futures import cancel_and_wait, resolve
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind, Scan
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
-# Probe a follower that has answered no pending query for this long. Waiting for SUSPICION_S (core.py) would be too
-# late: a follower that is busy with a long query would then be mistaken for a silent node.
+# Probe a follower that has answered no pending query for this long. That is sooner than the connection's watchdog
+# would mistake a follower that is busy with a long query for a silent node (SUSPICION_S in core.py).
 QUIET_S: Final = 0.15
 # A follower that needs longer than this to catch up with the leader is considered to lag, and is not used.
 LAG_S_MAX: Final = 0.5
 # Only queries with at least this deadline try a follower, so that there is time left to ask the leader afterwards.
 DEADLINE_S_MIN: Final = 2.0
-# At most this many grouped queries go to a follower in one write.
+# At most this many queries go to a follower as a group, in one write to the socket.
 GROUP_SIZE_MAX: Final = 32
 
 # How a query to a follower ends. None means that the follower failed a probe, and TimeoutError that time ran out.

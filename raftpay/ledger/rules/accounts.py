@@ -115,7 +115,7 @@ class AccountOpener:
         """Take turns: the compiled code opens accounts until one may be refused, and Python decides about that one."""
         tables = self._tables
         tables.report_progress()
-        # Reading one of the EncodedAccounts decodes them. So first look at the flags that any of them has.
+        # Indexing EncodedAccounts decodes the whole batch. Avoid that where the union of their flags is enough.
         possible_flags = events.flags if isinstance(events, EncodedAccounts) else _KNOWN_FLAGS
         is_import = bool(possible_flags & OPENED_IMPORTED and events[0].flags & OPENED_IMPORTED)
         batch = native.applying.AccountBatch(

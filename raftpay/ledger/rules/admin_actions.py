@@ -186,7 +186,7 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
     if entry.has_expiry:
         tables.require_version(TOKEN_EXPIRY_VERSION)
     if "force" in entry.extra:
-        tables.use_cards()
+        tables.use_cards()  # The right to force came with CARDS_VERSION.
     if entry.withheld or "relay" in entry.extra:
         # Nodes before command version 5 would misread these rights. Storing any setting prevents a downgrade.
         tables.settings.put("access/withholds", b"yes")
@@ -200,6 +200,7 @@ def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, ver
     """
     accounts = tables.accounts
     transfers = tables.transfers
+    # Like the transfer, the audit log's accounts take the latest existing time, so that they block no import.
     opened_at = accounts.created_at[-1] if accounts else 0
     for account_id in (AUDIT_ACCOUNT, _AUDIT_CREDIT_ACCOUNT):
         if account_id not in accounts.rows:

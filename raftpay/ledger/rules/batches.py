@@ -46,7 +46,10 @@ class EventCreator(Protocol[EventIn]):
         """The flag that marks an event of this kind as imported."""
 
     def create(self, event: EventIn, time: int) -> Result:
-        """Apply the event, or return the reason for refusing it and change nothing."""
+        """Apply the event, or return the reason for refusing it.
+
+        A refusal changes no account and adds no row. It may still prevent a downgrade (`LedgerTables.use_cards`).
+        """
 
     def compare_with_existing(self, event: EventIn) -> Result | None:
         """Return EXISTS or an EXISTS_WITH_DIFFERENT_... result if the event's id is taken, or None if it is new."""
@@ -55,7 +58,7 @@ class EventCreator(Protocol[EventIn]):
         """Return the present state, for `roll_back_to`."""
 
     def roll_back_to(self, savepoint: Savepoint) -> None:
-        """Undo everything that `create` has done since the savepoint."""
+        """Undo the changes that `create` has made to accounts and rows since the savepoint."""
 
     def record_refusal(self, event: EventIn, result: Result) -> None:
         """Record the refusal if this result means that the id can never be used again. Rollbacks keep the record."""

@@ -86,7 +86,8 @@ def may_target(access: Mapping[str, Access], caller: str, flags: int, target: Ta
     if flags & REVERSAL:
         return is_payee  # Rule 4.
     is_payer = is_in_prefix(target.debit_account, prefix)
-    if not target.by:
+    is_maker_unknown = not target.by
+    if is_maker_unknown:
         return is_payer  # Rule 5.
     if is_payer:
         return prefix_of(target.by, access) == prefix  # Rule 2.

@@ -78,6 +78,8 @@ AHEAD: Final = 253
 
 _LAST_REPLAY_SETTING: Final = "recovery/replayed"
 _AUDIT_TEXT_LENGTH_MAX: Final = 1024
+# In place of a day's number, this gives a transfer no value date, so that it counts on the day of its timestamp.
+_NO_DAY: Final = 0
 
 
 def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) -> list[int]:
@@ -123,7 +125,8 @@ def _is_well_formed(step: Step, version: int) -> bool:
         return len(request.events) == 1 and _has_valid_ids(request.events[0])
     if isinstance(request, SpendId):
         is_known_result = request.result < len(CreateTransferResult)
-        return is_id(request.id) and is_known_result and request.place <= LEGS_MAX
+        is_possible_leg = request.place <= LEGS_MAX
+        return is_id(request.id) and is_known_result and is_possible_leg
     if isinstance(request, AuditEvent):
         return _is_valid_audit_event(request, version)
     return True
@@ -216,7 +219,8 @@ class _Replayer:
         hold = self._tables.transfers.target(id_)
         if hold is None or not hold.flags & PENDING or not hold.timeout_s:
             return None
-        return hold if self._tables.pendings.is_open(hold.link) else None
+        hold_number = hold.link
+        return hold if self._tables.pendings.is_open(hold_number) else None
 
     def _apply_request(self, step: Step, time: int) -> int:
         tables = self._tables
@@ -230,7 +234,7 @@ class _Replayer:
                 (event,) = request.events
                 if any(self._transfers.is_reversal_losing_its_date(leg, time) for leg in event.legs):
                     # All legs must count on the same day, so they all count today (rule 8).
-                    self._transfers.original_day = 0
+                    self._transfers.original_day = _NO_DAY
                     event = replace(event, legs=[replace(leg, value_date=None) for leg in event.legs])
                 return self._transactions.create_again(event, time)
             case Operate():
@@ -273,10 +277,10 @@ class _AccountReplayer(AccountOpener):
 class _TransferReplayer(TransferCreator):
     """Applies lost transfers again in a replay. After a refusal, the caller must roll back any rows that were added.
 
-    `original_day` is the day on which the transfers were originally booked, or 0 if they are to count today.
+    `original_day` is the day on which the transfers were originally booked, or _NO_DAY if they are to count today.
     """
 
-    original_day = 0
+    original_day = _NO_DAY
     # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make the
     # sender's retry with TAKE_REST fail to match it.
     marks_partial_refunds = False
@@ -310,12 +314,12 @@ class _TransferReplayer(TransferCreator):
         if not event.flags & IMPORTED:
             value_day = self.original_day
         elif self._can_keep_timestamp(event, time):
-            value_day = 0  # It is booked on its original day, so it needs no value date.
+            value_day = _NO_DAY  # It is booked on its original day, so it needs no value date.
         else:
             value_day = calendar.day_of(event.timestamp)
             event = replace(event, timestamp=time)
         today = min(DAY_MAX, calendar.day_of(time))
-        if event.value_date is None and 0 < value_day < today:
+        if event.value_date is None and _NO_DAY < value_day < today:
             event = replace(event, value_date=date_of(value_day))
         if self._check_value_date(event, time) is not CREATED:
             event = replace(event, value_date=None)
@@ -325,7 +329,7 @@ class _TransferReplayer(TransferCreator):
         """Return whether this is a reversal whose original value date would now be refused."""
         if self.version < NET_REFUNDS_VERSION or not event.flags & REVERSAL:
             return False
-        if event.value_date is None and 0 < self.original_day < DAY_MAX:
+        if event.value_date is None and _NO_DAY < self.original_day < DAY_MAX:
             event = replace(event, value_date=date_of(self.original_day))
         return self._check_value_date(event, time) is not CREATED
 
@@ -336,7 +340,10 @@ class _TransferReplayer(TransferCreator):
         return opened_at < event.timestamp < time and not super()._is_too_old(event)
 
     def _is_too_old(self, event: Transfer) -> bool:
-        """Accept every import. One that was too old now has the current time, which it may share with an expiry."""
+        """Accept every import. A transfer that was too old has been given the current time (rule 4).
+
+        The usual check would still refuse it if a hold has expired at that same time.
+        """
         return False
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:

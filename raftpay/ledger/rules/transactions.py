@@ -56,7 +56,10 @@ class TransactionCreator:
         self._leg_creator = leg_creator
 
     def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
-        """Apply or refuse the transaction. Return the result and the encoded Receipt, which is empty for a retry."""
+        """Apply or refuse the transaction. Return the result and the encoded Receipt.
+
+        The receipt is empty for a retry, whether the first attempt was applied or refused (rule 3).
+        """
         tables = self._tables
         transfers = self._transfers
         if not is_id(event.id):
@@ -176,7 +179,9 @@ class TransactionCreator:
         target_ids = {leg.target_id for leg in legs}
         ended_hold_ids = set()
         for id_, newest_row in self._holds_of(legs):
-            if newest_row.id in target_ids or self._tables.pendings.status(newest_row.link) in (VOIDED, EXPIRED):
+            hold_number = newest_row.link
+            is_ended_by_leg = newest_row.id in target_ids
+            if is_ended_by_leg or self._tables.pendings.status(hold_number) in (VOIDED, EXPIRED):
                 ended_hold_ids.add(id_)
         transfers = []
         for leg in reversed(legs):
@@ -239,7 +244,8 @@ class TransactionCreator:
         """Return EXISTS, EXISTS_WITH_DIFFERENT_LEGS, or EXISTS_WITH_DIFFERENT_METADATA if nothing else differs."""
         # The note links to the row of the first leg, and directly follows the last.
         next_row = note.link
-        if len(event.legs) > note.row - next_row:
+        stored_row_count = note.row - next_row
+        if len(event.legs) > stored_row_count:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
         result = CreateTransferResult.EXISTS
         for sent, leg in zip(event.legs, complete_legs(event.id, event.legs, metadata), strict=True):

@@ -32,7 +32,7 @@ _CARD_FLAGS_BY_KIND: Final = {
     PENDING: 0,
     POST: FORCED | KEEP_REST,
     VOID: 0,
-    ADJUST: ADJUST,
+    ADJUST: ADJUST,  # The flag that gives this kind is itself one of the CARD_FLAGS.
     REVERSAL: FORCED | TAKE_REST,
 }
 
@@ -48,7 +48,9 @@ def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferRe
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
     debit_account = event.debit_account
     credit_account = event.credit_account
-    if kind & REVERSAL or debit_account not in account_ids or credit_account not in account_ids:
+    # Existing accounts have valid ids. Only a reversal is still wrong with them, because it must name no account.
+    do_accounts_exist = debit_account in account_ids and credit_account in account_ids
+    if not do_accounts_exist or kind & REVERSAL:
         if not _is_valid_account_field(debit_account, kind, account_ids):
             return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
         if not _is_valid_account_field(credit_account, kind, account_ids):

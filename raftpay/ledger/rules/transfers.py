@@ -10,7 +10,10 @@ The last three act on an earlier transfer, their *target*. The final section com
 All checks come first, and storing cannot fail. A `check` method returns CREATED if it finds nothing wrong. `event` is
 the transfer as it was sent, and `debit` and `credit` are the numbers of its accounts in the table of accounts.
 
-A logged command keeps its meaning for ever, so some rules depend on its version. types.py lists the versions.
+A logged command keeps its meaning for ever, so some rules depend on its version. types.py lists the versions. One of
+them, CARDS_VERSION, added the flags for card payments and new columns, such as the value date. `use_cards` records that
+a ledger relies on that version, which prevents a downgrade.
+
 This module is the specification: native/rules/ repeats the common cases in compiled code, and calls it for all others.
 """
 
@@ -116,7 +119,8 @@ class TransferCreator:
         if result is not CREATED:
             return result
         if needs_cards_version:
-            self._tables.use_cards()  # This prevents a downgrade to an older version.
+            # This record stays even if the transfer is refused below. It is replicated state, so do not move the call.
+            self._tables.use_cards()
             result = self._check_value_date(event, time)
             if result is not CREATED:
                 return result
@@ -270,7 +274,8 @@ class TransferCreator:
         return CREATED
 
     def _check_still_pending(self, hold: LedgerRow, time: int) -> CreateTransferResult:
-        status = self._tables.pendings.status(hold.link)
+        hold_number = hold.link
+        status = self._tables.pendings.status(hold_number)
         if status == POSTED:
             return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED
         if status == VOIDED:
@@ -397,24 +402,27 @@ class TransferCreator:
             return result
         is_marked_partial = amount < refundable and self._needs_partial_mark(target)
         if is_marked_partial:
-            # The mark is stored in a column that older command versions lack, so prevent a downgrade.
-            self._tables.use_cards()
+            self._tables.use_cards()  # The mark is stored in a column that came with CARDS_VERSION.
         self._store_with_target(event, time, target, amount=amount, is_marked_partial=is_marked_partial)
-        if amount > 0 and transfers.reversed_amounts.of(target.row) > target.amount:
-            # With those that were reversed, the refunds now exceed the payment. Older rules would misread that.
-            self._tables.require_version(NET_REFUNDS_VERSION)
+        if amount > 0:
+            gross_refunded = transfers.reversed_amounts.of(target.row)  # This includes refunds that were reversed.
+            if gross_refunded > target.amount:
+                self._tables.require_version(NET_REFUNDS_VERSION)  # Older rules would see too large a refund.
         return CREATED
 
     def _left_to_refund(self, target: LedgerRow) -> int:
         amounts = self._transfers.reversed_amounts
-        refunded = amounts.net(target.row) if self.version >= NET_REFUNDS_VERSION else amounts.of(target.row)
-        return max(0, target.amount - refunded)
+        if self.version >= NET_REFUNDS_VERSION:
+            return max(0, target.amount - amounts.net(target.row))
+        gross_refunded = amounts.of(target.row)
+        return max(0, target.amount - gross_refunded)
 
     def _needs_partial_mark(self, target: LedgerRow) -> bool:
         """Return whether a partial refund of `target` must say in its row that it is partial.
 
-        A retry with TAKE_REST must not match a partial refund. The sum of the refunds usually tells, but not once one
-        of them has been reversed. The compiled code leaves all refunds of such a target to this module.
+        A request for all that is left (TAKE_REST) must not pass for a retry of a partial refund. Without a mark, a
+        refund counts as partial while all refunds add up to less than the payment. That sum misleads once it includes
+        a refund that was reversed. The compiled code leaves all refunds of such a target to this module.
         """
         if self.version < NET_REFUNDS_VERSION or not self.marks_partial_refunds:
             return False
@@ -518,7 +526,10 @@ class TransferCreator:
     def _find_target(self, event: Transfer) -> LedgerRow | None:
         """Return the row named by `target_id`, or None if it is unknown, a transaction, or hidden from the caller."""
         target = self._transfers.target(event.target_id)
-        if target is None or target.flags == NOTE or not is_visible(self._tables, target):
+        if target is None:
+            return None
+        is_transaction = target.flags == NOTE  # A transaction's id names a row of its own, with only this flag.
+        if is_transaction or not is_visible(self._tables, target):
             return None
         return target
 
@@ -577,7 +588,8 @@ class TransferCreator:
         stored = self._transfers.find(event.id)
         if stored is None:
             return None
-        belongs_to_transaction = stored.flags == NOTE or stored.transaction_id
+        is_transaction = stored.flags == NOTE
+        belongs_to_transaction = is_transaction or stored.transaction_id
         if belongs_to_transaction and is_visible(self._tables, stored):
             # This is no retry. There is no better result that older clients know.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
@@ -595,6 +607,7 @@ class TransferCreator:
         stored_flags = stored.flags & ~VOID if stored.flags & ADJUST else stored.flags
         if sent_flags != stored_flags:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
+        # The rows of a changed hold "ID" are "ID 1", "ID 2" and so on. `hold_id` drops that number, if there is one.
         if event.target_id != hold_id(stored.target_id):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TARGET_ID
         if event.timeout_s != stored.timeout_s:
@@ -654,9 +667,10 @@ class TransferCreator:
             return False
         if self.version >= NET_REFUNDS_VERSION and stored.is_partial_refund:
             return True
+        target_row = stored.link
         # Count even the refunds that were reversed, so that reversing one never changes the result of a retry.
-        refunded = self._transfers.reversed_amounts.of(stored.link)
-        return refunded < stored.target_amount
+        gross_refunded = self._transfers.reversed_amounts.of(target_row)
+        return gross_refunded < stored.target_amount
 
     def _matches_value_date(self, sent_day: int, stored: LedgerRow) -> bool:
         stored_day = stored.value_date or self._tables.calendar.day_of(stored.timestamp)

@@ -97,7 +97,7 @@ class Driver:
             self._loop.call_soon(self._step)
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(self._engine.options.heartbeat_s / 4, self._tick)
+        self._timer = self._loop.call_later(self._engine.options.tick_s, self._tick)
         # The event loop reads its sockets between any two ticks. So all that arrived before the previous tick is read.
         self._engine.elections.read_until_s = self._ticked_s
         self._ticked_s = self._now()
@@ -113,7 +113,7 @@ class Driver:
             if is_timer:
                 self._engine.tick()
                 self._on_tick()
-                # Each fsync saves the commit index too. So that needs an fsync of its own only once the log is idle.
+                # Each fsync saves the commit index too. Only an idle log needs an extra fsync for that purpose.
                 is_idle = self._ticked_s - self._sync_begun_s > self._engine.options.heartbeat_s
                 self.sync(saves_commit=is_idle)
             elif self._has_just_begun_sync and self._engine.state.role is FOLLOWER:
@@ -167,7 +167,8 @@ class Driver:
     async def until(self, is_met: Callable[[], bool]) -> None:
         """Wait until `is_met` returns True. Raises LeadershipLostError if this node stops first."""
         while not is_met():
-            if self._stepped.is_set():
+            has_stopped = self._stepped.is_set()  # A step clears the event again at once.
+            if has_stopped:
                 raise LeadershipLostError("this node has stopped")
             self._waiter_count += 1
             try:

@@ -183,7 +183,8 @@ class FilePeer:
 
     def _has_forked(self, hello: Hello) -> bool:
         watermark = self._membership.watermarks.of(hello.sender)
-        if watermark.fork_index and watermark.incarnation == hello.incarnation:
+        has_recorded_fork = watermark.fork_index > 0 and watermark.incarnation == hello.incarnation
+        if has_recorded_fork:
             return True
         return hello.outline is not None and any(try_find_fork(own, hello.outline) for own in self.outlines)
 

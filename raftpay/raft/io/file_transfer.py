@@ -31,7 +31,7 @@ TIMEOUT_S: Final = 5.0
 WAITING_MAX: Final = 4096
 # After a pause, a sender may exceed its rate limit by this many seconds' worth of bytes, as chunks go out in bursts.
 CATCH_UP_S: Final = 0.05
-# No snapshot has this name. A request for it gets the names of the node's snapshots. Release 0.5.0 reports it missing.
+# A request for this name, which no snapshot has, gets a list of the node's snapshots. Release 0.5.0 answers "missing".
 SNAPSHOT_LIST_NAME: Final = f"{SNAPSHOTS_FOLDER}/0-0.snap"
 # A node sends at most this many entries along with a requested one, so that it is not kept from its other work.
 FOLLOWING_COUNT_MAX: Final = 8192
@@ -305,7 +305,8 @@ class FileTransfers:
             if entry_match := _ENTRY.fullmatch(message.name):
                 index, term = map(int, entry_match.groups())
                 data, total_bytes = self._read_entry(message, index, term)
-                if total_bytes > 0 and message.offset == 0:
+                has_entry = total_bytes > 0
+                if has_entry and message.offset == 0:
                     following = self._read_following(message, index, term)
             else:
                 data, total_bytes = self._read_file(message)

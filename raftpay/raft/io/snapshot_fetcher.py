@@ -4,9 +4,10 @@ The leader offers a snapshot with each heartbeat. The follower downloads it, rea
 downloads the missing ones from any peer. Downloads resume after reconnects and restarts. When nothing is missing, the
 state is built from the snapshot, and the engine decides whether to install it.
 
-If the snapshot names summaries of its history, these are enough for a new or wiped node. It fetches the rows while it
-already runs (replica/history_fetcher.py). A voter that has merely fallen behind must fetch the new segments first,
-because the snapshot replaces its log, which may hold one of only two copies of some acknowledged entries.
+History is stored in *segments* of rows, each with a small *summary*. If the snapshot names summaries, a new or wiped
+node needs only those. It is *lazy*: it fetches the rows while it already runs (replica/history_fetcher.py). A voter
+that has merely fallen behind must fetch the new segments first, because the snapshot replaces its log, which may hold
+one of only two copies of some acknowledged entries.
 """
 
 import logging
@@ -238,7 +239,7 @@ class SnapshotFetcher:
     def _note_disk_full(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
         self.not_before_s = self.files.now() + RETRY_S
-        self.full_until_s = self.files.now() + 2 * RETRY_S
+        self.full_until_s = self.files.now() + 2 * RETRY_S  # This lasts beyond the next attempt.
 
     def _abandon_until_space(self, error: DiskFullError) -> None:
         self._note_disk_full(error)
@@ -262,9 +263,10 @@ class SnapshotFetcher:
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
                 logger.warning("fetched snapshot rejected error=%s", error.found)
-                if written.info is not None:
-                    # The file is intact but its ledger is invalid. Reject only this snapshot, not other leaders'
-                    # offers: the cluster may need this node to form a majority.
+                is_file_intact = written.info is not None
+                if is_file_intact:
+                    # The ledger in the file is invalid. Reject only this snapshot, not other leaders' offers: the
+                    # cluster may need this node to form a majority.
                     self.rejected_digest = offer.digest
                     self.rejected_until_s = self.files.now() + RETRY_S
                 else:
@@ -272,7 +274,7 @@ class SnapshotFetcher:
                 self.abandon()
             elif error is not None:
                 raise error
-            elif written.info is not None:
+            elif written.info is not None:  # Nothing was missing, so the snapshot is stored and loaded.
                 self._install(written.info, loaded)
             elif self.offer is offer:  # Files are missing, and this snapshot is still wanted.
                 wanted = {part_name(file.digest) for file in lacking}

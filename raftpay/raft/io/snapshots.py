@@ -1,7 +1,7 @@
 """Decides for the engine when to take a snapshot, how far to compact the log, and which snapshot to offer followers.
 
-A snapshot is taken when the log has grown enough, when it would move many accounts into table files, and on
-`Snapshotter.request`. That is called when:
+A snapshot is taken when the log has grown enough, and when it would move many accounts into *table files*, which later
+snapshots share. It is also taken on `Snapshotter.request`, which is called when:
 
 - the node stops, unless there is little log to replay;
 - a snapshot or a part of the log is corrupt, or a repaired or fetched file has other bytes than the snapshot names;
@@ -34,6 +34,10 @@ logger = logging.getLogger("raftpay.raft")
 
 # A snapshot is cheapest just after the state has shrunk. It is then taken early, at this share of `log_bytes_max`.
 EARLY_SHARE: Final = 2 / 3
+# A snapshot counts as recent while the log after it is at most `log_bytes_max` divided by this.
+_RECENT_LOG_DIVISOR: Final = 8
+# After a full disk, the next snapshot waits until the log has grown by `log_bytes_max` divided by this.
+_RETRY_LOG_DIVISOR: Final = 10
 
 
 @dataclass(slots=True)
@@ -125,7 +129,7 @@ class Snapshotter:
         # After a snapshot failed on a full disk, the log must grow to this size before the next attempt.
         self._retry_bytes = 0
         # The applied index at which the log was last found too short for a snapshot, to avoid checking again.
-        self._short_index = 0
+        self._checked_index = 0
         self._has_shrunk = False
         # Why a snapshot is needed however short the log is, or None. It is taken at `not_before_s` at the earliest.
         self._request_reason: str | None = None
@@ -151,10 +155,10 @@ class Snapshotter:
     @property
     def is_recent(self) -> bool:
         """Return whether replaying the log since the last snapshot is quicker than writing a new snapshot."""
-        return self.log_bytes <= self.options.log_bytes_max // 8
+        return self.log_bytes <= self.options.log_bytes_max // _RECENT_LOG_DIVISOR
 
     @property
-    def has_gap(self) -> bool:
+    def is_restart_impossible(self) -> bool:
         """Return whether entries after the newest snapshot are missing or corrupt, so that a restart would fail."""
         compacted_index = self.compaction.journal.first_index - 1
         return compacted_index > self.index or self.compaction.damaged_index > self.index
@@ -180,10 +184,10 @@ class Snapshotter:
             self._sweep()
         has_shrunk = self._has_shrunk
         self._has_shrunk = False
-        # An attempt that fails fills the disk for a moment. So after one, an optional snapshot waits for more log too.
+        # A failed attempt fills the disk for a moment. So even a worthwhile snapshot then waits for more log.
         is_worthwhile = self._may_attempt(now_s) and self.is_worthwhile() and self.log_bytes > self._retry_bytes
         has_special_reason = self.is_wanted or has_shrunk or is_worthwhile
-        if applied_index == self._short_index and not has_special_reason:
+        if applied_index == self._checked_index and not has_special_reason:
             return
         has_new_entries = applied_index > max(1, self.index)  # Entry 1 is in every log, and changes nothing.
         if self.is_writing or not has_new_entries:
@@ -192,10 +196,13 @@ class Snapshotter:
         if log_bytes > self._log_bytes_limit(has_shrunk=has_shrunk) or self.is_due(now_s) or is_worthwhile:
             self._take_snapshot(applied_index, log_bytes)
         else:
-            self._short_index = applied_index
+            self._checked_index = applied_index
 
     def _log_bytes_limit(self, *, has_shrunk: bool) -> float:
-        """Return the size of the log beyond which a snapshot is taken (see `SnapshotOptions.log_bytes_max`)."""
+        """Return the size of the log beyond which a snapshot is taken.
+
+        It is at least half the last snapshot's size, so that a large state is not written again for little log.
+        """
         share = EARLY_SHARE if has_shrunk else 1
         snapshot_bytes = 0 if self.store.newest is None else self.store.newest.size_bytes
         return max(share * self.options.log_bytes_max, snapshot_bytes // 2, self._retry_bytes)
@@ -243,7 +250,7 @@ class Snapshotter:
             snapshot.release()
             if isinstance(error, DiskFullError):
                 self.store.is_sweep_due = True
-                self._retry_bytes = log_bytes + self.options.log_bytes_max // 10
+                self._retry_bytes = log_bytes + self.options.log_bytes_max // _RETRY_LOG_DIVISOR
                 self.not_before_s = self._now() + RETRY_S
                 logger.warning("no disk space for a snapshot, will retry error=%s", error)
                 return

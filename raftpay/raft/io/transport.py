@@ -45,7 +45,7 @@ REFUSED_MAX: Final = 100
 # within _NEW_CONNECTION_S.
 REPLACEMENTS_MAX: Final = 5
 _NEW_CONNECTION_S: Final = 10.0
-# These two recognize a refusal because of the release. Other releases parse those refusals too, so never reword them.
+# These two texts mark a refusal for an incompatible release. Other releases parse them too, so never reword them.
 _TOO_OLD: Final = (
     "runs a release before 0.3.0, which cannot run beside this one. Stop all nodes, upgrade them, and start them "
     "again. To keep taking payments, upgrade to 0.5.0 first, one node at a time"
@@ -80,7 +80,8 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
     """
     if hello.version != own.version:
         return f"{own.sender} speaks version {own.version} of the peer protocol, the caller {hello.version}"
-    if not hello.knows_pings:
+    is_too_old = not hello.knows_pings  # Pings came with release 0.3.0.
+    if is_too_old:
         return f"{hello.sender} {_TOO_OLD}"
     if hello.cluster_id != own.cluster_id:
         return (
@@ -98,7 +99,8 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
         return f"this is {own.sender}'s address, the caller expected {hello.receiver}: compare the cluster files"
     if hello.sender == own.sender:
         return f"the caller claims to be {own.sender} itself: two nodes run under the same name"
-    if hello.sender not in known and hello.members_index <= own.members_index:
+    has_newer_configuration = hello.members_index > own.members_index
+    if hello.sender not in known and not has_newer_configuration:
         return (
             f"{hello.sender} is not a member of the cluster as {own.sender} knows it: it was never added "
             f"(`raftpay member add {hello.sender}`), or it has been removed"
@@ -141,7 +143,7 @@ class _Connection(asyncio.Protocol):
         self._on_lost = on_lost
         self._on_part = on_part
         # Throttles the log lines about connections that broke the protocol before their hello.
-        self._unauthenticated = throttle
+        self._log_throttle = throttle
         self._outbox = Outbox()
         # True while the kernel's send buffer is full.
         self._is_full = False
@@ -185,9 +187,9 @@ class _Connection(asyncio.Protocol):
     def _log_protocol_error(self, error: WireError) -> None:
         """Log a protocol error. Errors from unauthenticated connections are throttled, as there may be thousands."""
         now_s = asyncio.get_running_loop().time()
-        if suppressed := self._unauthenticated.take_suppressed_count(now_s):
+        if suppressed := self._log_throttle.take_suppressed_count(now_s):
             logger.warning("more unauthenticated connections closed count=%d", suppressed)
-        if self.peer is not None or self._unauthenticated.should_log(now_s):
+        if self.peer is not None or self._log_throttle.should_log(now_s):
             logger.warning("peer connection closed peer=%s error=%s", self.describe(), error)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -248,7 +250,7 @@ class _Dialler:
         self._peer = peer
         self.address = address
         self._events = events
-        self._cut_to = cut_to
+        self._cut_to = cut_to  # The peers that must not be dialled, because a partition is simulated.
         # The host that the peer is expected to call from: the IP address last dialled, or else the configured host.
         self.host, _ = split_address(address)
         # The connection on which messages are sent, once the peer has accepted our hello.
@@ -266,7 +268,7 @@ class _Dialler:
         self._ended: asyncio.Future[None] | None = None
         # The peer's latest reason for refusing us.
         self.refusal = ""
-        self._unauthenticated = LogThrottle()
+        self._log_throttle = LogThrottle()
 
     def wake(self, caller_ip: str | None) -> None:
         """Dial the peer now, because it has just connected to us. Restart a pending attempt that seems stuck."""
@@ -313,7 +315,7 @@ class _Dialler:
         loop = asyncio.get_running_loop()
         self._hello_reply = loop.create_future()
         self._ended = loop.create_future()
-        connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, throttle=self._unauthenticated)
+        connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, throttle=self._log_throttle)
         self._attempt = connection
         # Dial from the address that we listen on, because firewalls and operators know this node by it.
         own_host, _ = split_address(self._options.own_address)
@@ -417,6 +419,7 @@ class PeerTransport:
         self._options = options
         self._events = events
         self.sent_bytes = 0
+        # A peer that reads stays below this: a full window of entries, and room for two of the longest messages.
         self._unsent_bytes_max = options.window_bytes_max + 2 * options.frame_bytes_max
         self._server: Listener | None = None
         # The dialler of each peer, with the task that runs it. This is empty until `start`.
@@ -433,7 +436,7 @@ class PeerTransport:
         self._awaiting_hello: set[_Connection] = set()
         # The latest refusal of each caller.
         self._refused: dict[str, _RefusedCaller] = {}
-        self._unauthenticated = LogThrottle()
+        self._log_throttle = LogThrottle()
         # The last encoded message is cached, because the same message often goes to several followers.
         self._cached_message: Message | None = None
         self._cached_frames: tuple[FramePriority, list[bytes]] = (FramePriority.URGENT, [])
@@ -545,7 +548,7 @@ class PeerTransport:
 
     def _accept(self) -> _Connection:
         connection = _Connection(
-            HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, throttle=self._unauthenticated
+            HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, throttle=self._log_throttle
         )
         if len(self._awaiting_hello) >= UNKNOWN_CONNECTIONS_MAX:
             self._awaiting_hello.pop().close()

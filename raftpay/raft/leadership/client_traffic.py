@@ -10,10 +10,10 @@ from typing import Final
 
 from raftpay.raft.messages import HealthStats
 
-# A leader is unreached once it has served nobody for this long since a follower sent a client to it.
+# A leader is unreached once it has served nobody for this long since a follower redirected a client to it.
 UNREACHED_S: Final = 10
-# Clients must have been sent to it in this many of the last _REMEMBERED_S seconds. Fewer prove nothing, because a
-# follower may report a redirect only after the leader has served that client.
+# There must also be redirects in this many of the last _REMEMBERED_S seconds. Fewer prove nothing, because a follower
+# may report a redirect only after the leader has served that client.
 _REDIRECTING_SECONDS_MIN: Final = 3
 _REMEMBERED_S: Final = 60
 

@@ -186,12 +186,15 @@ class Handover:
         handover is cancelled if they have recovered.
         """
         step_aside = self._health.step_aside
+        # The slow round trip to a majority, or 0 if the links are not the problem.
         slow_s = self.view.survey.round_trip_s(self._engine.options.name) if slowness is Slowness.LINKS else 0.0
         may_be_saturated = slow_s > 0 and self._health.own.sent_bytes_s >= BULK_BYTES_S
 
         async def try_confirm(successor: str) -> bool:
-            if may_be_saturated and await self._quiet_round_trip_s() < slow_s / 2:
-                return False
+            if may_be_saturated:
+                have_links_recovered = await self._quiet_round_trip_s() < slow_s / 2
+                if have_links_recovered:
+                    return False
             step_aside.record_step_aside(self._now())
             for listener in self.on_step_aside:
                 listener()

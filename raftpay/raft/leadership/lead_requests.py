@@ -45,7 +45,8 @@ class LeadRequests:
             del self._replies[request.number]
         if reply.refusal:
             raise MembershipError(reply.refusal)
-        if not reply.new_term:
+        has_handed_over = reply.new_term > 0
+        if not has_handed_over:
             raise NotLeaderError(self._engine.leader)
         return reply.new_term
 

@@ -13,9 +13,11 @@ from raftpay.raft.messages import HealthStats, TargetAccess
 
 # A voter keeps up if it lacks at most this many entries. Under load, a distant one lacks those of a whole round trip.
 _LACKING_MAX: Final = 1000
-# A peer does better with the backup target if it passes this many probes in a row while the leader passes none. After
-# an outage that all nodes shared, the leader's probe may hang for a few seconds longer than another node's.
+# A *probe* tests whether a node can use the backup target. A peer does better than the leader if it passes this many in
+# a row while the leader passes none. After an outage of all nodes, the leader's probe may hang a few seconds longer.
 _PROBES_AHEAD: Final = 4
+# The peers get this long to show that they do better.
+_COMPARISON_S: Final = 2 * _PROBES_AHEAD
 
 
 class Flaw(IntEnum):
@@ -49,7 +51,7 @@ class TargetComparison:
         self._own_count = 0
         # How many each peer had passed when this leader's own probes began to fail.
         self._baseline_counts: dict[str, int] = {}
-        # For how many seconds they have failed since.
+        # For how many seconds this leader's probes have been failing.
         self._failing_s = 0
 
     def better_peers(self, own: TargetAccess, peers: Mapping[str, HealthStats]) -> list[str]:
@@ -68,9 +70,9 @@ class TargetComparison:
             name: min(count, self._baseline_counts.get(name, count)) for name, count in counts.items()
         }
         better = [name for name, count in counts.items() if count - self._baseline_counts[name] >= _PROBES_AHEAD]
-        if better or self._failing_s <= 2 * _PROBES_AHEAD:
+        if better or self._failing_s <= _COMPARISON_S:
             return better
-        # The peers that probe have had time to show that they do better. So try those of 0.5.0, which do not probe.
+        # No peer that probes does better. So try the peers of release 0.5.0, which do not probe.
         return [name for name, health in peers.items() if health.target is None and health.has_seen_target]
 
 
@@ -136,7 +138,7 @@ class LeaderView:
         membership = self.engine.membership
         disks = self.engine.full_disks
         clocks = self.engine.cross_checks.clocks
-        if not membership.counts(name) or not self._lacks_at_most(name, _LACKING_MAX):
+        if not membership.has_vote(name) or not self._lacks_at_most(name, _LACKING_MAX):
             return Flaw.BEHIND
         if name in disks.followers or (disks.blocking and not disks.has_majority_with_space):
             return Flaw.NO_SPACE
@@ -151,7 +153,7 @@ class LeaderView:
             return Flaw.LACKS_HISTORY
         if name not in peers or name in self._unhealthy or membership.members[name].is_spare:
             return Flaw.UNWELL
-        # Its pings must be answered by a majority that keeps up, and whose clocks are right.
+        # The peer's pings must be answered by a majority that keeps up, and whose clocks are right.
         linked = [other for other in peers[name].links if other in peers and self._lacks_at_most(other, _LACKING_MAX)]
         supporters = [other for other in linked if not clocks.is_off(other)]
         return Flaw.NONE if membership.is_majority([name, *supporters]) else Flaw.UNWELL
@@ -166,7 +168,7 @@ class LeaderView:
         """Return the last entry that this node or a peer has applied, or 0 if the peer has not said so recently."""
         if name == self.engine.options.name:
             return self.engine.applied_index
-        # A ping has the index in two fields. Releases up to 0.8.0 update this one only once a second.
+        # A ping has the index twice. Take the newer, as releases up to 0.8.0 update `health` only once a second.
         reported = self.health.peers.get(name, HealthStats()).applied_index
         return max(reported, self.engine.membership.history.reported_index(name))
 

@@ -36,6 +36,7 @@ PINGS_PER_SECOND: Final = 4
 FRESH_S: Final = 2.5
 # A link's round trip is the fastest ping of this many seconds. That ping was the least delayed by the two processes.
 SHORTEST_OF_S: Final = 2.0
+# This many of each peer's answers to pings are kept.
 ANSWERS_KEPT: Final = 16
 # A link's "usual" round trip rises by at most this factor a second, or twofold an hour. So a link that stays slow
 # eventually counts as normal.
@@ -148,6 +149,7 @@ class HealthMonitor:
         self._cpu_used_s = cpu_used_s
         if now_s < self._ping_due_s:
             return
+        # Keep the rhythm, but do not make up for a long delay with a burst of pings.
         self._ping_due_s = max(self._ping_due_s + PING_EVERY_S, now_s + PING_EVERY_S / 2)
         self._ping_count += 1
         if self._ping_count % PINGS_PER_SECOND == 0:
@@ -189,11 +191,12 @@ class HealthMonitor:
             timings.end_second()
         if self.fsyncs.last:
             self._fsyncs_s.append(median_low(self.fsyncs.last))
+        has_enough_fsyncs = len(self._fsyncs_s) > FSYNC_SECONDS // 2
         self.own = HealthStats(
             late_s=fmean(self.loop_delays.last),
             stalled=self._stalled_s / lasted_s,
             busy=(self._cpu_used_s - self._cpu_used_before_s) / lasted_s,
-            fsync_s=median_low(self._fsyncs_s) if len(self._fsyncs_s) > FSYNC_SECONDS // 2 else 0.0,
+            fsync_s=median_low(self._fsyncs_s) if has_enough_fsyncs else 0.0,
             sent_bytes_s=int((self._sent_bytes() - self._sent_before_bytes) / lasted_s),
             links={peer: link for peer in self._answers if (link := self._measure_link(peer)) is not None},
             aside_s=aside_s,
@@ -240,6 +243,8 @@ ROUND_TRIP_TIMES: Final = 2
 ROUND_TRIP_MORE_S: Final = 0.003
 # A ping can take this much longer than the fastest ping by normal jitter. Any further delay counts as packet loss.
 JITTER_S: Final = 0.005
+# A slow answer to a ping is assumed to have met this many times the average delay in the two processes.
+_SLOW_ANSWER_LATE_FACTOR: Final = 3
 # A disk is slow if an fsync takes at least FSYNC_MIN_S, and FSYNC_TIMES_PEER times as long as on a peer.
 FSYNC_MIN_S: Final = 0.015
 FSYNC_TIMES_PEER: Final = 5
@@ -256,6 +261,7 @@ BACKOFF_FACTOR: Final = 15
 COOLDOWN_FACTOR: Final = 4
 # A node's backoff and cooldown grow by this factor for each time that it has stepped aside within REMEMBERED_S.
 GROWTH: Final = 4
+_GROWTH_STEPS_MAX: Final = 10
 REMEMBERED_S: Final = 7200.0
 WAIT_MAX_S: Final = 3600.0
 # A new leader that is healthy for this many seconds in a row has shown that leading does not overload it.
@@ -330,8 +336,7 @@ class HealthSurvey:
         shortest_s = min(link.round_trip_s for link in ends)
         answer_s = min(link.answer_s for link in ends)
         without_loss_s = shortest_s - late_s
-        # A slow answer has met longer delays in the processes than the average one.
-        with_loss_s = answer_s - 3 * late_s - JITTER_S
+        with_loss_s = answer_s - _SLOW_ANSWER_LATE_FACTOR * late_s - JITTER_S
         return max(0.0, without_loss_s, with_loss_s)
 
     def _is_starved(self, name: str, *, compared_to: str) -> bool:
@@ -342,7 +347,8 @@ class HealthSurvey:
     def _has_slower_disk(self, name: str, *, compared_to: str) -> bool:
         own = self.health[name]
         other = self.health[compared_to]
-        is_comparable = other.fsync_s > 0 and own.sent_bytes_s < BULK_BYTES_S
+        is_other_measured = other.fsync_s > 0
+        is_comparable = is_other_measured and own.sent_bytes_s < BULK_BYTES_S
         return is_comparable and own.fsync_s - own.late_s >= max(FSYNC_MIN_S, FSYNC_TIMES_PEER * other.fsync_s)
 
 
@@ -435,6 +441,6 @@ class StepAsidePolicy:
 
     def _wait_s(self, factor: float, now_s: float) -> float:
         """Return this multiple of `step_aside_s`, grown for each time that this node has recently stepped aside."""
-        aside_count = min(len(self._recent_asides_s(now_s)), 10)
+        aside_count = min(len(self._recent_asides_s(now_s)), _GROWTH_STEPS_MAX)
         growth = float(GROWTH**aside_count)
         return min(WAIT_MAX_S, factor * self._step_aside_s * growth)

@@ -77,7 +77,7 @@ def lacks_history(view: LeaderView) -> list[str]:
         return []
     complete = history.complete_among(engine.membership.other_voters)
     handed_back = _peer_that_handed_back(view)
-    # A leader that can apply nothing takes any successor. Otherwise it leaves out those that could not serve either.
+    # A leader that can apply nothing takes any successor. Any other leader leaves out the peers that could not serve.
     if not history.is_holding_up_log:
         complete = [name for name in complete if name != handed_back and not view.has_backlog(name)]
     # A leader that can serve takes only a flawless successor, because any other would hand back.

@@ -67,8 +67,8 @@ class Applier:
         last = state.commit_index
         if first > last:
             return
-        # Ask the gate even during a pause, so that the entry is backed up. The followers can then apply it, from which
-        # a leader learns that it is stuck.
+        # Ask the gate even during a pause, so that the entry is backed up and the followers can apply it. A leader
+        # that stays behind its followers hands over (`stuck` in reasons.py).
         if not self._gate.try_admit(first) or self.is_paused:
             return
         self.due_index = last

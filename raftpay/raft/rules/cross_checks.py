@@ -6,7 +6,8 @@ link is. The time of a command must be provably within `tolerance_ns` of the clo
 
 `DivergenceDetector` checks that all members have the same ledger state. Each node takes a digest of part of its state
 after the same entries (replica/state_machine.py), and reports the latest in its heartbeat replies. The leader announces
-the majority's digest, and a node that has a different one stops.
+the majority's digest, and a node that has a different one stops. A *sample* is such a digest with its log index. If the
+digests differ and none has a majority, there is a *dispute*.
 
 `CrossChecks` connects both to the engine's messages.
 """
@@ -231,7 +232,8 @@ class DivergenceDetector:
         self._dispute = None
         self._is_leader_in_doubt = is_in_doubt
         self._reported.clear()
-        if index and self._majority.get(index) != digest:
+        has_majority_sample = index > 0
+        if has_majority_sample and self._majority.get(index) != digest:
             self._keep(self._majority, index, digest)
         self._check()
 
@@ -303,7 +305,7 @@ class DivergenceDetector:
         return self._dispute is not None or self._is_leader_in_doubt
 
     @property
-    def has_last_disputed_copy(self) -> bool:
+    def have_opponents_lost_disks(self) -> bool:
         """Return whether the ledger digests are in dispute, and all other disputing members have lost their disks."""
         dispute = self._dispute
         if dispute is None:
@@ -345,9 +347,10 @@ class CrossChecks:
     def __init__(self, options: RaftOptions, membership: Membership, now: Clock, wall_ns: Callable[[], int]) -> None:
         self._now = now
         self._is_majority = membership.contains_majority
+        # Two times that are each within this tolerance of one clock differ by at most `clock_error_max_s`.
         tolerance_ns = int(options.clock_error_max_s / 2 * 1e9)
         self.clocks = ClusterClock(options.name, tolerance_ns, wall_ns, self._monotonic_ns)
-        self._has_heard = False
+        self._knows_majority_clocks = False
         # When the clocks were last compared, by the monotonic clock, and the cluster's time at that moment.
         self._compared_at_ns: int | None = None
         self._compared_time_ns = 0
@@ -361,7 +364,7 @@ class CrossChecks:
         try:
             time_ns = self.time_ns()
         except ClockError:
-            time_ns = 0
+            time_ns = 0  # This tells the followers that the time is unknown.
         index, digest, is_in_doubt = self.divergence.majority_report()
         return LeaderCrossCheck(time_ns=time_ns, sample_index=index, sample_digest=digest, is_in_doubt=is_in_doubt)
 
@@ -389,10 +392,10 @@ class CrossChecks:
         return self._compared_time_ns + elapsed_ns
 
     @property
-    def has_heard(self) -> bool:
+    def knows_majority_clocks(self) -> bool:
         """Return whether this node has learned the clocks of a majority. Once true, this stays true."""
-        self._has_heard = self._has_heard or self._is_majority(self.clocks.known)
-        return self._has_heard
+        self._knows_majority_clocks = self._knows_majority_clocks or self._is_majority(self.clocks.known)
+        return self._knows_majority_clocks
 
     def _monotonic_ns(self) -> int:
         return int(self._now() * 1e9)

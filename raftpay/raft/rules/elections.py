@@ -110,7 +110,7 @@ class Elections:
         return []
 
     def _keep_alive(self) -> HeartbeatReply:
-        return HeartbeatReply(term=self._state.term, round=0, sent_us=0, is_full=self._log.journal.is_full)
+        return HeartbeatReply.keep_alive(self._state.term, is_full=self._log.journal.is_full)
 
     # ---- who leads --------------------------------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class Elections:
         if state.role is LEADER:
             raise EngineStoppedError(f"{peer} also leads in term {term}: two nodes were elected in one term")
         if state.leader != peer:
-            self._reads.abandon(peer)
+            self._reads.abandon(leader_hint=peer)
             self._membership.watermarks.note(peer, term=term)
             state.follow(peer)
             self._campaign_reason = _TIMED_OUT
@@ -159,7 +159,7 @@ class Elections:
 
         If the leader is still alive, the pre-vote does no harm: peers that still hear the leader refuse it.
         """
-        self._reads.abandon(None)
+        self._reads.abandon(leader_hint=None)
         self._leader_contact_s = None
         self._campaign_reason = f"the leader {self._state.leader} closed its connection"
         self._state.forget_leader()  # Stop redirecting clients to that leader.
@@ -176,7 +176,7 @@ class Elections:
             self.try_adopt_term(term)
         if state.role is not LEADER or term != state.term:
             return False  # A reply from another term must not count (PySyncObj defect S2).
-        if membership.counts(peer):
+        if membership.has_vote(peer):
             state.record_reply(peer)  # Only a voter's replies count towards the majority that a leader needs.
         membership.watermarks.note(peer, term=term)
         return True
@@ -208,7 +208,7 @@ class Elections:
             return []
         # Clients must not be redirected to a leader that may be gone.
         self._state.forget_leader()
-        self._reads.abandon(None)
+        self._reads.abandon(leader_hint=None)
         lets_others_go_first = has_backlog and self._refusal_count == 0
         if lets_others_go_first and self._now() < self.deadline_s + self._timeouts.election_timeout_max_s:
             return []
@@ -243,7 +243,7 @@ class Elections:
             return ""
         if membership.is_learner:
             return "it has no vote until a leader has brought it up to date"
-        if not membership.counts_self:
+        if not membership.has_own_vote:  # The configuration does not list this node with its present data directory.
             return "it has no vote, because its data directory is new or an older copy"
         if ahead := self._forks.peers_ahead_of(journal.last_term, journal.last_index):
             return f"it cannot lead, because it lacks entries that are committed on {', '.join(ahead)}"
@@ -257,7 +257,7 @@ class Elections:
         """
         if self.lacks_committed_entry:
             return False
-        if self._membership.counts_self:
+        if self._membership.has_own_vote:
             return True
         return self._membership.is_learner and self._refusal_count >= REFUSALS_MIN
 
@@ -279,10 +279,10 @@ class Elections:
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
         """Grant a pre-vote if the candidate's log is up to date, and this node has no leader."""
         term = self._state.term
-        # A cluster's only voter has every committed entry. Its log may still be behind a learner's, if it had sent
-        # entries that it then lost in a power failure.
-        is_from_only_voter = len(voters(self._membership.members)) == 1 and not self._membership.counts_self
-        is_up_to_date = is_from_only_voter or not self._has_newer_log_than(message)
+        # If another node is the only voter, the candidate is taken to be that node, which has every committed entry.
+        # Its log may still be behind ours, if it had sent entries that it then lost in a power failure.
+        is_other_node_only_voter = len(voters(self._membership.members)) == 1 and not self._membership.has_own_vote
+        is_up_to_date = is_other_node_only_voter or not self._has_newer_log_than(message)
         if not is_up_to_date:
             self._refusal_count += 1
         has_all_committed = not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index)
@@ -344,7 +344,7 @@ class Elections:
 
         Checking that later would be wrong: the peer may return with another disk, which has not cast this vote.
         """
-        if self._membership.counts(peer):
+        if self._membership.has_vote(peer):
             votes.add(peer)
 
     # ---- campaigning and voting

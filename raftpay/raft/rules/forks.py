@@ -56,7 +56,8 @@ class Forks:
 
     def compare(self, peer: str, outline: LogOutline) -> None:
         """Record a fork if the peer's outline shows one, and forget a recorded fork if the logs now agree."""
-        own = self._log.timed_outline() if outline.committed_ns else self._log.outline()
+        is_timed = outline.committed_ns > 0  # Our own time may need a disk read, and is useless without the peer's.
+        own = self._log.timed_outline() if is_timed else self._log.outline()
         if (index := try_find_fork(own, outline)) is not None:
             self.record(peer, index)
         elif peer in self.peers and shared_indexes(own, outline):

@@ -55,7 +55,7 @@ class FullDisks:
             may_accept_writes = not self.followers or self.has_majority_with_space
             if may_accept_writes:
                 return []
-        full = [peer for peer in self.followers if self._membership.counts(peer)]
+        full = [peer for peer in self.followers if self._membership.has_vote(peer)]
         if is_own_disk_full:
             full.append(self._name)
         return sorted(full)
@@ -70,7 +70,7 @@ class FullDisks:
         return self._membership.contains_majority(with_space)
 
     @property
-    def needs_no_commit(self) -> bool:
+    def may_read_before_no_op(self) -> bool:
         """Return whether this leader can answer reads although full disks keep it from committing its no-op.
 
         It can if every unapplied entry in its log is a no-op, because its state is then current.

@@ -87,7 +87,7 @@ class NodeInvariants:
 
     def _check_leader(self, term: int, last: int) -> None:
         last_term = self._journal.last_term
-        if term <= self._led_term:
+        if term == self._led_term:
             assert last >= self._led_last_index, (
                 f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
             )

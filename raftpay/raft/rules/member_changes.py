@@ -184,8 +184,10 @@ class MemberChanges:
         hellos = self._membership.connected_hellos()
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
-        joined_hellos = {name: hello for name, hello in hellos.items() if name in members and self._has_joined(name)}
-        changed = updated_from_hellos(members, joined_hellos)
+        recordable_hellos = {
+            name: hello for name, hello in hellos.items() if name in members and self._may_record_hello(name)
+        }
+        changed = updated_from_hellos(members, recordable_hellos)
         if changed is not None:
             # Propose a member's new disk or version only if that can commit. Even uncommitted, the change takes effect,
             # so the member's vote would not count if it came back with its old disk.
@@ -193,8 +195,9 @@ class MemberChanges:
         for name, member in members.items():
             if member.is_voter or name not in self._membership.incoming_peers:
                 self._rounds.pop(name, None)
-            elif member.incarnation and not member.is_spare and self._is_fit_to_vote(name):
+            elif name in intended_voters(members) and self._is_fit_to_vote(name):
                 return with_voter(members, name)
+        # A voter that is marked as a spare is being replaced.
         if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
             # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
             return self._demoted(members, replaced[0]) or self._plan_requested_replacement(members)
@@ -203,7 +206,7 @@ class MemberChanges:
     def _plan_automatic_replacement(self) -> Members | None:
         return self._spares.plan_replacement(self._replication.followers, self._state.commit_index, self._now())
 
-    def _has_joined(self, name: str) -> bool:
+    def _may_record_hello(self, name: str) -> bool:
         """Return whether a connected member's data directory may be recorded in the configuration.
 
         A new node must catch up first, because from then on it counts for the cluster's size.
@@ -227,10 +230,11 @@ class MemberChanges:
         for name, member in members.items():
             if not member.replaces:
                 continue
-            if member.is_spare and not self._is_fit_to_vote(name):
-                continue  # The new member is still catching up.
+            is_new_member_waiting = member.is_spare  # It is added as a spare, and stays one until it gets a vote.
+            if is_new_member_waiting and not self._is_fit_to_vote(name):
+                continue
             old_member = members[member.replaces]
-            if member.is_spare and not old_member.is_spare:
+            if is_new_member_waiting and not old_member.is_spare:
                 return with_replacement_begun(members, old=member.replaces, new=name)
             # Keep the old member and its copy of the history until the new member has fetched all of that.
             if not old_member.is_voter and self._has_history(name):

@@ -44,8 +44,9 @@ class PeerWatermarks:
             self._by_peer[hello.sender] = Watermark(incarnation=hello.incarnation, term=0, index=0)
         self.note(hello.sender, term=hello.term)
         hard_state = self._log.hard_state
-        if not hard_state.watermarks and not hard_state.bootstrap_config:
-            # Leave a trace of this first contact. If the journal is lost later, the directory then does not look new.
+        is_first_contact = not hard_state.watermarks and not hard_state.bootstrap_config
+        if is_first_contact:
+            # Leave a trace. If the journal is lost later, the directory then does not look new.
             self.save()
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
@@ -106,7 +107,7 @@ class Membership:
         self._adopted_generation = log.configurations.generation
         # The other voters whose hello shows the data directory that the configuration names. Only they are counted.
         self._counted_peers: frozenset[str] = frozenset()
-        self._counts_self = False
+        self._has_own_vote = False
         self._voters_count = 0
         # An entry must be on this many disks before it commits: a majority of the cluster's size.
         self.copies_min = 1
@@ -248,13 +249,13 @@ class Membership:
         voting = voters(self.members)
         self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
-            # An older release would mistake a spare for a learner. The higher version makes it stop instead.
+            # An older release would mistake a spare for a learner. The higher version makes such a node stop instead.
             self.command_version = max(self.command_version, SPARES_VERSION)
         logged_versions = map(configurations.version_of, self._log.configurations.since(0))
         self._highest_version = max([self.command_version, *logged_versions])
         self._voters_count = len(voting)
         self.copies_min = len(regular_members(self.members)) // 2 + 1
-        self._counts_self = (
+        self._has_own_vote = (
             self.name in voting and self.members[self.name].incarnation == self._log.hard_state.incarnation
         )
         self._counted_peers = frozenset(
@@ -264,7 +265,7 @@ class Membership:
         )
         majority = len(voting) // 2 + 1
         self.needs_learners = self.copies_min > majority
-        self.others_needed = majority - 1 if self._counts_self else majority
+        self.others_needed = majority - 1 if self._has_own_vote else majority
         self.is_settled = self._are_all_plain_voters() and not self._has_outdated_member()
 
     def _are_all_plain_voters(self) -> bool:
@@ -277,15 +278,15 @@ class Membership:
     @property
     def is_only_voter(self) -> bool:
         """Return whether this node is a majority by itself."""
-        return self._counts_self and self._voters_count == 1
+        return self._has_own_vote and self._voters_count == 1
 
     @property
-    def counts_self(self) -> bool:
+    def has_own_vote(self) -> bool:
         """Return whether the configuration lists this node, with its current data directory, as a voter.
 
         This stays true on a removed node, because the leader never sends it the entry that removes it.
         """
-        return self._counts_self
+        return self._has_own_vote
 
     @property
     def is_renewed(self) -> bool:
@@ -305,7 +306,7 @@ class Membership:
         own = self.members.get(self.name)
         return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation
 
-    def counts(self, peer: str) -> bool:
+    def has_vote(self, peer: str) -> bool:
         """Return whether the peer is a voter and still has the data directory that the configuration names."""
         return peer in self._counted_peers
 
@@ -316,7 +317,7 @@ class Membership:
     def is_majority(self, names: Iterable[str]) -> bool:
         """Return whether the named peers, plus this node if it is a voter, are a majority of the voters."""
         count = len(self._counted_peers.intersection(names))
-        if self._counts_self:
+        if self._has_own_vote:
             count += 1
         return count > self._voters_count // 2
 
@@ -324,7 +325,7 @@ class Membership:
         """Return whether the named members are a majority of the voters. This node counts only if it is named."""
         members = set(names)
         count = len(self._counted_peers & members)
-        if self._counts_self and self.name in members:
+        if self._has_own_vote and self.name in members:
             count += 1
         return count > self._voters_count // 2
 
@@ -333,7 +334,7 @@ class Membership:
 
         `own` is this node's number, and `others` has each peer's. With three voters at 9, 7 and 4, the result is 7.
         """
-        reached = [own] if self._counts_self else []
+        reached = [own] if self._has_own_vote else []
         for name, number in others:
             if name in self._counted_peers:
                 reached.append(number)
@@ -353,9 +354,9 @@ class Membership:
     def record_round_trip(self, peer: str, round_trip_us: int) -> None:
         """Record a heartbeat's round trip to a peer, and scale the timeouts to the time in which a majority answers."""
         self.timeouts.record_round_trip(peer, round_trip_us)
-        round_trips_us = [trip_us for name, trip_us in self.timeouts.round_trips_us.items() if self.counts(name)]
-        if self._counts_self:
-            round_trips_us.append(0)
+        round_trips_us = [trip_us for name, trip_us in self.timeouts.round_trips_us.items() if self.has_vote(name)]
+        if self._has_own_vote:
+            round_trips_us.append(0)  # This node answers itself at once.
         round_trips_us.sort()
         majority = self._voters_count // 2 + 1
         if len(round_trips_us) >= majority:

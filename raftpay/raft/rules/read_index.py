@@ -105,8 +105,8 @@ class PendingReads:
             for done in due:
                 done(None)
 
-    def abandon(self, leader: str | None) -> None:
-        """Fail the unconfirmed reads, because the leader has changed or is gone.
+    def abandon(self, leader_hint: str | None) -> None:
+        """Fail the unconfirmed reads, because the leader has changed or is gone. Clients are sent to `leader_hint`.
 
         Confirmed reads stay valid whoever leads now, and are answered once their index is applied.
         """
@@ -117,4 +117,4 @@ class PendingReads:
         for read in unconfirmed:
             read.on_confirmed(NO_READ_INDEX)
         for done in asked.values():
-            done(NotLeaderError(leader))
+            done(NotLeaderError(leader_hint))

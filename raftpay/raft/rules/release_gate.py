@@ -65,8 +65,8 @@ class ReleaseGate:
         return has_unapplied and self._host.needs_release() and state.applied_index >= self._allowed_index
 
     @property
-    def read_index(self) -> int:
-        """Return the index that a read must see. It skips unreleased entries, because no node has applied those."""
+    def visible_index(self) -> int:
+        """Return the last committed entry that may be applied. A read must see it, and needs no later one."""
         state = self._state
         if not self._host.needs_release():
             return state.commit_index

@@ -4,6 +4,8 @@ A leader probes a follower with one message at a time until their logs are known
 a limited window in flight (`FollowerProgress`). A follower truncates its log only where it differs, and acknowledges
 only what it has fsynced. The engine sends the messages that are returned here.
 
+Every log begins with the same entry, at BOOTSTRAP_INDEX. So any two logs match at least that far.
+
 For example, a new leader has entries 1 to 9, and a follower only 1 to 6:
 
 1. The leader probes with `prev_index=9`. The follower rejects that, and suggests `match_index=6`.
@@ -18,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftpay.errors import DiskFullError, ProtocolError
+from raftpay.raft.configurations import BOOTSTRAP_INDEX
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog, holds_entry
 from raftpay.raft.messages import (
@@ -101,7 +104,7 @@ class Replication:
     def probe_for(self, peer: str) -> Outgoing:
         """Return an empty append message that finds out how much of the log a follower has, or [] if it has all.
 
-        While a probe is unanswered, each call returns the same probe.
+        Unlike a probe with entries, this one is cheap, so it is repeated with each heartbeat.
         """
         progress = self.followers[peer]
         journal = self._log.journal
@@ -149,8 +152,8 @@ class Replication:
         matches = [(peer, progress.match_index) for peer, progress in self.followers.items()]
         return self._membership.stored_by_majority(self._log.journal.synced_index, matches)
 
-    def missing_copies(self) -> list[str]:
-        """Return [] if enough disks can store a new entry to commit it. Otherwise return the unavailable followers."""
+    def followers_blocking_commit(self) -> list[str]:
+        """Return the unavailable followers if too few disks are left to commit a new entry, and otherwise []."""
         membership = self._membership
         if not membership.needs_learners:
             return []  # The voters' disks are enough. If too few of them answer, this leader steps down.
@@ -197,7 +200,7 @@ class Replication:
         if is_replaced:
             self.followers[hello.sender] = self._new_progress()
         elif hello.last_index < progress.match_index:
-            progress.match_index = max(1, hello.last_index)
+            progress.match_index = max(BOOTSTRAP_INDEX, hello.last_index)
 
     def record_watermarks(self) -> None:
         """Record which committed entries each follower has acknowledged, to detect a later rollback of its disk."""
@@ -219,7 +222,7 @@ class Replication:
             sent_us=int(self._now() * 1e6),
             cross_check=cross_check,
             round_trip_us=self._membership.timeouts.round_trip_us,
-            held_index=min(state.commit_index, self._log.journal.synced_index),
+            synced_commit_index=min(state.commit_index, self._log.journal.synced_index),
         )
 
     def begin_round(self) -> int:
@@ -241,7 +244,7 @@ class Replication:
         """
         if self._confirmers is None:
             membership = self._membership
-            voters = [peer for peer in self.connected_followers() if membership.counts(peer)]
+            voters = [peer for peer in self.connected_followers() if membership.has_vote(peer)]
             voters.sort(key=self._quickest_first)
             quickest = voters[: membership.others_needed]
             all_know_confirm = all(membership.hellos[peer].knows_confirm for peer in quickest)
@@ -267,13 +270,13 @@ class FollowerProgress:
     next_index: int
     # When the follower last answered a heartbeat, or else when this leader started tracking it.
     heard_s: float
-    # The follower's log is fsynced and equal to ours up to this index. It starts at 1, because all logs share entry 1.
-    # It decreases only if the follower reports a shorter log.
-    match_index: int = 1
+    # The follower's log is fsynced and equal to ours up to this index. It decreases only if the follower reports a
+    # shorter log.
+    match_index: int = BOOTSTRAP_INDEX
     # True until a reply has shown where the follower's log matches ours.
     is_probing: bool = True
-    # True while a probe is in flight. No other is sent until it is answered or the connection is lost.
-    is_probe_sent: bool = False
+    # True while a probe with entries is in flight. No more entries go out until a reply or a new connection.
+    has_probed_with_entries: bool = False
     # The last index and the size of each message that is not acknowledged yet, oldest first.
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0
@@ -290,14 +293,14 @@ class FollowerProgress:
 
     def _begin_probing(self) -> None:
         self.is_probing = True
-        self.is_probe_sent = False
+        self.has_probed_with_entries = False
         self.in_flight.clear()
         self.in_flight_bytes = 0
 
     def has_room(self, window_bytes: int) -> bool:
         """Return whether another message with entries may be sent to this follower now."""
         if self.is_probing:
-            return not self.is_probe_sent
+            return not self.has_probed_with_entries
         return self.in_flight_bytes < window_bytes
 
     def record_sent(self, last_index: int, size_bytes: int) -> None:
@@ -305,7 +308,7 @@ class FollowerProgress:
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
         if self.is_probing:
-            self.is_probe_sent = True
+            self.has_probed_with_entries = True
         else:
             self.next_index = last_index + 1
 
@@ -314,13 +317,13 @@ class FollowerProgress:
         if reply.matched:
             self._record_match(reply.match_index)
             return
-        answers_older_message = self.is_probe_sent and reply.prev_index != self.next_index - 1
+        answers_older_message = self.has_probed_with_entries and reply.prev_index != self.next_index - 1
         if answers_older_message:
             return  # Otherwise each message that was in flight would start a probe of its own.
         # The logs differ at `prev_index`. Lowering `match_index` is always safe, and is necessary if the follower's
         # disk was replaced.
         possible_match_index = min(self.match_index, reply.match_index, reply.prev_index - 1)
-        self.match_index = max(1, possible_match_index)
+        self.match_index = max(BOOTSTRAP_INDEX, possible_match_index)
         self._begin_probing()
         self.next_index = self._next_after(reply, last_index)
 
@@ -337,7 +340,7 @@ class FollowerProgress:
             last_sent_index, _ = self.in_flight[-1]
             self.next_index = last_sent_index + 1
         self.is_probing = False
-        self.is_probe_sent = False
+        self.has_probed_with_entries = False
         self.next_index = max(self.next_index, self.match_index + 1)
         while self.in_flight:
             last_index, size_bytes = self.in_flight[0]
@@ -380,6 +383,7 @@ class FollowerLog:
             return AppendReply(term=self._state.term, matched=False, match_index=retry_index, prev_index=prev_index)
         trusted_index = self.trusted_index()
         if prev_index > trusted_index:
+            # This node's disk may have been rolled back, so equal terms prove nothing. Ask for the entries themselves.
             return AppendReply(term=self._state.term, matched=False, match_index=trusted_index, prev_index=prev_index)
         appended_index = append_entries(self._log, entries, prev_index, self._events, trusted_index=trusted_index)
         self.record_match(appended_index)
@@ -405,7 +409,7 @@ class FollowerLog:
         return max(self._state.commit_index, journal.committed_index, compared_index)
 
     def record_match(self, index: int) -> None:
-        """Record that this node's log matches the current leader's up to `match_index`."""
+        """Record that this node's log matches the current leader's up to `index`."""
         leader = self._state.leader
         term = self._state.term
         assert leader is not None
@@ -443,8 +447,9 @@ class FollowerLog:
 
 def try_find_committed_conflict(journal: Journal, message: AppendEntries) -> int | None:
     """Return the index of an entry that is committed here, and that has another term in the leader's message."""
-    # Entry 1 is the same in every log. The journal also knows the term of the entry just before its first.
-    committed_indexes = range(max(2, journal.first_index - 1), journal.committed_index + 1)
+    # The journal also knows the term of the entry just before its first.
+    first_comparable_index = max(BOOTSTRAP_INDEX + 1, journal.first_index - 1)
+    committed_indexes = range(first_comparable_index, journal.committed_index + 1)
     if message.prev_index in committed_indexes and journal.term_at(message.prev_index) != message.prev_term:
         return message.prev_index
     for entry in message.entries:

@@ -22,10 +22,11 @@ from raftpay.raft.rules.cross_checks import ClusterClock
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.replication import FollowerProgress
 
-# A spare must have kept up with the log for _CURRENT_S, lagging by at most _LAG_S. Both are capped at half of
-# `replace_after_s`.
+# A spare is *current* once it has kept up with the log for _CURRENT_S, lagging by at most _LAG_S. Both are capped at
+# half of `replace_after_s`.
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
+# The followers are checked this many times within the allowed lag.
 _CHECKS_PER_LAG: Final = 10
 # A spare must be unusable for this long before that is reported, so that restarting a spare raises no alarm.
 _REPORT_AFTER_S: Final = 30.0
@@ -111,11 +112,12 @@ class SparePolicy:
             self._current_since_s = {}
         self._checked_s = now_s
         self._commit_indexes.append(commit_index)
+        due_index = self._commit_indexes[0]  # This entry was committed up to `_lag_s` ago.
         self._silent_s = {name: now_s - progress.heard_s for name, progress in followers.items()}
         self._current_since_s = {
             name: self._current_since_s.get(name, now_s)
             for name, progress in followers.items()
-            if self._silent_s[name] < self._lag_s and progress.match_index >= self._commit_indexes[0]
+            if self._silent_s[name] < self._lag_s and progress.match_index >= due_index
         }
         self._unusable_since_s = {
             name: self._unusable_since_s.get(name, now_s)
@@ -178,8 +180,10 @@ class SparePolicy:
         return name in membership.connected_hellos() and silent_s < membership.timeouts.election_timeout_min_s
 
     def _missing_voters(self, others: list[str]) -> list[str]:
-        followers = (name for name in others if name in self._silent_s)
-        return [name for name in followers if self._silent_s[name] >= self._lag_s or not self._membership.counts(name)]
+        followers = (name for name in others if name in self._silent_s)  # This leaves out the leader.
+        return [
+            name for name in followers if self._silent_s[name] >= self._lag_s or not self._membership.has_vote(name)
+        ]
 
     def _unfit_reason(self, spare: str, failed: str, others: list[str]) -> str | None:
         if not self._is_current(spare):

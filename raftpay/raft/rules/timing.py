@@ -19,6 +19,8 @@ Clock = Callable[[], float]
 RISE_FACTOR_MAX: Final = 1.002
 # The timeouts never grow by more than this factor, whatever round trip is measured.
 FACTOR_MAX: Final = 10.0
+# A slower ping counts as this slow.
+_PING_S_MAX: Final = 1.0
 
 
 class AdaptiveTimeouts:
@@ -42,12 +44,13 @@ class AdaptiveTimeouts:
     def record_round_trip(self, peer: str, round_trip_us: int) -> None:
         """Update a peer's round trip estimate from a heartbeat and its reply."""
         previous_us = self.round_trips_us.get(peer, round_trip_us)
-        ceiling_us = int(previous_us * RISE_FACTOR_MAX) + 1
-        self.round_trips_us[peer] = max(1, min(round_trip_us, ceiling_us))
+        ceiling_us = int(previous_us * RISE_FACTOR_MAX) + 1  # Round up, or a small estimate could never rise.
+        estimate_us = min(round_trip_us, ceiling_us)
+        self.round_trips_us[peer] = max(1, estimate_us)  # 0 would mean "not measured".
 
     def record_ping(self, round_trip_s: float, *, is_quiet: bool) -> None:
         """Record the ping time to a majority. Ignore an increase unless `is_quiet`, as heavy traffic could cause it."""
-        round_trip_us = int(min(round_trip_s, 1.0) * 1e6)
+        round_trip_us = int(min(round_trip_s, _PING_S_MAX) * 1e6)
         if is_quiet or round_trip_us < self.distance_us:
             self.distance_us = round_trip_us
 

@@ -45,7 +45,7 @@ class QueuedWrite(Struct, eq=False):
     # When the request joined the queue, by the event loop's clock. Its timeout counts from then.
     queued_s: float = inf
     # True if the reply has a single result code rather than one for each event.
-    is_single: bool = False
+    is_action: bool = False
     # The request's place in the fair order (its virtual finish time, in bytes). Lower values leave the queue first.
     turn: int = 0
     # The previous write of the same connection. The requests of a connection keep their order.

@@ -97,7 +97,7 @@ class AdminOperations:
         request = replace(
             check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
         )
-        self._group_commit.submit(call, request, is_single=True)
+        self._group_commit.submit(call, request, is_action=True)
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
@@ -115,7 +115,7 @@ class AdminOperations:
 
     def act(self, call: Call, request: ActionRequest) -> None:
         """Handle set_unit, close_period, set_day_offset, and those `operate` requests that need no audit event."""
-        self._group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
+        self._group_commit.submit(call, check_action(request, call.caller.recorded_name), is_action=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 
@@ -361,7 +361,7 @@ class AutomationOperations:
         if not request.reason.isprintable():
             raise ProtocolError(f"reason: found {request.reason!r}, expected one line of printable text")
         act = pause_event(self._replica, request.seconds, by=call.caller.recorded_name, reason=request.reason)
-        self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_single=True)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_action=True)
 
     def _log_next(self) -> None:
         if self._replica.raft.is_ready and (steps := unlogged_steps(self._replica)):

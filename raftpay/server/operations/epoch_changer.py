@@ -33,7 +33,7 @@ class EpochChanger:
 
         To only record a request in a closed ledger, pass the current epoch. The ledger's time then stands still.
         """
-        write = QueuedWrite(call, request, is_single=True)
+        write = QueuedWrite(call, request, is_action=True)
         self._group_commit.deadlines.start(write)
         self._proposer.propose([write], self._completed(new_epoch))
 

@@ -87,7 +87,7 @@ class LossOperations:
 
     def admit_writes(self, call: Call, _: Request) -> None:
         act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
-        self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_single=True)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_action=True)
 
     def close_loss(self, call: Call, request: ClosedLoss) -> None:
         self._close(call, request.bootstrap_id, "reconciled", "")
@@ -118,7 +118,7 @@ class LossOperations:
 
     def _submit(self, call: Call, event: AuditEvent) -> None:
         request = replace(check_single_request(event, "the record of a loss"), version=LOSSES_VERSION)
-        self._group_commit.submit(call, request, is_single=True)
+        self._group_commit.submit(call, request, is_action=True)
 
     def replay(self, call: Call, params: ReplayRequest) -> None:
         # Require all roles, because a replay pays, freezes and grants for other callers. Only a certificate has all.
@@ -216,7 +216,7 @@ class EpochOperations:
 
     def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
         # A leader with too few nodes commits nothing, and so never becomes ready.
-        if self._raft.missing_copies and self._refuse_without_majority(call):
+        if self._raft.followers_blocking_commit and self._refuse_without_majority(call):
             return
         self._check_may_open()
         if self._refuse_without_majority(call):
@@ -250,7 +250,7 @@ class EpochOperations:
         absent = [name for name, member in members.items() if not member.is_voter]
         if self._machine.epoch.is_open or 2 * len(absent) < len(members):
             return False
-        needed = ", ".join(self._raft.missing_copies or absent)
+        needed = ", ".join(self._raft.followers_blocking_commit or absent)
         call.refuse(UNAVAILABLE, f"too few nodes have joined this cluster: restore and start {needed}")
         return True
 

@@ -278,7 +278,7 @@ class RelayOperations:
         """
         change = SetSetting(key, msgpack.encode(record) if record else b"", self._ledger.settings.get(key, b""))
         request = check_single_request(AuditEvent(call.caller.name, what, change) if what else change, _FEATURE)
-        self._group_commit.submit(_SettingCall(call, finish), request, is_single=True)
+        self._group_commit.submit(_SettingCall(call, finish), request, is_action=True)
 
 
 def _may_write(request: RelayReport, found: RelayRecord) -> bool:

@@ -18,7 +18,7 @@ from raftpay.futures import resolve
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.protocol import Operations
-from raftpay.protocol.recovery import TIME_LEFT
+from raftpay.protocol.recovery import TIME_LEFT_SEPARATOR
 from raftpay.server.load.payment_priority import REST_S_MAX, PaymentPriority
 from raftpay.server.load.slow_clients import CHECK_INTERVAL_S, SlowClientGuard
 from raftpay.server.rpc.callers import (
@@ -294,7 +294,7 @@ class _Connection(asyncio.Protocol):
         self._is_beginning = True
         self._rests_until_s = None
         call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
-        method, _, left_ms = message.method.partition(TIME_LEFT)
+        method, _, left_ms = message.method.partition(TIME_LEFT_SEPARATOR)
         if left_ms.isdecimal():
             call.gives_up_s = self._received_s + int(left_ms) / 1000
             message = RpcRequest(message.message_id, method, message.params)

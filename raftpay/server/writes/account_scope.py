@@ -90,12 +90,12 @@ _PAY_COMMAND_ID: Final = re.compile(
 # and only that account's owner may use it. The owner may also use it for a zero transfer between the internal accounts
 # in which `raftpay pay` records its files.
 _ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
-# Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled screening
-# leaves all such ids to this module.
+# Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled code that
+# checks a request first (`screened` in scope_check.py) leaves all such ids to this module.
 RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
 # The internal accounts in which `raftpay pay` records its files. Any caller may open them.
 _PAY_ACCOUNTS: Final = (Account(id=FILES_ACCOUNT, currency=NO_CURRENCY), Account(id=RUNS_ACCOUNT, currency=NO_CURRENCY))
-_USES_CREDIT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
+_NEEDS_OWN_CREDIT_ACCOUNT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
 _IMPORTED_HOLD: Final = IMPORTED | PENDING
 # A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
 _UNDOABLE: Final = LINKED | PENDING
@@ -145,7 +145,7 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
             yield event.debit_account
         # With these flags the caller must also own the credit account. Otherwise it could close another's account, or
         # learn its balance (from a balancing transfer) or its opening time (from an import).
-        if event.flags & _USES_CREDIT:
+        if event.flags & _NEEDS_OWN_CREDIT_ACCOUNT:
             yield event.credit_account
 
 
@@ -199,7 +199,7 @@ def scope_violation(
     if uses is None:
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
-        if request.doubtful is not None:
+        if request.unchecked_positions is not None:
             return ""  # Compiled code has made these checks already.
         request = _decode_batch(request.encoded) if request.is_transfers else _accounts_of(request)
     for account_id in dict.fromkeys(uses(request)):

@@ -1,6 +1,6 @@
 """The one way in for a write. It passes these stages in this order, and each may refuse it:
 
-1. scope_check.py: a limited caller may use these accounts and transfers.
+1. scope_check.py: if its caller is limited to some accounts, that caller may use these accounts and transfers.
 2. quotas.py: there is room for its new accounts or holds. It reserves that room until it is answered.
 3. history_gate.py: this node has all the history that applying it needs.
 4. read_ahead.py: if it is large, its old rows are in memory, so that the payments behind it need not wait for the disk.
@@ -74,7 +74,7 @@ class Admission:
             self.history_gate,
             ReadAhead(replica.ledger, replica.archive, config.limits, priority, small_events_max=small_events_max),
         )
-        # This has the queue of each connection. Queries have another scheduler, so that no write waits behind them.
+        # The scheduler has each connection's queue. Queries have their own, so that no write waits behind them.
         self._scheduler = QueryScheduler(self._raft.options.name, self._run_job, priority)
         # The writes in those queues, the oldest first. The values mean nothing.
         self._waiting: dict[QueuedWrite, None] = {}
@@ -110,7 +110,8 @@ class Admission:
             return
         write.arrived_s = self._loop.time()
         self._waiting[write] = None
-        is_heavy = bool(write.prefix) and write.request.event_count > LIGHT_ROWS_MAX
+        needs_scope_check = bool(write.prefix)
+        is_heavy = needs_scope_check and write.request.event_count > LIGHT_ROWS_MAX
         scheduler.add(call, self._admit(write, stages), is_heavy=is_heavy)
 
     def _admit(self, write: QueuedWrite, stages: Sequence[Stage]) -> Slices[None]:

@@ -64,6 +64,7 @@ class CommandTime:
                 f"the time is {time} ns after 1970, but the ledger's limit is {TIME_MAX} (the year 2262): correct the "
                 "nodes' clocks"
             )
-        self._last_ns = time + max(1, event_count) - 1
+        taken_count = max(1, event_count)  # A command without events needs a timestamp too.
+        self._last_ns = time + taken_count - 1
         self._recorded_s = self._monotonic_s()
         return time

@@ -1,6 +1,6 @@
 """Handles the three create operations: checks the rights that need no disk, and submits the write (admission.py).
 
-A limited caller's write is submitted with that caller's prefix, so that scope_check.py checks it.
+If the caller is limited to the accounts with some prefix, the write is submitted with that prefix for scope_check.py.
 """
 
 from raftpay.errors import ProtocolError
@@ -39,8 +39,8 @@ class CreateOperations:
 
     def _submit(self, call: Call, request: CheckedRequest) -> None:
         access = self._ledger.access
-        # The verdict of the compiled screening is final only on a ready leader, whose ledger is current.
-        is_fully_checked = request.doubtful == [] and self._raft.is_ready
+        # Compiled code may have passed all events. That is final only on a ready leader, whose ledger is current.
+        is_fully_checked = request.unchecked_positions == [] and self._raft.is_ready
         prefix = ""
         if access and not is_fully_checked:
             prefix = with_current_rights(call.caller, access).accounts

@@ -27,6 +27,8 @@ _SYNCHRONOUS_INTERVAL_NS: Final = 2 * 10**9
 # Empty commands make the nodes compare ledger digests. They come this often while no majority agrees on a digest,
 # because no client is answered until one does.
 _DISPUTED_INTERVAL_NS: Final = 10**9
+# As a timer's due time, this is earlier than any sweep's. So `schedule` keeps the timer until it has fired.
+_EARLIEST_NS: Final = 0
 
 
 class ExpirySweeper:
@@ -52,9 +54,10 @@ class ExpirySweeper:
         if self._is_closed or self._proposer.in_flight:
             return
         is_disputed = bool(self._raft.dispute)
+        is_backup_synchronous = self._machine.synchronous_term > 0
         if is_disputed:
             interval_ns = _DISPUTED_INTERVAL_NS
-        elif self._machine.synchronous_term:
+        elif is_backup_synchronous:
             interval_ns = _SYNCHRONOUS_INTERVAL_NS
         else:
             interval_ns = _IDLE_INTERVAL_NS
@@ -67,12 +70,12 @@ class ExpirySweeper:
         if self._raft.role != LEADER or not self._machine.epoch.is_open:
             return
         if not self._raft.is_ready and not is_disputed:
-            self._set_timer(_READY_S, due_ns=0)
+            self._set_timer(_READY_S, due_ns=_EARLIEST_NS)
         elif self._lifecycle.missing_payments:
             # This ledger may lack payments, and one of them may have captured the hold. Sweeps would also make the
             # log grow, until compaction removes the entries that show what is missing.
-            self._set_timer(_RETRY_S, due_ns=0)
-        elif self._ledger.account_count:
+            self._set_timer(_RETRY_S, due_ns=_EARLIEST_NS)
+        elif self._ledger.account_count > 0:  # An empty ledger has nothing to expire or compare.
             wait_s = self._proposer.time.wait_s(due_ns)
             if wait_s > 0:
                 self._set_timer(min(max(wait_s, _TIMER_S_MIN), _TIMER_S_MAX), due_ns)

@@ -6,10 +6,10 @@ and this module decides when it leaves. In this order:
 1. Room: the queue refuses a write that does not fit, and one that has waited for `request_timeout_s`, or whose
    caller will have given up before it is committed.
 2. Throttle: the expensive writes of some callers stay in the queue for now (`WriteThrottle`).
-3. Commands in flight: the log must have room for another. A write also waits for those in flight if it repeats one of
-   their requests, or if the history gate has to check it again. All writes wait while a command is overdue, because
-   its callers may have sent the same writes again in other requests.
-4. Pause: while sealing is behind, only a few small writes go.
+3. Commands in flight: the log must have room for another. A write also waits for the commands in flight if it retries
+   one of their requests, or if history_gate.py has to check it again. All writes wait while a command is overdue,
+   because that command's callers may have sent the same writes again in other requests.
+4. Pause: while the archiving of history is behind, only a few small writes go.
 5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
 6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
 
@@ -124,7 +124,7 @@ class GroupCommit:
         # Writes are paused while the archiving of history catches up. This timer ends the pause.
         self._pause_timer: asyncio.TimerHandle | None = None
         # How many more events of small requests are let through during the current pause of writes.
-        self._pause_events = 0
+        self._pause_events_left = 0
         # How many commands of small requests have overtaken a waiting large request in a row.
         self._overtaking_count = 0
         # How long the last command took. With several in flight this is an underestimate, so `_is_too_late` errs on
@@ -167,17 +167,17 @@ class GroupCommit:
         if not self._queue.event_count:
             self._lifecycle.check_writable()
 
-    def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False, prefix: str = "") -> None:
+    def submit(self, call: Call, request: CheckedRequest, *, is_action: bool = False, prefix: str = "") -> None:
         """Take a validated write. Its call is later refused, or answered with a BatchReply.
 
-        With `is_single`, which is for an operator's action, the answer is an ActionReply. With `prefix`, the write
+        With `is_action`, which is for a write that is no batch, the answer is an ActionReply. With `prefix`, the write
         is first checked for a caller that is limited to those accounts.
         """
         if self._is_closed:
             call.refuse(UNAVAILABLE, STOPPING)
             return
         self._priority.note_write(call, is_small=request.weight <= self._queue.small_events_max)
-        self._admission.submit(QueuedWrite(call, request, is_single=is_single, prefix=prefix))
+        self._admission.submit(QueuedWrite(call, request, is_action=is_action, prefix=prefix))
 
     def _enqueue(self, write: QueuedWrite) -> None:
         assert not self._is_closed, "`close` refuses the writes that have not reached the queue"
@@ -256,9 +256,9 @@ class GroupCommit:
                 if must_wait:
                     return
             if self._pause_timer is not None:
-                if self._pause_events:
-                    taken = self._propose_next(queue.take_small, self._pause_events)
-                    self._pause_events -= sum(write.request.weight for write in taken)
+                if self._pause_events_left:
+                    taken = self._propose_next(queue.take_small, self._pause_events_left)
+                    self._pause_events_left -= sum(write.request.weight for write in taken)
                 return
             may_overtake = self._overtaking_count < OVERTAKING_MAX and queue.has_large
             if may_overtake and self._propose_next(queue.take_small, self._events_max):
@@ -311,7 +311,8 @@ class GroupCommit:
         # Expect a commit to take as long as the last one, but no longer than this write has waited. So a new write is
         # always tried. Otherwise one slow command could make the node refuse all writes for ever.
         needed_s = min(waited_s, self._command_s)
-        if self._queue.event_count > self._events_max:
+        has_backlog = self._queue.event_count > self._events_max
+        if has_backlog:
             needed_s += _BACKLOG_MARGIN * waited_s
         return now_s + needed_s > write.call.gives_up_s
 
@@ -319,8 +320,8 @@ class GroupCommit:
         if is_applied and batch:
             now_s = self._loop.time()
             self._command_s = now_s - self.proposer.last_proposed_s
-            took_s = self._command_s - self._raft.round_trip_us / 1e6
-            self.throttle.ended(batch, took_s)
+            without_network_s = self._command_s - self._raft.round_trip_us / 1e6
+            self.throttle.ended(batch, without_network_s)
             self._raft.health.commits.add(now_s - batch[0].queued_s)
         self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count
         if not self._is_flush_due:
@@ -338,7 +339,7 @@ class GroupCommit:
     def _pause(self, seconds: float) -> None:
         """Keep all but a few small requests in the queue for this long, so that archiving the history can catch up."""
         if self._pause_timer is None and self._raft.is_ready:
-            self._pause_events = self._queue.small_events_max
+            self._pause_events_left = self._queue.small_events_max
             self._pause_timer = self._loop.call_later(seconds, self._resume)
 
     def _resume(self) -> None:
@@ -452,7 +453,8 @@ class WriteDeadlines:
         if (queued_s := self._queue.oldest_queued_s) is not None:
             deadlines.append(queued_s + self._timeout_s)
         if deadlines:
+            next_cutoff_s = max(min(deadlines), cutoff_s + _DEADLINE_INTERVAL_S)
             # Check again within `timeout_s` in any case, because `extra_s` shrinks if the backup speeds up.
-            due_s = max(min(deadlines), cutoff_s + _DEADLINE_INTERVAL_S) + extra_s
-            self._timer = self._loop.call_at(min(due_s, self._loop.time() + self._timeout_s), self._refuse_overdue)
+            due_s = min(next_cutoff_s + extra_s, self._loop.time() + self._timeout_s)
+            self._timer = self._loop.call_at(due_s, self._refuse_overdue)
         self._on_checked()

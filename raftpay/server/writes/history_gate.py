@@ -1,8 +1,8 @@
 """The stage (admission.py) that keeps a leader which lacks history from logging a write that it could not apply.
 
-Entries are applied in order, so one that waited for a segment would stall every payment behind it. Instead, each write
-first gets a dry run, which reads what applying it would read (`Ledger.rehearse`). Most writes need no missing segment.
-One that does is refused as not executed, and keeps its ids. Its segments are fetched next, and the client retries.
+History is stored in files called segments. Entries are applied in order, so an entry that waited for a segment would
+stall every payment behind it. Instead, each write first gets a dry run of its reads (`Ledger.rehearse`). A write that
+needs a missing segment is refused as not executed, and keeps its ids. That segment is fetched next, for the retry.
 
 The result of a dry run stays valid, with one exception. The capture of an old hold needs no history while the hold is
 open, because the hold is then *at hand* in memory. It does need history once an earlier entry has ended the hold. So a

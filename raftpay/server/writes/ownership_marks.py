@@ -51,9 +51,10 @@ def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, t
     for own_mark, hold in holds_by_own_mark.items():
         if own_mark in stored_marks:
             continue  # This caller has placed the hold.
-        if token_mark_id in stored_marks or hold.flags & (CLOSING | IMPORTED):
+        is_token_marked = token_mark_id in stored_marks
+        if is_token_marked or hold.flags & (CLOSING | IMPORTED):  # Rule 3.
             return hold.id
-        # An old token may settle an unmarked hold. Another caller would have marked it with a prefix of its account.
+        # An unmarked token may settle an unmarked hold. Another caller's mark would use a prefix of the debit account.
         account = hold.debit_account
         possible_marks = [_mark_id(account[:length], hold.id, hold.timestamp) for length in range(len(account) + 1)]
         other_marks = yield from ledger.queries.failed_among(possible_marks)

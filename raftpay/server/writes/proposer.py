@@ -38,7 +38,7 @@ VERSION_MIN: Final = CALLERS_VERSION
 ROUND_TRIP_STEP_US: Final = 10_000
 # With a synchronous backup at least this many commands may be in flight, because each waits for the backup target.
 _SYNCHRONOUS_IN_FLIGHT_MAX: Final = 4
-# A command of this size is decoded while the followers store it. For a larger one that would delay its sending.
+# A command in this range of sizes is decoded while the followers store it. Decoding a larger one would delay sending.
 _DECODED_AHEAD_BYTES: Final = range(64 * KIB, 2 * MIB)
 
 
@@ -90,10 +90,11 @@ class CommandProposer:
 
     def has_room(self) -> bool:
         """Return whether another command may be in flight. A slow link allows more, to keep the link busy."""
-        extra_count = len(self.in_flight) + 1 - self._in_flight_max
+        extra_count = len(self.in_flight) + 1 - self._in_flight_max  # How far one more would exceed the usual limit.
         if extra_count <= 0 or extra_count <= self._raft.distance_us // ROUND_TRIP_STEP_US:
             return True
-        return self._machine.synchronous_term > 0 and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
+        is_backup_synchronous = self._machine.synchronous_term > 0
+        return is_backup_synchronous and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
 
     def unanswered_writes(self) -> Iterator[QueuedWrite]:
         return (write for batch in self.in_flight.values() for write in batch if write.call.is_open)
@@ -181,7 +182,7 @@ class CommandProposer:
         """
         batch = self.in_flight.get(number, ())
         is_single_plain_call = len(batch) == 1 and not isinstance(batch[0].call, CallProxy)
-        if is_single_plain_call and results:
+        if is_single_plain_call and results:  # A command that has failed, or was skipped, has no results.
             self._finish(number, results, None)
         else:
             self._loop.call_soon(self._finish, number, results, error)
@@ -215,7 +216,7 @@ class CommandProposer:
             if write.call.is_open:
                 result: Results = results[position]
                 codes = result.results
-                write.call.answer(reply_to(result, is_single=write.is_single))
+                write.call.answer(reply_to(result, is_action=write.is_action))
                 self.answered_count += len(codes)
                 if any(codes) and write.request.is_transfers:  # The code 0 means "created".
                     self._count_declined(codes)

@@ -33,7 +33,7 @@ class _Quota:
     # What is counted, in the words of an error message, and the name of the setting.
     noun: str
     setting: str
-    limit: int
+    limit: int  # 0 means no limit.
     # The room that unanswered requests may still take.
     reserved: int = 0
 
@@ -110,7 +110,7 @@ class Quotas:
             legs = [event] if isinstance(event, Transfer) else event.legs
             hold_count = sum(1 for leg in legs if leg.flags & PENDING and not leg.flags & CLOSING)
             if hold_count:
-                holds[event.id] = max(hold_count, holds.get(event.id, 0))
+                holds[event.id] = max(hold_count, holds.get(event.id, 0))  # Only one event with this id can succeed.
         hold_ids = list(holds)
         for first in range(0, len(hold_ids), ROWS_PER_SLICE):
             yield

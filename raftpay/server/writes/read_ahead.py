@@ -1,5 +1,7 @@
 """The stage (admission.py) that reads a large write's sealed rows before it is logged, so that payments can pass it.
 
+A row is *sealed* once it has moved from memory into the history files.
+
 Entries are applied in order. Every payment behind a batch of refunds would therefore wait while the leader reads
 thousands of old rows for it. While there are payments, the leader reads those rows first, in slices, and keeps them
 until the write has its results. That changes no result, because sealed rows never change.
@@ -67,8 +69,9 @@ class ReadAhead:
         request = write.request
         if request.weight <= self._small_events_max or not self._priority.has_payers or not request.is_transfers:
             return True
-        # While history is missing, the history gate has just read the rows.
-        return self._archive.segments == 0 or self._archive.is_partial
+        has_sealed_rows = self._archive.segments > 0
+        # While history is missing, the previous stage (history_gate.py) has just read the rows.
+        return not has_sealed_rows or self._archive.is_partial
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         command = read_command(write.command_alone(), is_outline=True)

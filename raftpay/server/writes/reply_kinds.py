@@ -37,8 +37,8 @@ class AppliedTransactions(BatchReply, array_like=True, frozen=True, gc=False):
     receipts: list[bytes]
 
 
-def reply_to(applied: Results, *, is_single: bool) -> ActionReply | BatchReply:
-    if is_single:
+def reply_to(applied: Results, *, is_action: bool) -> ActionReply | BatchReply:
+    if is_action:
         return ActionReply(time=applied.timestamp, result=applied.results[0])
     if isinstance(applied, TransactionResults):
         return AppliedTransactions(time=applied.timestamp, results=bytes(applied.results), receipts=applied.receipts)

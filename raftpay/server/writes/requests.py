@@ -166,9 +166,9 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_dated: bool = False
     # True if the client is resending payments that a restore lost. A refusal then leaves their ids unused.
     is_repeat: bool = False
-    # If compiled code has found a limited caller's request within its scope, these are the indexes of the transfers or
-    # legs that must still be checked against the ledger's state. With None, all checks remain to be made.
-    doubtful: list[int] | None = None
+    # For a caller that may use only some accounts: the positions of the transfers or legs that scope_check.py has yet
+    # to check. Compiled code has passed the rest. With None, the whole request has yet to be checked.
+    unchecked_positions: list[int] | None = None
 
     @property
     def weight(self) -> int:
@@ -220,11 +220,12 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
             if _may_have_too_many_rows(count, flags):
                 check_rows(count, successors_max(_transfers_decoder.decode(events)))
             return _checked(CreateTransfers, encoded, count, flags=flags)
+        may_copy_metadata = flags & TARGETED  # A post, void or reversal may inherit its target's metadata.
         return CheckedRequest(
             encoded=msgspec.Raw(encoded),
             size_bytes=len(encoded),
             event_count=count,
-            is_plain=not flags & TARGETED,
+            is_plain=not may_copy_metadata,
             has_holds=bool(flags & PENDING),
         )
     try:
@@ -241,20 +242,20 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
 def check_create_transactions(events: Buffer) -> CheckedRequest:
     """Decode and validate a msgpack array of transactions. Raises ProtocolError naming the event and the field."""
     try:
-        weight, flags = scan_transactions(events)
-        if not weight:
+        leg_count, flags = scan_transactions(events)
+        if not leg_count:
             check_legs(events)
             decoded = _transactions_decoder.decode(events)
-            weight = sum(event.weight for event in decoded)
+            leg_count = sum(event.weight for event in decoded)  # A reversal lists no legs, and counts as LEGS_MAX.
             flags = _flags_of([leg for event in decoded for leg in event.legs])
     except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Transaction)) from error
-    if weight > BATCH_EVENTS_MAX:
-        raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
-    if _may_have_too_many_rows(weight, flags):
+    if leg_count > BATCH_EVENTS_MAX:
+        raise TooLargeError(f"events: found {leg_count} legs, expected at most {BATCH_EVENTS_MAX} in one request")
+    if _may_have_too_many_rows(leg_count, flags):
         legs = (leg for transaction in _transactions_decoder.decode(events) for leg in transaction.legs)
-        check_rows(weight, successors_max(legs))
-    return _checked(CreateTransactions, _TRANSACTIONS_HEADER + events, weight, copied_bytes(events), flags=flags)
+        check_rows(leg_count, successors_max(legs))
+    return _checked(CreateTransactions, _TRANSACTIONS_HEADER + events, leg_count, copied_bytes(events), flags=flags)
 
 
 def _may_have_too_many_rows(event_count: int, flags: int) -> bool:
@@ -294,7 +295,7 @@ def check_single_request(request: Request, feature: str = "") -> CheckedRequest:
         event_count=1,
         version=version_of(request),
         feature=feature,
-        heavy_kib=heavy_kib(len(encoded), event_count=1) if feature else 0,
+        heavy_kib=heavy_kib(len(encoded), event_count=1),
     )
 
 
@@ -309,11 +310,12 @@ def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Bu
 
 
 def _has_overlong(events: Buffer, decoded: Sequence[Account | Transfer]) -> bool:
-    """Return whether an event or one of its texts is overlong. Metadata that is invalid but short does not count."""
+    """Return whether a text is overlong, or an event is so long that its metadata may be."""
     if not decoded:
         return False
     longest_event_bytes = max(map(len, _raw_list_decoder.decode(events)))
-    if longest_event_bytes > METADATA_BYTES_MAX:
+    may_have_overlong_metadata = longest_event_bytes > METADATA_BYTES_MAX
+    if may_have_overlong_metadata:
         return True
     for name, length_max in _TEXT_LENGTHS.items():
         if hasattr(decoded[0], name):
@@ -346,6 +348,7 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
         encoded = memoryview(request.encoded)
         records_caller = request.by and version >= CALLERS_VERSION and encoded[0] == _BATCH_HEAD
         if request.is_repeat:
+            assert request.by, "a repeat is always logged with its caller, which `with_caller` adds"
             tag, events = encoded[1], encoded[2:]
             parts += (_BATCH_WITH_CALLER_HEAD, _REPEAT_TAGS[tag], events, request.by)
         elif records_caller:
@@ -358,7 +361,8 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
 def as_repeat(request: CheckedRequest) -> CheckedRequest:
     """Return a copy of the batch, marked as resent after a data loss, so that a refusal does not use up an id."""
-    version, _ = version_of_batch(RepeatTransfers)
+    repeat_version, _ = version_of_batch(RepeatTransfers)
+    version = max(request.version, repeat_version)
     return msgspec.structs.replace(request, is_repeat=True, version=version, feature="a repeat")
 
 
@@ -383,15 +387,20 @@ def _checked(kind: type, encoded: bytes, event_count: int, copied: int = 0, *, f
     if event_count == 0:
         raise ProtocolError("events: found none, expected at least one")
     version, feature = version_of_batch(kind, flags)
-    heavy = heavy_kib(len(encoded) + copied, event_count) if feature else 0
+    may_have_metadata = version >= CALLERS_VERSION  # That version added metadata.
+    successors = 0
+    if flags & CONTINUING:
+        # Each event adds at most one more row, and `check_rows` refuses a request whose rows exceed the limit.
+        free_row_count = BATCH_EVENTS_MAX - event_count
+        successors = min(event_count, free_row_count)
     return CheckedRequest(
         encoded=msgspec.Raw(encoded),
         size_bytes=len(encoded),
         event_count=event_count,
         version=version,
         feature=feature,
-        heavy_kib=heavy,
-        successors=min(event_count, BATCH_EVENTS_MAX - event_count) if flags & CONTINUING else 0,
+        heavy_kib=heavy_kib(len(encoded) + copied, event_count) if may_have_metadata else 0,
+        successors=successors,
         is_forced=bool(flags & FORCED),
         has_holds=bool(flags & PENDING),
         is_dated=bool(flags & (HAS_VALUE_DATE | IMPORTED)),
@@ -433,8 +442,8 @@ def _place_of_bad_text(events: Buffer, kind: type[msgspec.Struct]) -> str:
     return ""
 
 
-# ---- Estimating the cost of a batch from its msgpack headers, before its events are decoded. These functions raise
-# msgspec's errors if the bytes are not an array of arrays.
+# ---- The cost of a batch, and its limits. The functions that take encoded events read only their msgpack headers, and
+# raise msgspec's errors if the bytes are not an array of arrays.
 
 
 def heavy_kib(stored_bytes: int, event_count: int) -> int:

@@ -31,10 +31,10 @@ from raftpay.server.writes.requests import CheckedRequest
 
 
 def screened(ledger: Ledger, request: CheckedRequest, name: str) -> CheckedRequest:
-    """Return a limited caller's request with `doubtful` set, if compiled code finds it within that caller's scope."""
+    """Let compiled code check a limited caller's request, and return the request with `unchecked_positions` set."""
     if not request.is_transfers or ledger.version_min < CALLERS_VERSION:
         return request
-    return replace(request, doubtful=ledger.screen(request.encoded, name, RESERVED_WORDS))
+    return replace(request, unchecked_positions=ledger.screen(request.encoded, name, RESERVED_WORDS))
 
 
 def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: str) -> Slices[str]:
@@ -42,15 +42,15 @@ def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: 
 
     It can read the disk.
     """
-    # Compiled code may have passed all events, or all but the `doubtful` ones.
-    if request.doubtful is None:
+    # Compiled code has passed none of the events, some, or all.
+    if request.unchecked_positions is None:
         events = transfers_in(request)
-    elif request.doubtful:
+    elif request.unchecked_positions:
         transfers = transfers_in(request)
-        events = [transfers[position] for position in request.doubtful]
+        events = [transfers[position] for position in request.unchecked_positions]
     else:
         events = []
-    is_much_work = request.size_bytes > 64 * KIB and request.doubtful != []
+    is_much_work = request.size_bytes > 64 * KIB and request.unchecked_positions != []
 
     def let_others_run() -> Slices[None]:
         if is_much_work:
@@ -64,7 +64,7 @@ def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: 
     visibility = TransferVisibility(prefix, events, {record.id: record for record in records if record is not None})
     credited = visibility.reversibly_credited()
     yield from let_others_run()
-    if request.doubtful is None:
+    if request.unchecked_positions is None:
         credited += yield from _conditionally_refunded(ledger, request, prefix)
         yield from let_others_run()
     accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))

@@ -71,7 +71,7 @@ class ReceiptCall(CallProxy):
         self.is_open = False
         receipts = reply.receipts
         prefix = prefix_of(self.caller.name, self._ledger.access)
-        has_retries = not all(receipts)
+        has_retries = not all(receipts)  # The ledger leaves the receipt of a retry empty.
         must_filter_in_python = prefix and not native.IS_COMPILED
         if has_retries or must_filter_in_python:
             applied = _AppliedCall(self._call)
@@ -129,7 +129,7 @@ def _as_array(receipts: Sequence[bytes]) -> Raw:
     return Raw(b"".join((b"\xdc", len(receipts).to_bytes(2, "big"), *receipts)))
 
 
-# A reply includes the affected records only if the request is within both limits, and the records within the second.
+# A reply has the affected records only if the request is within both limits, and the records fit in SIZE_BYTES_MAX.
 ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 
@@ -189,7 +189,8 @@ class RecordReturningCall(CallProxy):
             decode = _decode_transactions if isinstance(reply, TransactionsReply) else _decode_transfers
             _tag, events = decode(request.encoded)
             items: list[object] = list(map(self._try_currencies, events, codes))
-            if all(items):
+            needs_no_lookup = all(items)
+            if needs_no_lookup:
                 self._call.answer(self._with_records(reply, items))
             else:
                 self._answer_after(reply, self._fill_in_records(items, events, codes), request.event_count)

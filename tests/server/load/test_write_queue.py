@@ -18,7 +18,7 @@ def queue() -> WriteQueue:
 
 def put(queue: WriteQueue, connection: RpcConnection, events: int, *, number: int = 0, queued_s: float = 1.0) -> None:
     request = CheckedRequest(msgspec.Raw(b""), events * 100, events)
-    queue.add(QueuedWrite(RpcCall(connection, number), request, queued_s, is_single=False))
+    queue.add(QueuedWrite(RpcCall(connection, number), request, queued_s, is_action=False))
 
 
 def taken(queue: WriteQueue) -> list[tuple[RpcConnection, int]]:

@@ -162,7 +162,7 @@ class World:
             complaint = scope_violation(operation, USED_BY_BATCH[operation], one, prefix)
             verdicts.append(complaint or run_slices(write_violation(self.ledger, one, name, prefix)))
         assert verdicts[0] == verdicts[1], (name, events)
-        way = "Python" if after.doubtful is None else "partly" if after.doubtful else "compiled"
+        way = "Python" if after.unchecked_positions is None else "partly" if after.unchecked_positions else "compiled"
         self.counts[f"{way} {'refused' if verdicts[0] else 'passed'}"] += 1
 
 

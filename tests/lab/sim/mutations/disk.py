@@ -44,7 +44,7 @@ def announce_no_cut(store: Callable[..., None], superblock: Superblock, **change
 def store_without_sync(
     store: Callable[..., None], journal: Journal, _write: Callable[..., None], **changes: int
 ) -> None:
-    store(journal, journal._superblock.store, **changes)
+    store(journal, journal._superblock.store_unsynced, **changes)
 
 
 def sync_only_subfolders(sync: Callable[..., None], disk: SimDisk, folder: str = "") -> None:
@@ -187,7 +187,7 @@ MUTANTS: Final = (
         "reset-in-marks",
         "D5, D6",
         "the log of an installed snapshot is begun before the marks durably say so",
-        (Instead(Superblock.store_durably, Superblock.store, within=Journal._switch_to_reset_segment),),
+        (Instead(Superblock.store_durably, Superblock.store_unsynced, within=Journal._switch_to_reset_segment),),
     ),
     Mutant(
         "reset-fsync",
