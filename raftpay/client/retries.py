@@ -246,7 +246,7 @@ class RetryState:
     @property
     def _may_find_newer_node(self) -> bool:
         """Whether to go on after a node was too old for the request. In a rolling upgrade, another may be newer."""
-        if self._kind is not RetryKind.QUERY or self.is_pinned:
+        if self._kind is not RetryKind.QUERY or not self._may_retry:
             return False
         is_first_round = self._pause_count == 0
         return is_first_round or self._is_supported_somewhere

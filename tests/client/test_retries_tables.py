@@ -204,3 +204,15 @@ def test_a_faster_method_goes_only_to_a_node_that_knows_it(faster, has_standing,
     chosen = request.choose_method(Welcome(standing="live" * has_standing, methods=(faster,) * is_named))
 
     assert chosen == request.chosen_method == (faster if is_known else request.method)
+
+
+@pytest.mark.parametrize("failure", sorted(NEXT_STEPS.keys() - UNSENT - {"lost"}))
+@pytest.mark.parametrize("why", ["abandoned", "retries are off", "pinned"])
+def test_no_error_leads_beyond_the_last_attempt_of_a_query(why, failure):
+    request = request_of(RetryKind.QUERY, pinned=ADDRESSES[1] if why == "pinned" else None)
+    request.router.allows_retries = why != "retries are off"
+    request.record_sent()
+    if why == "abandoned":
+        assert request.try_abandon()
+
+    assert isinstance(request.handle_error_reply(error_of(failure)), GiveUp)
