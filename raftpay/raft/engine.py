@@ -132,7 +132,14 @@ class Engine:
         self._events = RaftEventLog(self.state, log.journal)
         self.forks = Forks(log, self.membership, on_hello_changed)
         self.elections = Elections(
-            self.state, log, self.membership, self.reads, rng, events=self._events, forks=self.forks
+            self.state,
+            log,
+            self.membership,
+            self.reads,
+            rng,
+            events=self._events,
+            forks=self.forks,
+            is_disk_full=lambda: self.is_full,
         )
         self.replication = Replication(options, log, self.state, self.membership)
         self.follower_log = FollowerLog(log, self.state, self.membership, self._events)

@@ -152,3 +152,20 @@ def test_a_node_that_cannot_save_a_new_term_leads_only_once_it_can(clock, size: 
     lab.disks["n1"].capacity_bytes = PLENTY_BYTES
     lab.run_s(3, step_s=0.1)
     assert lab.leader() is not None
+
+
+@pytest.mark.parametrize("is_receiving", [False, True], ids=["during slow work", "during a long message"])
+def test_a_keep_alive_also_reports_the_lack_of_room_for_a_snapshot(clock, is_receiving: bool) -> None:
+    leave_behind(lab := Lab(clock, snapshots=FREQUENT))
+    lab.start("n3")
+    fill(lab, "n3")
+    lab.connect_all()
+    lab.run_s(1)
+    follower = lab.members["n3"].engine
+    assert (follower.is_full, follower.log.journal.is_full) == (True, False)
+    clock.now_s += 3 * follower.timeouts.heartbeat_s
+
+    elections = follower.elections
+    outgoing = elections.on_partial_message("n1") if is_receiving else elections.overdue_keep_alives()
+
+    assert [(peer, reply.is_full) for peer, reply in outgoing] == [("n1", True)]

@@ -7,7 +7,7 @@ docs/internals/raft.md.
 
 import contextlib
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -51,6 +51,7 @@ class Elections:
         *,
         events: RaftEventLog,
         forks: Forks,
+        is_disk_full: Callable[[], bool],
     ) -> None:
         self._state = state
         self._log = log
@@ -61,6 +62,7 @@ class Elections:
         self._rng = rng
         self._events = events
         self._forks = forks
+        self._is_disk_full = is_disk_full
         # Why this node will campaign next. This is only logged.
         self._campaign_reason = _TIMED_OUT
         # The event loop has read the messages that arrived before this time. The driver advances it at each tick.
@@ -110,7 +112,7 @@ class Elections:
         return []
 
     def _keep_alive(self) -> HeartbeatReply:
-        return HeartbeatReply.keep_alive(self._state.term, is_full=self._log.journal.is_full)
+        return HeartbeatReply.keep_alive(self._state.term, is_full=self._is_disk_full())
 
     # ---- who leads --------------------------------------------------------------------------------------------------
 
