@@ -43,45 +43,56 @@ _REPLAYED_PAYMENTS: Final = 2000
 _SEGMENT_ROWS: Final = WindowSizes().segment_entries + 8190
 
 
-def _largest_merge(site: Site, transfers: int) -> str:
-    """Return the name of the largest file that the index will have."""
+def _largest_merge(site: Site, transfers: int) -> str | None:
+    """Return the name of the largest file that the index will have, or None if that is too small to measure."""
     segments = (transfers + site.wallet.customers) // _SEGMENT_ROWS - KeyIndex.unmerged - 1
     width = _MERGED_SEGMENTS_MIN
     while width * KeyIndex.fan_in <= segments:
         width *= KeyIndex.fan_in
-    return run_name(range(width))
+    return run_name(range(width)) if width <= segments else None
 
 
-def _grow(site: Site, transfers: int, is_merging: Callable[[], bool]) -> None:
-    """Pay until the history is complete, or until its largest merge begins."""
+def _grow(site: Site, transfers: int, is_enough: Callable[[], bool] = lambda: False) -> None:
     wallet = site.wallet
     moments = {transfers // 10: LONG_AGO, transfers - wallet.customers: MONTH_END}
-    with site.running(is_slow=False, cache_bytes=int(2.3 * transfers + 30e6)) as cluster:
-        site.open_accounts()
-        for goal in sorted({*moments, *(transfers * tenths // 10 for tenths in range(1, 11))}):
-            before, before_s = wallet.transfer_count, nodes_s(cluster)
-            site.fill(goal, is_merging)
-            if wallet.transfer_count < goal:
-                cluster.kill_all()
-                return
-            if goal in moments and moments[goal] not in site.progress.moments:
-                site.mark(moments[goal])
-            site.save()
-            if paid := wallet.transfer_count - before:
-                each_us = (nodes_s(cluster) - before_s) / paid * 1e6
-                say(f"{wallet.transfer_count:,} transfers: {each_us:.0f} µs of CPU each, peak {site.memory_mb()} MB")
-        site.settle()
-        parts = {"Parquet": "archive/*.parquet", "lookup files": "index/*.lookup", "index": "index/*.run"}
-        sizes = (f"{name} {site.size_bytes(pattern) / wallet.transfer_count:.0f}" for name, pattern in parts.items())
-        say(f"bytes for each transfer: {', '.join(sizes)}")
+    site.open_accounts()
+    for goal in sorted({*moments, *(transfers * tenths // 10 for tenths in range(1, 11))}):
+        before, before_s = wallet.transfer_count, nodes_s(site.cluster)
+        site.fill(goal, is_enough)
+        if wallet.transfer_count < goal:
+            return
+        if goal in moments and moments[goal] not in site.progress.moments:
+            site.mark(moments[goal])
+        site.save()
+        if paid := wallet.transfer_count - before:
+            each_us = (nodes_s(site.cluster) - before_s) / paid * 1e6
+            say(f"{wallet.transfer_count:,} transfers: {each_us:.0f} µs of CPU each, peak {site.memory_mb()} MB")
 
 
 def build(site: Site, transfers: int) -> None:
+    """Pay the whole history, with a break to measure its largest merge."""
+    cache_bytes = int(2.3 * transfers + 30e6)
     name = _largest_merge(site, transfers)
-    _grow(site, transfers, (site.volumes[0].folder / temporary_name(name)).exists)
-    if site.wallet.transfer_count < transfers:
+    if name is not None and not site.progress.has_merged:
+        paths = [site.volumes[0].folder / each for each in (temporary_name(name), name)]
+
+        def has_merge_begun() -> bool:
+            return any(path.exists() for path in paths)
+
+        with site.running(is_slow=False, cache_bytes=cache_bytes) as cluster:
+            _grow(site, transfers, has_merge_begun)
+            # Smaller merges go first, so it may begin only after the last payment.
+            cluster.wait(lambda: has_merge_begun() or None, DEADLINE_S, f"no merge has begun to write {name}")
+            cluster.kill_all()
         measure_merge(site, name)
-        _grow(site, transfers, lambda: False)
+        site.progress.has_merged = True
+    with site.running(is_slow=False, cache_bytes=cache_bytes):
+        _grow(site, transfers)
+        site.settle()
+        parts = {"Parquet": "archive/*.parquet", "lookup files": "index/*.lookup", "index": "index/*.run"}
+        sizes = (f"{part} {site.size_bytes(files) / site.wallet.transfer_count:.0f}" for part, files in parts.items())
+        say(f"bytes for each transfer: {', '.join(sizes)}")
+        site.progress.is_built = True
 
 
 def measure_merge(site: Site, name: str) -> None:
@@ -210,7 +221,7 @@ def main() -> int:
         site.rent_volumes(arguments.transfers)
         if arguments.code:
             site.environment["PYTHONPATH"] = f"{arguments.code.absolute()}:{arguments.code.absolute() / 'cli'}"
-        if site.wallet.transfer_count < arguments.transfers:
+        if not site.progress.is_built:
             build(site, arguments.transfers)
         for name in arguments.only:
             STEPS[name](site)

@@ -72,6 +72,8 @@ class Progress(msgspec.Struct):
 
     wallet: Wallet
     has_accounts: bool = False
+    has_merged: bool = False
+    is_built: bool = False
     moments: dict[str, Moment] = {}
     # The last day of last month, once that is over. Some payments are back-dated to it until `back_dated_end`.
     last_day: date | None = None
