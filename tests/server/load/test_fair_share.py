@@ -232,10 +232,10 @@ def test_the_client_splits_such_a_list_between_its_chains():
     batches = encode_events(TRANSFER_EVENTS, chains)
     wholes = _encode_transactions(None, [Transaction(one.id, [one]) for one in continuing(8190)])
 
-    assert [(one.count, one.more) for one in batches] == [(3000, 3000), (4095, 4095)]
+    assert [(one.count, one.extra_rows) for one in batches] == [(3000, 3000), (4095, 4095)]
     assert [check_create_transactions(join_events([one.body], one.count)).weight for one in wholes] == [8190, 8190]
     # So that the calls of many tasks do not add up to too much.
-    assert encode_events(TRANSFER_EVENTS, continuing(1))[0].more == 1
+    assert encode_events(TRANSFER_EVENTS, continuing(1))[0].extra_rows == 1
     with pytest.raises(Rejected, match=r"transfers\[1\]: 4096 events must travel together"):
         encode_events(TRANSFER_EVENTS, [*continuing(1), *continuing(4096, linked=TransferFlag.LINKED)])
 

@@ -21,7 +21,7 @@ def end_every_full_segment(
     read: Callable[..., ExpectedSegment | None], journal: Journal, number: int
 ) -> ExpectedSegment | None:
     reading = read(journal, number)
-    return reading and replace(reading, has_end=number != journal.segment_numbers[-1])
+    return reading and replace(reading, is_finished=number != journal.segment_numbers[-1])
 
 
 MUTANTS: Final = (
