@@ -621,3 +621,14 @@ def test_when_a_node_removes_the_backup_of_its_predecessor(node, keep_days, chan
     node.run_s(3)
 
     assert (old.name in node.objects) == is_kept
+
+
+def test_expiry_does_not_list_the_whole_target_in_every_round(node, monkeypatch):
+    calls = []
+    monkeypatch.setattr("raftpay.backup.snapshot_shipper.expire", lambda *_, **options: calls.append(options))
+    start(node, keep_days=7)
+    node.pay()
+
+    node.run_s(20)
+
+    assert len(calls) == 1

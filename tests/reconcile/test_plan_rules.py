@@ -229,6 +229,22 @@ def test_when_a_period_is_closed_again(lost, since, choices, expected):
     assert verdicts(old, new, **choices) == expected
 
 
+@table(
+    "lost, expected",
+    {
+        "a hold": ([HOLD], "+1970-01-05"),
+        "a void": ([HOLD, VOID], "+1970-01-05"),
+        "a capture": ([HOLD, POST], "?1970-01-05"),
+    },
+)
+def test_only_what_moved_money_is_missed_in_a_closed_period(lost, expected):
+    old, new = parted(lost)
+    send(old, close(5), after=9 * DAY_NS)
+    send(new, OTHER, after=10 * DAY_NS)
+
+    assert verdicts(old, new, skip=[HOLD.id]).split()[-1] == expected
+
+
 def test_each_kind_is_named_for_the_operator_and_comes_back_once():
     lost = [
         CreateAccounts([replace(CY, flags=AccountFlag.LINKED, metadata={"a": "b"}), Account("di", "EUR")], "app"),

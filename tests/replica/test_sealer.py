@@ -51,6 +51,14 @@ def test_a_large_merge_rests_after_each_step_and_still_ends(rests, step_s, rest_
     assert len(node.archive.index.runs[0].segments) == 4
 
 
+def test_a_merge_that_rests_is_not_begun_a_second_time(rests):
+    node = merging()
+
+    node.sealer.maintain_indexes()
+
+    assert len(rests) == 1
+
+
 def test_a_repair_does_not_rest(rests):
     node = merging()
     index = node.archive.index

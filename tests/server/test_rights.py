@@ -294,6 +294,21 @@ def test_what_other_limited_callers_may_ask_for(service, paid, role, request_, o
     check(service, service.grant(replace(SHOP, role=role)), request_, outcome)
 
 
+@table(
+    "first, retry",
+    {
+        "a refund": (reverse_transaction(), reverse_transaction(OWN_CONDITION)),
+        "a transaction": (transact(credit_account="loan"), transact(OWN_CONDITION, credit_account="loan")),
+    },
+)
+def test_a_retry_may_have_a_condition_because_it_tries_no_balance(service, paid, first, retry):
+    shop = service.grant(SHOP)
+
+    check(service, shop, retry, "forbidden: pay 'loan'")
+    check(service, shop, first, "ok")
+    check(service, shop, retry, "ok")
+
+
 def test_a_limited_caller_cannot_tell_a_foreign_transfer_from_none(service, paid):
     shop = service.grant(SHOP)
 

@@ -161,6 +161,19 @@ def test_a_node_that_has_only_followed_does_not_start_without_both_journal_and_m
         StoredReplica.open(disk_of({"hard_state": disk.files()["hard_state"]}), ReplicaOptions(TINY))
 
 
+def test_a_start_records_a_vote_that_the_mirror_lacks_so_that_an_older_hard_state_is_refused(disk):
+    hard_state = StoredReplica.open(disk, ReplicaOptions(TINY)).hard_state
+    hard_state.save(1, None)
+    before_vote = disk.files()["hard_state"]
+    hard_state.save(1, "n2")
+    restarted = disk_of(disk.files())
+
+    StoredReplica.open(restarted, ReplicaOptions(TINY))
+
+    with pytest.raises(CorruptionError, match="hard_state"):
+        StoredReplica.open(disk_of(restarted.synced_files() | {"hard_state": before_vote}), ReplicaOptions(TINY))
+
+
 def test_a_mirror_that_an_earlier_release_has_left_behind_does_not_guide_a_repair(disk):
     replica = StoredReplica.open(disk, ReplicaOptions(TINY))
     replica.hard_state.save(1, None)
