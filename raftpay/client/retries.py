@@ -10,6 +10,9 @@ gets back `Retry` or `GiveUp`. routing.py chooses the next node, and error_messa
 4. In each *round*, every known node is asked at most once. Between rounds there is a pause with jitter.
 5. While no leader is known, one request of a client, the *searcher*, looks for it and the others wait. Otherwise each
    of hundreds of calls would ask every node ten times a second, in the middle of an election.
+
+*History* is the old transfers that a node keeps in files. A node that is still fetching those from its peers refuses
+the requests that need them, and serves all others.
 """
 
 from enum import Enum, IntEnum
@@ -254,33 +257,35 @@ class RetryState:
     # Giving up (rule 2).
 
     def _final_error(self, reason: str | None = None) -> ClientError:
-        summary = self.failures.summary(
-            self.method, reason, sent_count=self._sent_count, node_count=len(self.router.addresses)
-        )
-        if not self.may_have_happened:
-            return NotCommitted(summary, NOT_COMMITTED_ADVICE[self._kind])
-        was_latest_refused = self._effect is _Effect.POSSIBLE_EARLIER
-        advice = unknown_outcome_advice(self.method, self._kind, was_latest_refused=was_latest_refused)
-        return OutcomeUnknown(summary, advice)
+        if self.may_have_happened:
+            return OutcomeUnknown(self._summary(reason), self._in_doubt_advice())
+        return NotCommitted(self._summary(reason), NOT_COMMITTED_ADVICE[self._kind])
 
     def _reject(self, error: RpcError) -> GiveUp:
         rejection = rejection_of(error, method=self.method, address=self.address)
-        if isinstance(rejection, BooksRestored):
-            # The request itself is not invalid: the restored ledger refuses every write of this client.
-            summary = rejection.args[0]
-            advice = RESTORED_IN_DOUBT_ADVICE
-        else:
+        # A restored ledger refuses every write of this client, so the request itself is not invalid.
+        is_restored = isinstance(rejection, BooksRestored)
+        if not is_restored:
             self._phase = _Phase.REJECTED
-            summary, advice = self._final_error().args
-        if self.may_have_happened:
-            return GiveUp(OutcomeUnknown(summary, advice, rejection=rejection))
-        return GiveUp(rejection)
+        if not self.may_have_happened:
+            return GiveUp(rejection)
+        if is_restored:
+            return GiveUp(OutcomeUnknown(rejection.args[0], RESTORED_IN_DOUBT_ADVICE, rejection=rejection))
+        return GiveUp(OutcomeUnknown(self._summary(), self._in_doubt_advice(), rejection=rejection))
 
-    def timeout_error(self, deadline_s: float) -> ClientError:
-        return self._final_error(no_answer_within(deadline_s))
+    def _summary(self, reason: str | None = None) -> str:
+        node_count = len(self.router.addresses)
+        return self.failures.summary(self.method, reason, sent_count=self._sent_count, node_count=node_count)
 
-    def overload_error(self, deadline_s: float) -> ClientError:
-        return self._final_error(too_busy_for(deadline_s))
+    def _in_doubt_advice(self) -> str:
+        was_latest_refused = self._effect is _Effect.POSSIBLE_EARLIER
+        return unknown_outcome_advice(self.method, self._kind, was_latest_refused=was_latest_refused)
+
+    def timeout_error(self, timeout_s: float) -> ClientError:
+        return self._final_error(no_answer_within(timeout_s))
+
+    def overload_error(self, timeout_s: float) -> ClientError:
+        return self._final_error(too_busy_for(timeout_s))
 
     def client_closed_error(self) -> ClientError:
         return self._final_error(CLIENT_WAS_CLOSED)

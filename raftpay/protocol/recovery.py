@@ -89,10 +89,12 @@ class LossInfo(Struct, frozen=True):
         return self.state in ("reconciled", "waived")
 
 
-# A client sends these methods only to a node that names them in its Welcome. It can do without them, but less quickly.
-# The separator stands for all methods with a deadline, such as "create_transfers@950" for 950 ms that are left.
+# A method's name can carry a deadline, such as "create_transfers@950" for 950 ms that are left.
 TIME_LEFT_SEPARATOR: Final = "@"
-ANNOUNCED_METHODS: Final = ("balance_with_currency", TIME_LEFT_SEPARATOR)
+# A node that understands such names lists this marker among its methods.
+ACCEPTS_TIME_LEFT: Final = TIME_LEFT_SEPARATOR
+# A client sends these methods only to a node that names them in its Welcome. It can do without them, but less quickly.
+ANNOUNCED_METHODS: Final = ("balance_with_currency", ACCEPTS_TIME_LEFT)
 
 
 class Welcome(EpochInfo, frozen=True):

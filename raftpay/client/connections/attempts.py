@@ -23,7 +23,7 @@ from raftpay.client.routing import Destination, Router
 from raftpay.errors import detached
 from raftpay.futures import resolve
 from raftpay.protocol import Welcome
-from raftpay.protocol.recovery import TIME_LEFT_SEPARATOR
+from raftpay.protocol.recovery import ACCEPTS_TIME_LEFT, TIME_LEFT_SEPARATOR
 from raftpay.wire.names import DnsPendingError
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
@@ -121,7 +121,13 @@ async def _attempt(
 
 
 async def _find_skip_reason(connections: ConnectionPool, connection: Connection, retry_state: RetryState) -> str | None:
-    """Find out whether the node serves the right ledger for the request. Return None if it does, or else why not."""
+    """Find out whether the node serves the right ledger for the request. Return None if it does, or else why not.
+
+    It may be wrong in three ways, which are checked in this order:
+    1. It is *foreign*: not the ledger that the user has given (given_ledger.py).
+    2. It is a test copy, which the client may use only after adopting it (live_ledger.py).
+    3. Another cluster has the live ledger, for example after a takeover.
+    """
     if retry_state.is_pinned:
         return None
     chooser = connections.chooser
@@ -129,10 +135,11 @@ async def _find_skip_reason(connections: ConnectionPool, connection: Connection,
     if foreign_reason is not None:
         await chooser.review_foreign(connection)
         return foreign_reason
-    if chooser.known.is_foreign_copy(connection.welcome):
+    if chooser.known.is_unadopted_copy(connection.welcome):
         if not await chooser.try_adopt_copy(connection):
             return COPY_SKIP_REASON
-        # This repeats the handshake, in which the client records the test copy as its ledger.
+        # This repeats the handshake on `connection`, and so records the copy as the client's ledger. If `connection`
+        # has closed meanwhile, nothing can be sent on it, and the next attempt checks the new one from the start.
         await connections.connect(connection.address)
     if retry_state.destination is Destination.ANY_CLUSTER or retry_state.method in _RECOVERY_METHODS:
         return None
@@ -179,7 +186,10 @@ async def _try_await_leader(router: Router, seconds: float) -> bool:
 def try_send(
     connection: Connection | None, retry_state: RetryState, params: Params, on_reply: OnReply
 ) -> SentRequest | None:
-    """Send the request immediately if `connection` is open. Otherwise send nothing and return None."""
+    """Send the request immediately if `connection` is open. Otherwise send nothing and return None.
+
+    The method is chosen only here, so `params` must suit the request's `faster_method` too.
+    """
     if connection is None:
         return None
     try:
@@ -199,7 +209,7 @@ def _with_deadline(method: str, connection: Connection, retry_state: RetryState)
 
 def with_time_left(method: str, node: Welcome, left_s: float) -> str:
     """Append the caller's remaining milliseconds to the method's name, if the node can use that information."""
-    if left_s >= _ANNOUNCED_DEADLINE_S_MAX or TIME_LEFT_SEPARATOR not in node.methods:
+    if left_s >= _ANNOUNCED_DEADLINE_S_MAX or ACCEPTS_TIME_LEFT not in node.methods:
         return method
     left_ms = max(0, ceil(left_s * 1000))
     return f"{method}{TIME_LEFT_SEPARATOR}{left_ms}"
@@ -214,7 +224,8 @@ class DirectAttempt(Struct, eq=False):
     batch: EventBatch
     # When the call began, by `time.monotonic`.
     began_s: float
-    # How long the call had run when the event loop took over. The caller measures it: a test may freeze its clock.
+    # How long the call had run when the event loop took over. The loop cannot work that out from `began_s`, because its
+    # clock may differ from `time.monotonic`, for example if a user's test has frozen that.
     spent_s: float = 0.0
     # The caller's thread.
     thread_id: int = 0

@@ -8,7 +8,8 @@ from typing import Final
 
 # Scan for calls past their deadline at most this often, because there may be very many calls.
 EXPIRE_EVERY_S: Final = 0.01
-# A NodeTimeout runs out in this many steps, each of at least one turn of the event loop. Connecting needs fewer turns.
+# A NodeTimeout runs out in this many steps. On a very busy event loop, each turn uses up one step. So there must be
+# more steps than the turns that it takes to connect.
 _STEP_COUNT: Final = 16
 
 

@@ -302,7 +302,7 @@ class LedgerChooser:
             # Another request may have found a ledger during that wait.
             if is_only_ledger and self.known.lineage is None:
                 self.known.copy_lineage = lineage
-        return not self.known.is_foreign_copy(connection.welcome)
+        return not self.known.is_unadopted_copy(connection.welcome)
 
     async def _reaches_only_copy(self, connection: Connection, lineage: int) -> bool:
         """Return whether all the addresses that the user gave belong to the test copy with this lineage."""

@@ -150,7 +150,7 @@ class KnownLedger:
         return Greeting(NO_LINEAGE if self.lineage is None else self.lineage)
 
     def record_handshake(self, node: Welcome) -> None:
-        if self.lineage is None and node.is_open and not self.is_foreign_copy(node):
+        if self.lineage is None and node.is_open and not self.is_unadopted_copy(node):
             self.choose(node)
 
     def choose(self, node: Welcome) -> None:
@@ -167,7 +167,7 @@ class KnownLedger:
         is_descendant = self._tentative_id is not None and self._tentative_id in node.ancestors
         return is_descendant and node.is_open and not node.is_copy and node.lineage != self.lineage
 
-    def is_foreign_copy(self, epoch: EpochInfo) -> bool:
+    def is_unadopted_copy(self, epoch: EpochInfo) -> bool:
         """Return whether this is a test copy that the client may not use (rule 5)."""
         return epoch.is_copy and epoch.lineage != self.copy_lineage
 

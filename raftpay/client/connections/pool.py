@@ -83,7 +83,7 @@ class ConnectionPool:
             return None
         if self.chooser.foreign_reason(connection) is not None:
             return None
-        if connection.welcome.is_copy and self.known.is_foreign_copy(connection.welcome):
+        if connection.welcome.is_copy and self.known.is_unadopted_copy(connection.welcome):
             return None
         return connection
 
