@@ -33,10 +33,11 @@ CARDS_VERSION: Final = 5
 # From this command version on:
 # 1. reversing a refund makes its amount refundable again (tables/reversed_amounts.py);
 # 2. a reversal must not have a value date before the day on which its target counts;
-# 3. an open hold, even of amount 0, prevents its accounts from being closed permanently;
-# 4. if a replay had to drop a transfer's value date, a retry with that date still gets EXISTS;
-# 5. a partial refund is marked as partial if an earlier refund of the same transfer was reversed.
+# 3. if a replay had to drop a transfer's value date, a retry with that date still gets EXISTS;
+# 4. a partial refund is marked as partial if an earlier refund of the same transfer was reversed.
 NET_REFUNDS_VERSION: Final = 6
+# From this command version on, even an open hold of amount 0 prevents its accounts from being closed permanently.
+ZERO_HOLDS_VERSION: Final = 6
 # From this command version on, a token can lack the "backdate" right, and every leader enforces that.
 BACKDATE_RIGHT_VERSION: Final = 6
 # From this command version on, each row of the audit log says in a structured form what it changed (audit.py).

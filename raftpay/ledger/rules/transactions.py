@@ -9,7 +9,7 @@ version 4. native/rules/batches.pxi repeats the common case in compiled code.
 2. A leg must always be new. If its id exists, the transaction is refused, even if the two transfers are identical.
 3. A retry is compared with the stored rows. Its receipt is rebuilt from them later (server/writes/write_replies.py).
 4. A leg that adjusts or partly captures a hold is followed by a row that reserves the rest (system_rows.py). That row
-   is not a leg, and is not in the receipt.
+   is the hold's *successor*. It is not a leg, and is not in the receipt.
 """
 
 from collections.abc import Iterator, Sequence
@@ -104,12 +104,12 @@ class TransactionCreator:
             return failure
         legs = event.legs
         if event.reverses:
-            original_legs = self._legs_of(event.reverses)
-            if not original_legs:
+            original_rows = self._rows_of(event.reverses)
+            if not original_rows:
                 return _Failure(CreateTransferResult.REVERSED_TRANSACTION_NOT_FOUND)
-            if self._is_partly_captured(original_legs):
+            if self._is_partly_captured(original_rows):
                 return _Failure(CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED)
-            legs = self._undoing_legs(original_legs)
+            legs = self._undoing_legs(original_rows)
             if not legs:
                 return _Failure(CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED)
         for place, leg in enumerate(complete_legs(event.id, legs, event.metadata), start=1):
@@ -171,52 +171,53 @@ class TransactionCreator:
 
     # Reversing a transaction.
 
-    def _undoing_legs(self, legs: Sequence[LedgerRow]) -> list[Transfer]:
-        """Return the transfers that undo these legs, last leg first.
+    def _undoing_legs(self, rows: Sequence[LedgerRow]) -> list[Transfer]:
+        """Return the transfers that undo the legs among a transaction's rows, last leg first.
 
         Three kinds of leg are skipped: voids, holds that were voided or have expired, and holds that these legs posted.
         """
-        target_ids = {leg.target_id for leg in legs}
+        target_ids = {row.target_id for row in rows}
         ended_hold_ids = set()
-        for id_, newest_row in self._holds_of(legs):
+        for id_, newest_row in self._holds_of(rows):
             hold_number = newest_row.link
             is_ended_by_leg = newest_row.id in target_ids
             if is_ended_by_leg or self._tables.pendings.status(hold_number) in (VOIDED, EXPIRED):
                 ended_hold_ids.add(id_)
         transfers = []
-        for leg in reversed(legs):
-            if leg.flags & VOID or is_successor(leg.flags) or leg.id in ended_hold_ids:
+        for row in reversed(rows):
+            if row.flags & VOID or is_successor(row.flags) or row.id in ended_hold_ids:
                 continue
-            if leg.flags & PENDING:
-                transfers.append(Transfer.void(id="", hold_id=leg.id))
+            if row.flags & PENDING:
+                transfers.append(Transfer.void(id="", hold_id=row.id))
             else:
-                transfers.append(Transfer.refund(id="", transfer_id=leg.id))
+                transfers.append(Transfer.refund(id="", transfer_id=row.id))
         return transfers
 
-    def _is_partly_captured(self, legs: Sequence[LedgerRow]) -> bool:
-        """Return whether a later request has captured part of a hold that was placed by one of these legs.
+    def _is_partly_captured(self, rows: Sequence[LedgerRow]) -> bool:
+        """Return whether a later request has captured part of a hold that the transaction with these rows placed.
 
         Such a transaction cannot be reversed, because voiding the rest of the hold would not undo the capture.
         """
-        captured_by_legs = {hold_id(leg.id): captured_before(leg) for leg in legs if leg.flags & PENDING}
+        # A successor overwrites its hold's earlier row here, which leaves each hold as it was at the transaction's end.
+        hold_at_end = {hold_id(row.id): row for row in rows if row.flags & PENDING}
         return any(
-            captured_before(newest_row) > captured_by_legs[id_] and is_visible(self._tables, newest_row)
-            for id_, newest_row in self._holds_of(legs)
+            captured_before(newest_row) > captured_before(hold_at_end[id_]) and is_visible(self._tables, newest_row)
+            for id_, newest_row in self._holds_of(rows)
         )
 
-    def _holds_of(self, legs: Sequence[LedgerRow]) -> list[tuple[str, LedgerRow]]:
-        """Return the id and the newest row of each hold that these legs placed."""
-        holds = (leg for leg in legs if leg.flags & PENDING and not is_successor(leg.flags))
+    def _holds_of(self, rows: Sequence[LedgerRow]) -> list[tuple[str, LedgerRow]]:
+        """Return the id and the newest row of each hold that the transaction with these rows placed."""
+        holds = (row for row in rows if row.flags & PENDING and not is_successor(row.flags))
         return [(hold.id, self._transfers.target(hold.id) or hold) for hold in holds]
 
-    def _legs_of(self, transaction_id: str) -> list[LedgerRow]:
-        """Return the legs of a transaction that is being reversed, or [] if it is unknown or hidden from the caller."""
+    def _rows_of(self, transaction_id: str) -> list[LedgerRow]:
+        """Return the legs and successors of a transaction to reverse, or [] if it is unknown or hidden."""
         transfers = self._transfers
         note = transfers.find(transaction_id)
         if note is None or note.flags != NOTE:
             return []
-        legs = transfers.legs_of(note)
-        return legs if any(is_visible(self._tables, leg) for leg in legs) else []
+        rows = transfers.legs_of(note)
+        return rows if any(is_visible(self._tables, row) for row in rows) else []
 
     # Comparing a retry with the stored transaction.
 
@@ -227,7 +228,7 @@ class TransactionCreator:
         stored = note_details(note)
         if event.reverses != stored.reverses or not _has_either_legs_or_reverses(event):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
-        if stored.reverses and not self._legs_of(stored.reverses):
+        if stored.reverses and not self._rows_of(stored.reverses):
             # The reversed transaction is hidden from this caller, so do not confirm that the request matches.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_LEGS
         stored_metadata = decode_metadata(note.metadata)

@@ -9,6 +9,7 @@ The last three act on an earlier transfer, their *target*. The final section com
 
 All checks come first, and storing cannot fail. A `check` method returns CREATED if it finds nothing wrong. `event` is
 the transfer as it was sent, and `debit` and `credit` are the numbers of its accounts in the table of accounts.
+That table's `guards` has each account's state and limits as bits: FROZEN, CLOSED, LIMITS_DEBITS and LIMITS_CREDITS.
 
 A logged command keeps its meaning for ever, so some rules depend on its version. types.py lists the versions. One of
 them, CARDS_VERSION, added the flags for card payments and new columns, such as the value date. `use_cards` records that
@@ -69,6 +70,7 @@ from raftpay.ledger.types import (
     CORRECTIONS_VERSION,
     NET_REFUNDS_VERSION,
     TIME_MAX,
+    ZERO_HOLDS_VERSION,
     Transfer,
     TransferFlag,
 )
@@ -287,6 +289,8 @@ class TransferCreator:
         return CREATED
 
     def _check_post(self, flags: int, hold: LedgerRow, amount: int) -> CreateTransferResult:
+        # A CLOSING hold keeps an account closed until the hold is voided or expires. Only a FORCED post of it is
+        # accepted. That must end the hold (no KEEP_REST), and so nothing is left that could reopen the account.
         closes_permanently = hold.flags & CLOSING and flags & FORCED and not flags & KEEP_REST
         if closes_permanently:
             result = self._check_permanent_closing(hold, amount)
@@ -320,7 +324,7 @@ class TransferCreator:
         reserved_after = accounts.debits_pending[account] + accounts.credits_pending[account] - hold.amount
         if balance_after != 0 or reserved_after != 0:
             return False
-        if self.version < NET_REFUNDS_VERSION:
+        if self.version < ZERO_HOLDS_VERSION:
             return True
         # Holds of amount 0 show in no balance, so they are counted separately.
         zero_hold_count = self._tables.pendings.empty_holds.get(account, 0)
@@ -420,9 +424,9 @@ class TransferCreator:
     def _needs_partial_mark(self, target: LedgerRow) -> bool:
         """Return whether a partial refund of `target` must say in its row that it is partial.
 
-        A request for all that is left (TAKE_REST) must not pass for a retry of a partial refund. Without a mark, a
-        refund counts as partial while all refunds add up to less than the payment. That sum misleads once it includes
-        a refund that was reversed. The compiled code leaves all refunds of such a target to this module.
+        It must once an earlier refund was reversed, because `_is_partial_refund` can then no longer go by the sum of
+        the refunds. Say 60 of 100 are refunded, that refund is reversed, and 50 are refunded. The refunds add up to
+        110, although 50 are left. The compiled code leaves all refunds of such a target to this module.
         """
         if self.version < NET_REFUNDS_VERSION or not self.marks_partial_refunds:
             return False
@@ -436,7 +440,8 @@ class TransferCreator:
         """
         if self.version < NET_REFUNDS_VERSION:
             return False
-        # The ancestors alternate: a refund, what it has refunded, and so on. Take every second one.
+        # In that example the ancestors are [first refund, payment]. A longer chain goes on in such pairs, and the
+        # second of each pair is refunded again.
         refunded_again = islice(self._transfers.ancestors(target), 1, None, 2)
         return any(amount > self._left_to_refund(ancestor) for ancestor in refunded_again)
 
@@ -651,7 +656,8 @@ class TransferCreator:
     def _matches_amount(self, event: Transfer, stored: LedgerRow) -> bool:
         """Return whether a retry's amount matches the stored row, even if the ledger chose that amount."""
         if event.flags & TAKE_REST:
-            # TAKE_REST refunds all that is left, so it cannot match a partial refund.
+            # A row does not say whether it was sent with TAKE_REST or with a fixed amount. So any stored amount
+            # matches, except that of a refund which is known to be partial (docs/reference/ledger-rules.md).
             return event.amount is None and not self._is_partial_refund(stored)
         if event.flags & ADJUST:
             return event.amount is None or event.amount == stored.hold_total
@@ -663,6 +669,7 @@ class TransferCreator:
         return stored.amount == event.amount
 
     def _is_partial_refund(self, stored: LedgerRow) -> bool:
+        """Return whether this is a refund that is marked as partial, or whose target's refunds fall short so far."""
         if not stored.flags & REVERSAL:
             return False
         if self.version >= NET_REFUNDS_VERSION and stored.is_partial_refund:

@@ -81,17 +81,18 @@ class _AccountOutlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateA
 _decode_account_outlines: Final = msgspec.msgpack.Decoder(_AccountOutlines).decode
 _decode_batch: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _TransactionOutlines).decode
 _decode_conditions: Final = msgspec.msgpack.Decoder(list[Condition]).decode
-# This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
+# These match the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
 # some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
-_PAY_COMMAND_ID: Final = re.compile(
-    rf"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{{24}}|[0-9a-f]{{{FILE_HASH_LENGTH}}}:\d+:\d+$"
-)
+_START_OF_REGISTER_ID: Final = r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}"
+_FILE_HASH: Final = "[0-9a-f]{" + str(FILE_HASH_LENGTH) + "}"
+_WHOLE_PAYMENT_ID: Final = _FILE_HASH + r":\d+:\d+$"
+_PAY_COMMAND_ID: Final = re.compile(f"{_START_OF_REGISTER_ID}|{_WHOLE_PAYMENT_ID}")
 # This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). Such an id names an account,
 # and only that account's owner may use it. The owner may also use it for a zero transfer between the internal accounts
 # in which `raftpay pay` records its files.
 _ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 # Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled code that
-# checks a request first (`screened` in scope_check.py) leaves all such ids to this module.
+# checks a request first (`screened` in scope_check.py) leaves the whole request to Python if it has such an id.
 RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
 # The internal accounts in which `raftpay pay` records its files. Any caller may open them.
 _PAY_ACCOUNTS: Final = (Account(id=FILES_ACCOUNT, currency=NO_CURRENCY), Account(id=RUNS_ACCOUNT, currency=NO_CURRENCY))
@@ -199,8 +200,9 @@ def scope_violation(
     if uses is None:
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
-        if request.unchecked_positions is not None:
-            return ""  # Compiled code has made these checks already.
+        has_passed_screening = request.unchecked_positions is not None
+        if has_passed_screening:
+            return ""  # All its events are in scope. Only checks against the ledger's state can be left.
         request = _decode_batch(request.encoded) if request.is_transfers else _accounts_of(request)
     for account_id in dict.fromkeys(uses(request)):
         if not is_in_prefix(account_id, prefix):

@@ -30,20 +30,20 @@ from raftpay.server.writes.ownership_marks import foreign_hold
 from raftpay.server.writes.requests import CheckedRequest
 
 
-def screened(ledger: Ledger, request: CheckedRequest, name: str) -> CheckedRequest:
+def screened(ledger: Ledger, request: CheckedRequest, caller_name: str) -> CheckedRequest:
     """Let compiled code check a limited caller's request, and return the request with `unchecked_positions` set."""
     if not request.is_transfers or ledger.version_min < CALLERS_VERSION:
         return request
-    return replace(request, unchecked_positions=ledger.screen(request.encoded, name, RESERVED_WORDS))
+    return replace(request, unchecked_positions=ledger.screen(request.encoded, caller_name, RESERVED_WORDS))
 
 
-def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: str) -> Slices[str]:
+def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, prefix: str) -> Slices[str]:
     """Return why the ledger's state forbids a limited caller these transfers or transactions, or "" if it does not.
 
     It can read the disk.
     """
-    # Compiled code has passed none of the events, some, or all.
-    if request.unchecked_positions is None:
+    is_wholly_unchecked = request.unchecked_positions is None
+    if is_wholly_unchecked:
         events = transfers_in(request)
     elif request.unchecked_positions:
         transfers = transfers_in(request)
@@ -62,15 +62,16 @@ def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: 
     records = yield from ledger.queries.lookup_transfers(list(named_ids), with_metadata=False)
     yield from let_others_run()
     visibility = TransferVisibility(prefix, events, {record.id: record for record in records if record is not None})
+    # By trying credits and undoing them, a caller could find out the balance of another's account that limits credits.
     credited = visibility.reversibly_credited()
     yield from let_others_run()
-    if request.unchecked_positions is None:
+    if is_wholly_unchecked:  # Compiled code passes no part of a request that has a conditional reversal.
         credited += yield from _conditionally_refunded(ledger, request, prefix)
         yield from let_others_run()
     accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
     if complaint := visibility.complaint_about_credits(accounts):
         return complaint
-    return (yield from _target_violation(ledger, name, visibility.targets(), prefix))
+    return (yield from _target_violation(ledger, caller_name, visibility.targets(), prefix))
 
 
 def _conditionally_refunded(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
@@ -87,28 +88,28 @@ def _conditionally_refunded(ledger: Ledger, request: CheckedRequest, prefix: str
         is_retry = reversal_payers is not None
         if original_payers and not is_retry:
             credited += original_payers
-    return [name for name in credited if not is_in_prefix(name, prefix)]
+    return [account_id for account_id in credited if not is_in_prefix(account_id, prefix)]
 
 
 def _target_violation(
-    ledger: Ledger, name: str, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
+    ledger: Ledger, caller_name: str, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
 ) -> Slices[str]:
     """Return why the caller may not settle or reverse one of these targets, or "" if it may."""
     access = ledger.access
     for event, target in targets:
-        if may_target(access, name, event.flags, target):
+        if may_target(access, caller_name, event.flags, target):
             continue
         if not target.flags & PENDING:
             return f"{target.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
         if target.flags & MAKER_ONLY:
             return f"somebody else placed the hold {target.id!r} with MAKER_ONLY. Only {target.by} can post or void it"
-        if "capture" in access[name].withheld and not is_in_prefix(target.debit_account, prefix):
+        if "capture" in access[caller_name].withheld and not is_in_prefix(target.debit_account, prefix):
             return f"somebody else placed the hold {target.id!r}, and this token lacks the right to capture"
         return _describe_foreign_hold(target.id)
     # The rows of holds from before command version 4 do not say who placed them.
     old_holds = [target for _, target in targets if target.flags & PENDING and not target.by]
     if old_holds:
-        hold_id = yield from foreign_hold(ledger, old_holds, prefix, access[name].token)
+        hold_id = yield from foreign_hold(ledger, old_holds, prefix, access[caller_name].token)
         if hold_id is not None:
             return _describe_foreign_hold(hold_id)
     return ""
