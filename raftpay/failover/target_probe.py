@@ -58,7 +58,7 @@ class TargetProbe:
         self._worker = target.new_worker()
         self._began_s = 0.0
         self._passed_count = 0
-        self._is_in_doubt = False
+        self._is_probing_or_failed = False
         self._distrusted_until_s = 0.0
 
     def start(self, is_awaited: Callable[[], bool]) -> None:
@@ -71,15 +71,15 @@ class TargetProbe:
 
     @property
     def access(self) -> TargetAccess:
-        return TargetAccess(self._is_awaited_here(), self._is_in_doubt, self._passed_count)
+        return TargetAccess(self._is_awaited_here(), self._is_probing_or_failed, self._passed_count)
 
     def _is_due(self) -> bool:
         """Return whether to probe. A node goes on after a failure, to show when it is fit to lead again."""
         if not self._target.is_used or not self._machine.epoch.is_open:
             return False
         leader = self._raft.health.peers.get(self._raft.leader or "")
-        is_awaited_there = leader is not None and leader.target is not None and leader.target.is_awaited
-        return self._is_in_doubt or is_awaited_there or self._is_awaited_here()
+        is_awaited_there = leader is not None and leader.target is not None and leader.target.are_payments_waiting
+        return self._is_probing_or_failed or is_awaited_there or self._is_awaited_here()
 
     async def _rest(self) -> None:
         was_due = self._is_due()
@@ -90,16 +90,16 @@ class TargetProbe:
         self._began_s = self._now_s()
         if not self._is_due():
             self._passed_count = 0
-            self._is_in_doubt = False
+            self._is_probing_or_failed = False
             return
-        self._is_in_doubt = True
+        self._is_probing_or_failed = True
         try:
             has_passed = await self._probe()
         except StorageError:
             self._passed_count = 0
             raise
         self._passed_count = self._passed_count + 1 if has_passed else 0
-        self._is_in_doubt = not has_passed
+        self._is_probing_or_failed = not has_passed
 
     async def _probe(self) -> bool:
         if self._shipping.fork or self._shipping.is_broken or self._fence.is_broken:

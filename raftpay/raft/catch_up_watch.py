@@ -48,9 +48,8 @@ class CatchUpWatch:
 
     def on_new_leader(self, commit_index: int, last_index: int) -> None:
         """Begin a catch-up at a leader's first heartbeat, because `tick` would miss a short one."""
-        self._goal_index = commit_index
-        self._goal_s = self._state.now()
-        if commit_index > last_index and not self._reports:
+        self._set_goal(commit_index, self._state.now())
+        if commit_index > last_index and not self._is_catching_up:
             self._add_report(commit_index, self._goal_s)
 
     def tick(self, commit_index: int | None) -> None:
@@ -66,21 +65,34 @@ class CatchUpWatch:
         # Entries that only wait for the synchronous backup are not applied on any other node either.
         waits_only_for_backup = state.commit_index >= commit_index and self._gate.is_holding
         has_all = state.applied_index >= commit_index or waits_only_for_backup
-        if has_all or state.applied_index >= self._goal_index:
-            # Under load a follower never has all entries. It is then enough that it has reached its goal in time.
-            has_caught_up = has_all or not is_late
-            if self._reports and has_caught_up:
-                self._events.note("caught_up", f"has caught up after {now_s - self._began_s:.2f} s")
-                self._reports.clear()
-            self._goal_index = commit_index
-            self._goal_s = now_s
-        elif is_late and not self._reports:
-            self._add_report(commit_index, now_s)
-        if self._reports and now_s - self._began_s >= self._reports[-1].elapsed_s + _REPORT_EVERY_S:
+        has_reached_goal = state.applied_index >= self._goal_index
+        # Under load a follower never has all entries. It is then enough that it has reached its goal in time.
+        keeps_up = has_reached_goal and not is_late
+        if has_all or keeps_up:
+            self._end_catch_up(now_s)
+            self._set_goal(commit_index, now_s)
+        elif has_reached_goal:
+            self._set_goal(commit_index, now_s)
+        elif is_late and not self._is_catching_up:
+            self._add_report(commit_index, now_s)  # The first report begins a catch-up.
+        if self._is_catching_up and now_s - self._began_s >= self._reports[-1].elapsed_s + _REPORT_EVERY_S:
             self._add_report(commit_index, now_s)
 
+    @property
+    def _is_catching_up(self) -> bool:
+        return bool(self._reports)
+
+    def _set_goal(self, commit_index: int, now_s: float) -> None:
+        self._goal_index = commit_index
+        self._goal_s = now_s
+
+    def _end_catch_up(self, now_s: float) -> None:
+        if self._is_catching_up:
+            self._events.note("caught_up", f"has caught up after {now_s - self._began_s:.2f} s")
+            self._reports.clear()
+
     def _add_report(self, commit_index: int, now_s: float) -> None:
-        if not self._reports:
+        if not self._is_catching_up:
             self._began_s = now_s
             self._log_due_s = now_s
             self._fetched_before_bytes = 0 if self._fetcher is None else self._fetcher.fetched_bytes
@@ -109,8 +121,8 @@ def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpI
     """Add whether the node gains on its leader, and how long its current step will take at the recent speed."""
     if not earlier:
         return report
-    # Loading a snapshot shows no progress, so it counts as gaining by itself. But the load must span two reports,
-    # because each retry of a failed fetch begins with a brief one.
+    # No counter moves while a snapshot is loaded, so assume that the node gains then. One report of "load" is not
+    # enough, because a fetch that keeps failing passes through that step at each retry.
     is_still_loading = report.step == "load" and earlier[-1].step == "load"
     oldest = earlier[0]
     is_gaining = (

@@ -23,7 +23,9 @@ These parts go beyond the Raft paper:
 - Two logs have *forked* if such a disk made them commit different entries. Nodes find that by comparing *outlines*,
   which are short summaries of their logs (forks.py).
 - With a synchronous backup, the *gate* keeps a committed entry from being applied until the backup has it. The entry
-  is then *released* (release_gate.py).
+  is then *released*. It is *visible* once this node may apply it, and has *passed* once this node begins to do so
+  (release_gate.py). Without such a backup, every committed entry is visible.
+- A leader is *fenced* if it may lack payments, for example because a standby cluster may have taken over.
 - *Cross-checks* travel with the heartbeats, and compare the members' clocks and ledgers (cross_checks.py).
 """
 
@@ -302,9 +304,7 @@ class Engine:
             self.membership.watermarks.note(peer, index=message.synced_commit_index)
             self._commit_to(self.follower_log.committable_index(message.commit_index))
             if self.gate.is_holding:
-                # A restarted leader may not know that entries wait at our gate. Any `Applied` sets its `gate.was_used`,
-                # and it then says with each heartbeat what we may apply.
-                self._send(peer, Applied(index=self.applied_index))
+                self._ask_what_to_apply(peer)
         reply = HeartbeatReply(
             term=self.term,
             round=message.round,
@@ -313,6 +313,13 @@ class Engine:
             is_full=self.is_full,
         )
         self._send(peer, reply)
+
+    def _ask_what_to_apply(self, leader: str) -> None:
+        """Tell the leader that the gate is in use, which it may not know after a restart.
+
+        A leader that has received an `Applied` sends one with each of its heartbeats.
+        """
+        self._send(leader, Applied(index=self.applied_index))
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.try_count_reply(peer, reply.term):
@@ -386,11 +393,11 @@ class Engine:
         if divergence.may_have_diverged:
             # This node's ledger may be the wrong one, so it is saved only if a restart would lose it for good.
             # Saving it is safe, because a snapshot is validated when it is loaded.
-            would_be_lost = divergence.have_opponents_lost_disks and snapshots.is_restart_impossible
-            if not would_be_lost:
+            is_last_copy = divergence.have_differing_members_lost_disks
+            if not (is_last_copy and snapshots.is_state_only_in_memory):
                 return
-        # A restart replays the entries after the snapshot, and those that once waited at the gate would wait again.
-        if self.gate.has_ended and self.gate.passed_index > snapshots.index:
+        # Take a snapshot past the entries that needed a release. Otherwise a restart would replay them, and wait again.
+        if self.gate.has_synchronous_backup_ended and self.gate.passed_index > snapshots.index:
             snapshots.request("a restart would wait for a synchronous backup that has ended")
         snapshots.tick(self.applied_index, self.now())
 
@@ -448,8 +455,8 @@ class Engine:
                 self.applier.advance()  # Clients are waiting. The gate asks for a release if one is needed.
                 return
             # Nothing is applied now, but a synchronous backup can begin to store what is committed.
-            has_backup_released_entries = self.gate.released_index > 0
-            if has_backup_released_entries:
+            is_synchronous_backup_in_use = self.gate.released_index > 0
+            if is_synchronous_backup_in_use:
                 self._host.request_release()
 
     def release(self, index: int) -> None:
@@ -519,7 +526,7 @@ class Engine:
         if message.applied_index < self.gate.visible_index:
             self._send_heartbeats([peer])  # This tells the follower what it may apply.
         # If the two nodes are a majority and in the same term, the request itself shows that this node still leads.
-        is_confirmed = message.term == self.term and self.membership.is_majority([peer])
+        is_confirmed = message.term == self.term and self.membership.is_majority_with_self([peer])
         if is_confirmed:
             send_reply(self.gate.visible_index)
         else:
@@ -711,10 +718,10 @@ class Engine:
     @property
     def may_answer(self) -> bool:
         """Return whether this node is a leader with a current state, and the members do not disagree on the ledger."""
-        # A new leader's state is current once it has applied its no-op. On full disks, it may be current without that.
-        return (
-            self.state.is_ready or self.full_disks.may_read_before_no_op
-        ) and not self.cross_checks.divergence.dispute
+        # A new leader's state is current once it has applied its no-op. Full disks can keep that from committing. The
+        # state is then current if only no-ops are left to apply, because they change nothing.
+        is_current = self.state.is_ready or self.full_disks.may_read_before_no_op
+        return is_current and not self.cross_checks.divergence.dispute
 
     @property
     def is_full(self) -> bool:

@@ -29,7 +29,7 @@ class Watermark(Struct, frozen=True, array_like=True):
     incarnation: Count
     term: Count
     index: Count
-    # An index from which the log on that disk differs from that of the node which saw it (forks.py), or 0.
+    # The index at which that node's log was found to have forked (forks.py), or 0 if it was not.
     fork_index: Count = 0
 
 
@@ -248,9 +248,9 @@ class TargetAccess(Struct, frozen=True, array_like=True):
     """Reports the results of a node's probes of the backup target (failover/target_probe.py)."""
 
     # True if the node leads, and its payments wait for the target. All nodes probe the target then.
-    is_awaited: bool = False
+    are_payments_waiting: bool = False
     # True from the start of a probe until one has passed.
-    is_in_doubt: bool = False
+    is_probing_or_failed: bool = False
     # The number of probes that have passed in a row.
     passed_count: Count = 0
 
@@ -281,12 +281,12 @@ class HealthStats(Struct, frozen=True, array_like=True):
     target: TargetAccess | None = None
     # True if files that the node needs for a start were deleted, and it has not been able to replace them.
     has_lost_files: bool = False
-    # The last entry that the node has applied. Release 0.5.0 leaves it at 0, and sends only `Ping.history_index`.
+    # The last entry that the node has applied. Release 0.5.0 leaves it at 0, and sends only `Ping.has_history_up_to`.
     applied_index: Count = 0
     # How many requests the node has redirected to a leader since its start (client_traffic.py).
     redirect_count: Count = 0
     # How long ago the node last asked a preferred leader to take over.
-    returned_s: Measure | None = None
+    since_asked_preferred_s: Measure | None = None
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):
@@ -294,9 +294,9 @@ class Ping(Struct, frozen=True, array_like=True, tag=20):
 
     sent_us: Count
     health: HealthStats
-    # The last entry that the sender has applied, or 0 while it lacks some of its history (history_copies.py). It is
-    # None from earlier releases, which vote only when they have all history.
-    history_index: Count | None = None
+    # The sender has all history up to this entry (history_copies.py). That is its applied index, or 0 if it lacks any.
+    # Earlier releases do not send the field. They vote only when they have all history.
+    has_history_up_to: Count | None = None
 
 
 class Pong(Struct, frozen=True, array_like=True, tag=21):
@@ -347,7 +347,7 @@ class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):
 
 
 class Applied(Struct, frozen=True, array_like=True, tag=22):
-    """Tells a peer that the sender has applied the entries up to `index`, so the peer may apply them too.
+    """Lets a peer apply the entries up to `index`, because the sender has applied them or begun to.
 
     It is sent only in a cluster that has used a synchronous backup (release_gate.py), whose members can all decode it.
     """

@@ -181,7 +181,7 @@ class JournalItem:
             journal.rewrite(run[0], payloads)
         if reading.is_finished and self.number in journal.segment_numbers[:-1]:
             for start, stop in damage.dirty:
-                journal.erase_behind(self.number, start, stop)
+                journal.erase_unused_end(self.number, start, stop)
         last = reading.header.first_index + len(reading.terms) - 1
         while journal.synced_index < min(last, journal.last_index) and self.is_current():
             await pause(_SYNC_POLL_S)

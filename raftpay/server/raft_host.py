@@ -43,7 +43,7 @@ class ServerRaftHost:
 
     def target_access(self) -> TargetAccess:
         if self._probe is None:
-            return TargetAccess(is_awaited=self._lifecycle.waits_for_target())
+            return TargetAccess(are_payments_waiting=self._lifecycle.waits_for_target())
         return self._probe.access
 
     def has_peer_seen_target(self, peer: str) -> bool:

@@ -48,7 +48,7 @@ from raftpay.storage.superblock import Superblock
 __all__ = ["Entry", "Journal", "JournalOptions", "SyncJob"]
 
 MIB = 1 << 20
-# The journal keeps track of at most this many background deletions. Older ones have long ended.
+# With more background deletions than this, the journal waits for the oldest, which has normally long ended.
 _DELETIONS_MAX = 8
 
 
@@ -205,9 +205,9 @@ class Journal:
         self.synced_index = max(self.synced_index, job.index)
         # The job's last step was to record the synced index in the mirror (rule 6). Repeat that step if a full disk
         # prevented it, or if a vote or a truncation has changed the metadata since the job began.
-        written_metadata = job.mirror_write.slot
-        is_mirror_current = job.is_mirrored and self._superblock.try_adopt(written_metadata)
-        if not is_mirror_current:
+        if job.is_mirrored and not self._superblock.is_outdated(job.mirror_write):
+            self._superblock.complete_mirror_write(job.mirror_write)
+        else:
             self._store(self._superblock.store_in_mirror, **self._fields_synced_to(self.synced_index))
         self._durable_committed_index = self._superblock.current.committed_index
         if self.synced_index == self.last_index and self.committed_index > self._durable_committed_index:
@@ -665,11 +665,12 @@ class Journal:
     def rewrite_header(self, number: int) -> None:
         """Repair a segment's header by rewriting it. The segment counts as unsynced afterwards."""
         segment = next(segment for segment in self._segments if segment.number == number)
-        # Make the next sync include this segment, even if it is empty (then `last_index` is below `first_index`).
+        # A sync covers all segments from that of the first unsynced entry on. So mark this segment's first entry as
+        # unsynced, or the entry before the segment if it is empty.
         index = min(segment.first_index, segment.last_index)
         self._write_again(segment, self._header_of(segment).encode(), 0, index=index)
 
-    def erase_behind(self, number: int, start: int, stop: int) -> None:
+    def erase_unused_end(self, number: int, start: int, stop: int) -> None:
         """Repair the unused end of a finished segment by zeroing the bytes from `start` to `stop`."""
         segment = next(segment for segment in self._segments if segment.number == number)
         assert segment is not self._active, number

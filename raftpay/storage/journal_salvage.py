@@ -7,7 +7,8 @@ An index and a term identify an entry on every node (Raft paper 5.3). A damaged 
 entry 5 is lost, entry 4 has term 2, and entry 6 has term 3. Then entry 5 may have either term. It is taken only from a
 peer that has entry 6 of term 3, because that peer has the same log up to there. Entry 6 is called a *witness*.
 
-The end of the log is found by placing the fetched entries where they were, until no damaged bytes are left.
+If the journal ends in damaged bytes, it is unknown how many entries they held. The size of each fetched entry accounts
+for some of those bytes, and entries are fetched until all are accounted for.
 
 A journal cannot be salvaged if:
 - its records are out of order, as after a misdirected write; or
@@ -117,11 +118,14 @@ class SalvagedJournal:
         self._surviving_indexes = sorted(self._records)
         last_surviving_index = max(self._surviving_indexes, default=self._synced_index)
         self.last_index = max(self._synced_index, last_surviving_index)
-        index_before_last_segment = max(self._segment_starts, default=1) - 1
-        last_written_index = max(last_surviving_index, index_before_last_segment)
+        self._index_max = self._highest_possible_index(last_surviving_index)
+
+    def _highest_possible_index(self, last_surviving_index: int) -> int:
+        """Return the highest index that the journal can have had, whatever its damaged end was."""
+        newest_segment_start = max(self._segment_starts, default=1)
+        certainly_written_index = max(last_surviving_index, newest_segment_start - 1)
         damaged_count_max = sum(_records_max(tail) for tail in self._unexplained_tails())
-        # No entry beyond this one can have been in the journal, whatever its damaged end was.
-        self._index_max = max(self._synced_index, last_written_index + damaged_count_max)
+        return max(self._synced_index, certainly_written_index + damaged_count_max)
 
     def _open_superblock(self) -> Superblock:
         if (superblock := Superblock.open(self._disk, self._cluster)) is None:
@@ -261,19 +265,20 @@ class SalvagedJournal:
             return Gap(index=index, terms=range(term, term + 1))  # Only its payload is damaged.
         if (later := self._next_surviving(index)) is not None:
             last_lacking_index = later.log_index - 1
-            must_verify_before = self._is_cut_short(before.log_index, later.log_index)
+            needs_both_witnesses = self._is_cut_short(before.log_index, later.log_index)
             # A segment's header names the entry before it. That is a better witness, because more peers have it.
             if (term := self._terms_before_segments.get(last_lacking_index)) is not None:
                 later = EntryId(log_index=last_lacking_index, term=term)
         else:
-            # The end of the log is lost. The log of the current term's leader may replace it, as in replication.
+            # The end of the log is lost, so no later entry can be a witness. Demand one of the current term instead.
+            # A peer that has it has the log of this term's leader, which may replace ours as it would in replication.
             last_lacking_index = max(index, self._synced_index)
-            must_verify_before = before.log_index > 0  # No entry precedes the first, so none can be a witness.
+            needs_both_witnesses = before.log_index > 0  # No entry precedes the first, so none can be a witness.
             later = EntryId(log_index=last_lacking_index, term=current_term)
         witnesses: tuple[EntryId, ...]
         if before.term == later.term:
             witnesses = ()  # All entries in between have that term too, which identifies them.
-        elif must_verify_before:
+        elif needs_both_witnesses:
             witnesses = (before, later)
         else:
             witnesses = (later,)
@@ -300,30 +305,36 @@ class SalvagedJournal:
             return False
         if (span := self._span_of(index)) is not None:
             return has_lost_sector(self._segments[span.number], span.start, span.stop)
-        previous_span = self._span_of(index - 1)
-        if previous_span is None:
-            if index > self._index_max:
-                return True
-            # The entry's place is unknown. So ask whether the log ends after the last entry whose place is known.
-            placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
-            return bool(placed) and self._ends_before(max(placed) + 1)
-        if self._is_in_lost_segment(index, previous_span.number):
-            return False
-        # The record would follow the previous one, or begin the next segment.
-        is_in_same_segment = self._has_damaged_header(previous_span.number, previous_span.stop)
-        is_in_next_segment = self._has_damaged_header(previous_span.number + 1, SEGMENT_HEADER_BYTES)
-        return not is_in_same_segment and not is_in_next_segment
+        if self._span_of(index - 1) is not None:
+            return not self._has_record_after(index - 1)
+        # It is unknown where the entry would be. So look after the last entry whose place is known.
+        if index > self._index_max:
+            return True
+        placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
+        return bool(placed) and not self._has_record_after(max(placed))
+
+    def _has_record_after(self, index: int) -> bool:
+        """Return whether there is a sign of a lost record right after entry `index`, whose place must be known."""
+        span = self._span_of(index)
+        assert span is not None
+        if index < self._synced_index or self._is_in_lost_segment(index + 1, span.number):
+            return True
+        is_in_same_segment = self._has_damaged_header(span.number, span.stop)
+        is_in_next_segment = self._has_damaged_header(span.number + 1, SEGMENT_HEADER_BYTES)
+        return is_in_same_segment or is_in_next_segment
 
     def _is_in_lost_segment(self, index: int, number: int) -> bool:
         """Return whether segment `number` or the next is missing, and a later one shows that `index` was written."""
-        later_numbers = [later for first_index, later in self._segment_starts.items() if first_index > index]
+        missing_segments = {number, number + 1} - self._segments.keys()
+        return any(missing < written for missing in missing_segments for written in self._segments_beyond(index))
+
+    def _segments_beyond(self, index: int) -> list[int]:
+        """Return the numbers of the segments that begin after entry `index`, or have the next surviving entry."""
+        numbers = [number for first_index, number in self._segment_starts.items() if first_index > index]
         surviving = self._next_surviving(index)
         if surviving is not None and (span := self._span_of(surviving.log_index)) is not None:
-            later_numbers.append(span.number)
-        missing_numbers = {number, number + 1} - self._segments.keys()
-        if not missing_numbers or not later_numbers:
-            return False
-        return min(missing_numbers) < max(later_numbers)
+            numbers.append(span.number)
+        return numbers
 
     def _has_damaged_header(self, number: int, start: int) -> bool:
         data = self._segments.get(number, b"")

@@ -122,18 +122,19 @@ class Superblock:
         """Return the write with which another thread can raise these fields durably."""
         return self.mirror.next_write(replace(self.current, **changes))
 
-    def try_adopt(self, slot: SuperblockSlot) -> bool:
-        """Take the slot of a finished `MirrorWrite` as current. Return False if another write has outdated it."""
+    def is_outdated(self, write: MirrorWrite) -> bool:
+        """Return whether another write has overtaken this one since it was prepared."""
         current = self.current
-        is_outdated = (
+        slot = write.slot
+        return (
             slot.sequence != current.sequence
             or slot.vote_progress != current.vote_progress
             or slot.synced_index < current.synced_index
         )
-        if is_outdated:
-            return False
-        self.current = slot
-        return True
+
+    def complete_mirror_write(self, write: MirrorWrite) -> None:
+        """Take the metadata of a finished write as current. The write must not be outdated."""
+        self.current = write.slot
 
     def _write(self, position: int) -> None:
         self._file.pwrite(self.current.encode(), position * SUPERBLOCK_SLOT_BYTES)

@@ -34,7 +34,7 @@ def synchronous(node, url=URL):
 
 
 @table(
-    "options, change, passed_count, is_in_doubt, stored",
+    "options, change, passed_count, is_probing_or_failed, stored",
     {
         "payments wait here": ({}, nothing, 3, False, 3),
         "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, False, 3),
@@ -52,13 +52,15 @@ def synchronous(node, url=URL):
         "synchronous in another target": ({}, lambda node: synchronous(node, "s3://other"), 0, True, 0),
     },
 )
-def test_only_a_node_that_could_pay_shows_a_sign_of_life(node, options, change, passed_count, is_in_doubt, stored):
+def test_only_a_node_that_could_pay_shows_a_sign_of_life(
+    node, options, change, passed_count, is_probing_or_failed, stored
+):
     probe = start(node, **options)
     change(node)
 
     node.run_s(2.5)
 
-    assert probe.access == TargetAccess(options.get("is_awaited", True), is_in_doubt, passed_count)
+    assert probe.access == TargetAccess(options.get("is_awaited", True), is_probing_or_failed, passed_count)
     assert len(recent_probes(node.backups.store, OWN, node.clock_ns())) == stored
     assert 0 not in node.record(OWN).leases_s()
 
@@ -71,7 +73,7 @@ def test_after_a_failure_a_node_probes_until_it_is_fit_again(node):
     node.run_s(1)
     follow(node, is_awaited=False)
     node.run_s(2)
-    assert probe.access == TargetAccess(is_in_doubt=True)
+    assert probe.access == TargetAccess(is_probing_or_failed=True)
 
     node.before.clear()
     node.run_s(2)
@@ -84,7 +86,7 @@ def test_a_leader_whose_blocks_fail_distrusts_its_probes_for_two_minutes(node, t
 
     for seconds, is_distrusted in [(7.5, False), (1, True), (118, True), (4, False)]:
         node.run_s(seconds)
-        assert probe.access.is_in_doubt == (is_distrusted and bool(trouble))
+        assert probe.access.is_probing_or_failed == (is_distrusted and bool(trouble))
 
 
 def test_no_probe_passes_while_a_real_call_hangs(node):
@@ -92,4 +94,4 @@ def test_no_probe_passes_while_a_real_call_hangs(node):
 
     with node.target.payment_calls.timed():
         node.run_s(11.7)
-        assert probe.access == TargetAccess(is_awaited=True, is_in_doubt=True)
+        assert probe.access == TargetAccess(are_payments_waiting=True, is_probing_or_failed=True)

@@ -113,7 +113,7 @@ def test_a_copy_from_before_a_vote_does_not_vote_again(lab: Lab) -> None:
     lab.connect("n1", "n2")
 
     assert incarnation(lab, "n2") != before
-    assert not lab.members["n2"].engine.membership.is_majority(["n3"])
+    assert not lab.members["n2"].engine.membership.is_majority_with_self(["n3"])
 
 
 def test_a_node_that_has_just_started_helps_to_elect_nobody_before_its_peers_could_speak(lab: Lab) -> None:

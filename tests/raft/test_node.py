@@ -178,7 +178,7 @@ async def test_the_limit_on_returns_to_a_preferred_node_holds_for_the_cluster(tm
         preferred, third = (member for member in group.members.values() if member is not first)
         for one in group.members.values():
             one.raft._engine.membership._options = replace(one.options, preferred_leaders=(preferred.options.name,))
-        await until(lambda: preferred.raft.is_ready and third.raft.health.peer_returned_at_s is not None)
+        await until(lambda: preferred.raft.is_ready and third.raft.health.peer_asked_preferred_at_s is not None)
 
         await preferred.raft.hand_over_to(third.options.name)
         await until(lambda: third.raft.is_ready and third.raft._handover.view.flaw(preferred.options.name) is Flaw.NONE)

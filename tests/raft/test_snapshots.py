@@ -227,7 +227,7 @@ def test_a_request_is_not_served_by_a_snapshot_that_began_before_it(lab: Lab) ->
     lab.run_s(1)
 
     assert member.snapshots.index >= damaged_index
-    assert not member.snapshots.is_restart_impossible
+    assert not member.snapshots.is_state_only_in_memory
 
 
 def test_7_the_last_ledger_in_doubt_is_not_written_while_the_disk_has_an_older_one(lab: Lab) -> None:
@@ -242,7 +242,7 @@ def test_7_the_last_ledger_in_doubt_is_not_written_while_the_disk_has_an_older_o
     lab.wipe("n2")
     lab.run_s(1)
 
-    assert lab.members["n1"].engine.cross_checks.divergence.have_opponents_lost_disks
+    assert lab.members["n1"].engine.cross_checks.divergence.have_differing_members_lost_disks
     assert newest_of_leader(lab) == newest
 
 
@@ -989,7 +989,7 @@ def test_a_corrupt_entry_that_a_snapshot_covers_needs_no_new_one(lab: Lab) -> No
 
     snapshots.compact_past(snapshots.index)
 
-    assert (snapshots.is_wanted, snapshots.is_restart_impossible) == (False, False)
+    assert (snapshots.is_wanted, snapshots.is_state_only_in_memory) == (False, False)
 
 
 def test_a_snapshot_that_a_peer_doubts_is_kept_if_it_is_intact(lab: Lab) -> None:

@@ -136,7 +136,7 @@ def test_a_dispute_about_the_ledger_stops_reads(lab):
 
     assert not leader.may_answer
     lab.wipe("n2")
-    assert leader.cross_checks.divergence.have_opponents_lost_disks
+    assert leader.cross_checks.divergence.have_differing_members_lost_disks
 
 
 def test_each_read_of_a_follower_gets_its_own_answer(lab):

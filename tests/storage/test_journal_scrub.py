@@ -44,7 +44,7 @@ def damage_of_second(journal: Journal, disk: SimDisk) -> SegmentDamage:
         (
             3700,
             "bytes after byte 3344 that must be zero",
-            lambda journal, damage: journal.erase_behind(2, *damage.dirty[0]),
+            lambda journal, damage: journal.erase_unused_end(2, *damage.dirty[0]),
         ),
     ],
 )

@@ -158,7 +158,7 @@ class Snapshotter:
         return self.log_bytes <= self.options.log_bytes_max // _RECENT_LOG_DIVISOR
 
     @property
-    def is_restart_impossible(self) -> bool:
+    def is_state_only_in_memory(self) -> bool:
         """Return whether entries after the newest snapshot are missing or corrupt, so that a restart would fail."""
         compacted_index = self.compaction.journal.first_index - 1
         return compacted_index > self.index or self.compaction.damaged_index > self.index

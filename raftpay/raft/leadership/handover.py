@@ -140,7 +140,7 @@ class Handover:
         for reason, names in applicable.items():
             policy = REASONS[reason]
             due_s = max(self._since_s[reason] + policy.after_s, self._cooldown_end_s.get(reason, now_s))
-            if now_s >= due_s and (successors := view.ranked(names, policy.tolerated)):
+            if now_s >= due_s and (successors := view.ranked(names, policy.worst_successor)):
                 self._cooldown_end_s[reason] = now_s + policy.every_s
                 self._task = asyncio.create_task(self._attempt(reason, successors, view.complaint))
                 break
@@ -166,7 +166,7 @@ class Handover:
             return True
 
         if reason is not_preferred:
-            self._health.returned_at_s = self._now()
+            self._health.asked_preferred_at_s = self._now()
         elif reason is unreached:
             # This starts a cooldown. Otherwise this node could get leadership back merely for being a preferred leader.
             self._health.step_aside.record_step_aside(self._now())

@@ -57,10 +57,10 @@ class TargetComparison:
     def better_peers(self, own: TargetAccess, peers: Mapping[str, HealthStats]) -> list[str]:
         """Return the peers that have shown that they do better. Call it once a second."""
         counts = {name: health.target.passed_count for name, health in peers.items() if health.target is not None}
-        is_probe_hanging = own.is_in_doubt and own.passed_count == self._own_count
+        is_probe_hanging = own.is_probing_or_failed and own.passed_count == self._own_count
         has_passed = own.passed_count > 0 and not is_probe_hanging
         self._own_count = own.passed_count
-        if has_passed or not own.is_awaited:
+        if has_passed or not own.are_payments_waiting:
             self._baseline_counts = counts
             self._failing_s = 0
             return []
@@ -80,7 +80,7 @@ def _has_lost_target(health: HealthStats) -> bool:
     """Return whether a node could not acknowledge as a leader: its probes fail, or it has not seen the target yet."""
     if health.target is None:
         return False
-    are_probes_failing = health.target.is_in_doubt and health.target.passed_count == 0
+    are_probes_failing = health.target.is_probing_or_failed and health.target.passed_count == 0
     return are_probes_failing or health.has_seen_target is False
 
 
@@ -103,10 +103,10 @@ class LeaderView:
         self.better_with_target: list[str] = []
         self.reached_by_clients: list[str] = []
         self._unhealthy: list[str] = []
-        # How far the quickest node had applied the log in each recent second, oldest first. The first index is older
-        # than both a second and an election timeout, so every node should have applied and reported it by now.
-        kept_count = 1 + ceil(engine.options.election_timeout_min_s)
-        self._due_indexes = deque([0] * kept_count, maxlen=kept_count)
+        # Once one node has applied an entry, the others get this many whole seconds to apply and report it.
+        grace_s = ceil(engine.options.election_timeout_min_s)
+        # The quickest node's applied index, sampled once a second. The first sample is at least `grace_s` old.
+        self._due_indexes = deque([0] * (grace_s + 1), maxlen=grace_s + 1)
 
     def begin_term(self) -> None:
         self.is_leading = True
@@ -114,7 +114,7 @@ class LeaderView:
         for findings in (self.healthier, self.better_with_target, self.reached_by_clients, self._unhealthy):
             findings.clear()
         self.health.step_aside.begin_term(self.engine.now())
-        self.engine.timeouts.distance_us = 0
+        self.engine.timeouts.forget_pings()  # Only a leader records them, so they date from an earlier term.
 
     def end_second(self) -> None:
         engine = self.engine
@@ -136,11 +136,10 @@ class LeaderView:
     def flaw(self, name: str) -> Flaw:
         """Return the worst that is known of a peer as the next leader."""
         membership = self.engine.membership
-        disks = self.engine.full_disks
         clocks = self.engine.cross_checks.clocks
         if not membership.has_vote(name) or not self._lacks_at_most(name, _LACKING_MAX):
             return Flaw.BEHIND
-        if name in disks.followers or (disks.blocking and not disks.has_majority_with_space):
+        if name in self.engine.full_disks.followers or self._would_full_disks_block_any_leader():
             return Flaw.NO_SPACE
         peers = self.health.peers
         if name in peers and (_has_lost_target(peers[name]) or peers[name].has_lost_files):
@@ -156,7 +155,11 @@ class LeaderView:
         # The peer's pings must be answered by a majority that keeps up, and whose clocks are right.
         linked = [other for other in peers[name].links if other in peers and self._lacks_at_most(other, _LACKING_MAX)]
         supporters = [other for other in linked if not clocks.is_off(other)]
-        return Flaw.NONE if membership.is_majority([name, *supporters]) else Flaw.UNWELL
+        return Flaw.NONE if membership.is_majority_with_self([name, *supporters]) else Flaw.UNWELL
+
+    def _would_full_disks_block_any_leader(self) -> bool:
+        disks = self.engine.full_disks
+        return bool(disks.blocking) and not disks.has_majority_with_space
 
     def ranked(self, names: Iterable[str], tolerated: Flaw) -> list[str]:
         """Return the named peers that have no worse flaw: the fittest first, and among equals the preferred leaders."""
@@ -185,8 +188,8 @@ class LeaderView:
     def is_caught_up(self, name: str) -> bool:
         """Return whether a voter has the whole log, and no write would be left in doubt if it took over now."""
         engine = self.engine
-        # While the ledgers differ, do not wait for a commit. It may need an empty member that refuses this leader's
-        # snapshot, and that only another leader can refill.
+        # While the members' ledgers differ, the last entries may never commit under this leader: a member with a new
+        # disk refuses the snapshot of a corrupt ledger, and so stores nothing. Do not wait for the commit then.
         is_settled = engine.commit_index == engine.last_index or bool(engine.cross_checks.divergence.dispute)
         return is_settled and name in engine.membership.other_voters and self._lacks_at_most(name, 0)
 

@@ -91,8 +91,8 @@ class HealthMonitor:
         self.history = history
         self.clients = ClientTraffic()
         # When this node, and when any of its peers, last asked a preferred leader to take over.
-        self.returned_at_s: float | None = None
-        self.peer_returned_at_s: float | None = None
+        self.asked_preferred_at_s: float | None = None
+        self.peer_asked_preferred_at_s: float | None = None
         # This node's statistics for the last second.
         self.own = HealthStats()
         # Each of these is called once a second, after the statistics and timings have been updated.
@@ -155,7 +155,7 @@ class HealthMonitor:
         if self._ping_count % PINGS_PER_SECOND == 0:
             self._end_second()
         health = replace(self.own, applied_index=self.history.applied_index())
-        ping = Ping(sent_us=int(self._now() * 1e6), health=health, history_index=self.history.own_index)
+        ping = Ping(sent_us=int(self._now() * 1e6), health=health, has_history_up_to=self.history.own_index)
         for peer in self._connected_peers():
             self._send(peer, ping)
 
@@ -169,11 +169,11 @@ class HealthMonitor:
         now_s = self._now()
         self._send(peer, Pong(sent_us=ping.sent_us))
         self._reported[peer] = now_s, ping.health
-        self.history.note(peer, ping.history_index)
-        if ping.health.returned_s is not None:
-            returned_at_s = now_s - ping.health.returned_s
-            if self.peer_returned_at_s is None or returned_at_s > self.peer_returned_at_s:
-                self.peer_returned_at_s = returned_at_s
+        self.history.note(peer, ping.has_history_up_to)
+        if ping.health.since_asked_preferred_s is not None:
+            asked_preferred_at_s = now_s - ping.health.since_asked_preferred_s
+            if self.peer_asked_preferred_at_s is None or asked_preferred_at_s > self.peer_asked_preferred_at_s:
+                self.peer_asked_preferred_at_s = asked_preferred_at_s
 
     def _on_pong(self, peer: str, pong: Pong) -> None:
         now_s = self._now()
@@ -206,7 +206,9 @@ class HealthMonitor:
             target=self._host.target_access(),
             has_lost_files=self._host.has_lost_files(),
             redirect_count=self.clients.redirect_count,
-            returned_s=None if self.returned_at_s is None else max(0.0, now_s - self.returned_at_s),
+            since_asked_preferred_s=None
+            if self.asked_preferred_at_s is None
+            else max(0.0, now_s - self.asked_preferred_at_s),
         )
         self._begin_second()
         for callback in self.on_second:

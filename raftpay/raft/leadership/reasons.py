@@ -77,11 +77,13 @@ def lacks_history(view: LeaderView) -> list[str]:
         return []
     complete = history.complete_among(engine.membership.other_voters)
     handed_back = _peer_that_handed_back(view)
-    # A leader that can apply nothing takes any successor. Any other leader leaves out the peers that could not serve.
-    if not history.is_holding_up_log:
+    # The more this leader can still do, the more it demands of a successor.
+    can_still_apply = not history.is_holding_up_log
+    if can_still_apply:
         complete = [name for name in complete if name != handed_back and not view.has_backlog(name)]
-    # A leader that can serve takes only a flawless successor, because any other would hand back.
-    return view.ranked(complete, Flaw.NONE) if engine.may_answer else complete
+    if engine.may_answer:
+        return view.ranked(complete, tolerated=Flaw.NONE)  # A successor with a flaw would hand back.
+    return complete
 
 
 def _peer_that_handed_back(view: LeaderView) -> str | None:
@@ -124,8 +126,8 @@ def not_preferred(view: LeaderView) -> list[str]:
     if not preferred or engine.options.name in preferred or not engine.may_answer:
         return []
     now_s = engine.now()
-    for returned_at_s in (view.health.returned_at_s, view.health.peer_returned_at_s):
-        if returned_at_s is not None and now_s < returned_at_s + _PREFERRED_EVERY_S:
+    for asked_s in (view.health.asked_preferred_at_s, view.health.peer_asked_preferred_at_s):
+        if asked_s is not None and now_s < asked_s + _PREFERRED_EVERY_S:
             return []
     return view.ranked(preferred, Flaw.NONE)
 
@@ -136,7 +138,7 @@ class Policy:
 
     message: str
     # The worst flaw that a successor may have.
-    tolerated: Flaw
+    worst_successor: Flaw
     after_s: float = 0.0
     every_s: float = 5.0
     log_level: int = WARNING
@@ -146,18 +148,22 @@ Reason = Callable[[LeaderView], list[str]]
 
 # If several reasons are due, the leader acts on the one that is listed first.
 REASONS: Final[dict[Reason, Policy]] = {
-    cannot_serve: Policy("{complaint}", Flaw.UNABLE),
-    lost_files: Policy("this node has lost files that it cannot replace", Flaw.UNABLE, after_s=1.5),
-    stuck: Policy("this node cannot apply entry {next_index}", Flaw.UNABLE, after_s=2.0),
-    backlog: Policy("this node has yet to apply the entries from {next_index} on", Flaw.WRONG_CLOCK),
-    cut_off: Policy("this node cannot use the backup target", Flaw.UNABLE),
+    cannot_serve: Policy("{complaint}", worst_successor=Flaw.UNABLE),
+    lost_files: Policy("this node has lost files that it cannot replace", worst_successor=Flaw.UNABLE, after_s=1.5),
+    stuck: Policy("this node cannot apply entry {next_index}", worst_successor=Flaw.UNABLE, after_s=2.0),
+    backlog: Policy("this node has yet to apply the entries from {next_index} on", worst_successor=Flaw.WRONG_CLOCK),
+    cut_off: Policy("this node cannot use the backup target", worst_successor=Flaw.UNABLE),
     # An empty member needs RETRY_S to fetch each leader's snapshot.
-    disputed: Policy("this node's ledger may have diverged", Flaw.NO_SPACE, after_s=RETRY_S + 1, every_s=RETRY_S + 1),
-    replaced: Policy("a spare replaces this node", Flaw.NO_SPACE, log_level=INFO),
-    lacks_history: Policy("this node lacks history", Flaw.NO_SPACE, every_s=3.0, log_level=INFO),
-    unhealthy: Policy("this leader steps aside: {slowness}", Flaw.LACKS_HISTORY, every_s=2.0),
-    unreached: Policy("no client reaches this leader (check its client port)", Flaw.NONE),
+    disputed: Policy(
+        "this node's ledger may have diverged", worst_successor=Flaw.NO_SPACE, after_s=RETRY_S + 1, every_s=RETRY_S + 1
+    ),
+    replaced: Policy("a spare replaces this node", worst_successor=Flaw.NO_SPACE, log_level=INFO),
+    lacks_history: Policy("this node lacks history", worst_successor=Flaw.NO_SPACE, every_s=3.0, log_level=INFO),
+    unhealthy: Policy("this leader steps aside: {slowness}", worst_successor=Flaw.LACKS_HISTORY, every_s=2.0),
+    unreached: Policy("no client reaches this leader (check its client port)", worst_successor=Flaw.NONE),
     # Wait a moment: if all clocks are set at once, the leader's own looks wrong until the next heartbeat.
-    wrong_clock: Policy("this machine's clock is wrong", Flaw.LACKS_HISTORY, after_s=0.5, every_s=60.0),
-    not_preferred: Policy("this node is not a preferred leader", Flaw.NONE, after_s=10.0, log_level=INFO),
+    wrong_clock: Policy("this machine's clock is wrong", worst_successor=Flaw.LACKS_HISTORY, after_s=0.5, every_s=60.0),
+    not_preferred: Policy(
+        "this node is not a preferred leader", worst_successor=Flaw.NONE, after_s=10.0, log_level=INFO
+    ),
 }

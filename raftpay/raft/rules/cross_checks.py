@@ -305,7 +305,7 @@ class DivergenceDetector:
         return self._dispute is not None or self._is_leader_in_doubt
 
     @property
-    def have_opponents_lost_disks(self) -> bool:
+    def have_differing_members_lost_disks(self) -> bool:
         """Return whether the ledger digests are in dispute, and all other disputing members have lost their disks."""
         dispute = self._dispute
         if dispute is None:

@@ -325,7 +325,7 @@ class Elections:
     def _has_leader(self) -> bool:
         """Return whether this node has recently heard a leader, or leads itself and is answered by a majority."""
         cutoff_s = self.listened_until_s() - self._timeouts.election_timeout_min_s
-        if self._state.role is LEADER and self._membership.is_majority(self._state.heard_since(cutoff_s)):
+        if self._state.role is LEADER and self._membership.is_majority_with_self(self._state.heard_since(cutoff_s)):
             return True
         return self._leader_contact_s is not None and self._leader_contact_s > cutoff_s
 
@@ -339,7 +339,7 @@ class Elections:
         if tally is None or tally.term != next_term or reply.term != next_term:
             return []  # The reply belongs to a pre-vote that is over.
         self._count_vote(peer, tally.voters)
-        return self._campaign() if self._membership.is_majority(tally.voters) else []
+        return self._campaign() if self._membership.is_majority_with_self(tally.voters) else []
 
     def _count_vote(self, peer: str, votes: set[str]) -> None:
         """Add the peer to `votes` if its vote counts now.
@@ -413,7 +413,7 @@ class Elections:
             return False
         self._count_vote(peer, self._votes)
         self._membership.watermarks.note(peer, term=message.term)
-        if self._membership.is_majority(self._votes):
+        if self._membership.is_majority_with_self(self._votes):
             self._pre_vote = None
             with self._stepping_down_if_full():
                 state.lead()

@@ -289,7 +289,7 @@ class Membership:
         return self._has_own_vote
 
     @property
-    def is_renewed(self) -> bool:
+    def is_listed_with_old_disk(self) -> bool:
         """Return whether the configuration still lists this node with an earlier data directory."""
         own = self.members.get(self.name)
         return own is not None and own.incarnation != self._log.hard_state.incarnation
@@ -314,7 +314,7 @@ class Membership:
         members = self._log.configurations.members
         return not members or peer in members
 
-    def is_majority(self, names: Iterable[str]) -> bool:
+    def is_majority_with_self(self, names: Iterable[str]) -> bool:
         """Return whether the named peers, plus this node if it is a voter, are a majority of the voters."""
         count = len(self._counted_peers.intersection(names))
         if self._has_own_vote:

@@ -84,6 +84,6 @@ class ReleaseGate:
         return bool(self.passed_index or self._applied_elsewhere_index)
 
     @property
-    def has_ended(self) -> bool:
+    def has_synchronous_backup_ended(self) -> bool:
         """Return whether the backup was synchronous earlier in this run of the node, but no longer is."""
         return self.passed_index > 0 and not self._host.needs_release()

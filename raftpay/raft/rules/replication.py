@@ -153,7 +153,11 @@ class Replication:
         return self._membership.stored_by_majority(self._log.journal.synced_index, matches)
 
     def followers_blocking_commit(self) -> list[str]:
-        """Return the unavailable followers if too few disks are left to commit a new entry, and otherwise []."""
+        """Return the unavailable followers if too few disks are left to commit a new entry, and otherwise [].
+
+        Beyond Raft's majority of the voters, a commit needs `copies_min` disks: a majority of the cluster's size. While
+        many members are learners, that is the larger number, and their disks count towards it.
+        """
         membership = self._membership
         if not membership.needs_learners:
             return []  # The voters' disks are enough. If too few of them answer, this leader steps down.
@@ -402,7 +406,7 @@ class FollowerLog:
         until then, because one of them may be the last copy of a payment.
         """
         journal = self._log.journal
-        may_be_rolled_back = self._membership.is_renewed
+        may_be_rolled_back = self._membership.is_listed_with_old_disk  # A rolled-back disk gets a new id.
         if not may_be_rolled_back:
             return journal.last_index
         compared_index = self.match_index if self._has_matched(self._state.leader, self._state.term) else 0

@@ -54,6 +54,9 @@ class AdaptiveTimeouts:
         if is_quiet or round_trip_us < self.distance_us:
             self.distance_us = round_trip_us
 
+    def forget_pings(self) -> None:
+        self.distance_us = 0
+
     def scale_to(self, round_trip_us: int) -> None:
         """Scale the timeouts to this round trip. A value of 0 changes nothing."""
         if round_trip_us in (0, self.round_trip_us):

@@ -110,7 +110,7 @@ class DataWatch:
                 self._replica.disk.make_folder(SNAPSHOTS_FOLDER)
                 snapshots.lose(info, StorageError(f"{info.name} was deleted or replaced"))
                 self._has_lost_snapshot = True
-        self._has_lost_snapshot = self._has_lost_snapshot and snapshots.is_restart_impossible
+        self._has_lost_snapshot = self._has_lost_snapshot and snapshots.is_state_only_in_memory
 
     def _table_files(self) -> dict[str, StateFile]:
         assert self._replica.raft.snapshots is not None

@@ -200,7 +200,7 @@ class WatchedJournal(Journal):
     # Returns the term that is saved on the node's disk.
     current_term: Callable[[], int] = staticmethod(lambda: 0)
     # Returns whether the node has a new incarnation that no majority counts yet. A snapshot may then replace its log.
-    is_renewed: Callable[[], bool] = staticmethod(lambda: False)
+    is_listed_with_old_disk: Callable[[], bool] = staticmethod(lambda: False)
     # Returns whether a fault has damaged the disk, which may then hold bytes that the node never wrote.
     is_damaged: Callable[[], bool] = staticmethod(lambda: False)
 
@@ -225,7 +225,7 @@ class WatchedJournal(Journal):
 
     def reset(self, index: int, term: int) -> None:
         if self.invariants is not None:
-            if not self.is_renewed():
+            if not self.is_listed_with_old_disk():
                 self.invariants.cutting(self, index + 1)
             self.invariants.counts.resets += 1
         self.is_resetting = True

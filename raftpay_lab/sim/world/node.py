@@ -316,7 +316,7 @@ class SimNode:
         raft.on_activity = self.begins
         raft.successor = lambda: process.successor
         process.journal.commit_index = lambda: raft.commit_index
-        process.journal.is_renewed = lambda: raft._engine.membership.is_renewed
+        process.journal.is_listed_with_old_disk = lambda: raft._engine.membership.is_listed_with_old_disk
         raft.failure.add_done_callback(lambda future: self._failed(future.result()))
         process.node = self._make_node(process)
         process.is_open = True

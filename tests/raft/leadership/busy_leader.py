@@ -111,7 +111,7 @@ class BusyLeader:
         self.engine.applier.is_paused = True
 
     def cut_off(self) -> None:
-        self.lab.host.target_access = lambda: TargetAccess(is_awaited=True, is_in_doubt=True)
+        self.lab.host.target_access = lambda: TargetAccess(are_payments_waiting=True, is_probing_or_failed=True)
 
     def disputed(self) -> None:
         for digest, member in enumerate(self.lab.members.values(), 1):

@@ -53,7 +53,7 @@ def test_a_peer_is_better_only_if_it_keeps_passing_probes_while_the_leader_does_
 
     for own, peer in zip(own_counts, peer_counts, strict=True):
         health = HealthStats(has_seen_target=True, target=None if peer is None else TargetAccess(passed_count=peer))
-        access = TargetAccess(is_awaited=True, is_in_doubt=True, passed_count=own)
+        access = TargetAccess(are_payments_waiting=True, is_probing_or_failed=True, passed_count=own)
         is_better.append(comparison.better_peers(access, {"n2": health}) == ["n2"])
 
     assert next((second for second, is_so in enumerate(is_better) if is_so), None) == first_second

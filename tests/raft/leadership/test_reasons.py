@@ -101,7 +101,7 @@ def test_a_leader_that_has_lost_files_hands_over_only_to_a_node_that_has_not(bus
 
 
 def test_a_leader_with_a_wrong_clock_does_not_hand_over_to_a_peer_that_has_lost_the_target(busy):
-    busy.reports["n2"] = busy.reports["n3"] = {"target": TargetAccess(is_in_doubt=True)}
+    busy.reports["n2"] = busy.reports["n3"] = {"target": TargetAccess(is_probing_or_failed=True)}
     busy.wrong_clock()
 
     assert not busy.run(2, lambda: busy.handover.is_pending)
