@@ -664,6 +664,7 @@ class Journal:
 
     def rewrite_header(self, number: int) -> None:
         """Repair a segment's header by rewriting it. The segment counts as unsynced afterwards."""
+        self._check_writable()
         segment = next(segment for segment in self._segments if segment.number == number)
         # A sync covers all segments from that of the first unsynced entry on. So mark this segment's first entry as
         # unsynced, or the entry before the segment if it is empty.
@@ -672,6 +673,7 @@ class Journal:
 
     def erase_unused_end(self, number: int, start: int, stop: int) -> None:
         """Repair the unused end of a finished segment by zeroing the bytes from `start` to `stop`."""
+        self._check_writable()
         segment = next(segment for segment in self._segments if segment.number == number)
         assert segment is not self._active, number
         assert start >= segment.end, (number, start, segment.end)

@@ -318,6 +318,8 @@ def test_a_failed_fsync_is_final_but_reads_go_on() -> None:
         lambda: journal.compact_to(1),
         lambda: journal.reset(9, 1),
         lambda: journal.rewrite(1, [b"\x01" * 100]),
+        lambda: journal.rewrite_header(1),
+        lambda: journal.erase_unused_end(1, 2000, 2048),
     ):
         with pytest.raises(StorageError, match="accepts nothing more"):
             refused()
