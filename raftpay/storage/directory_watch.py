@@ -61,7 +61,7 @@ class DirectoryWatch:
             if self._try_put_back():
                 advice = "The journal is intact, and nothing is lost. Start the node again"
             elif self._is_own():
-                note = {"index": self._journal.synced_index, "state": _state_of(self._hard_state)}
+                note = {"index": self._journal.ever_synced_index, "state": _state_of(self._hard_state)}
                 save_durably(self._disk, LOST_FILES_NAME, json.dumps(note).encode())
         raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")
 

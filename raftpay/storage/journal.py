@@ -15,7 +15,8 @@ See journal_format.py for the bytes, and journal_recovery.py for opening after a
    the append did not happen, and can be repeated once there is space.
 4. A new segment's file name is synced together with its first entries, and in any case before the next segment is
    written. So a power failure cannot lose one segment and keep a later one.
-5. Corrupt data that was rewritten (`rewrite`) counts as synced only after the next sync.
+5. Corrupt data that was rewritten (`rewrite`) counts as synced only after the next sync. But the superblock keeps its
+   synced index meanwhile, because those entries may have been acknowledged.
 6. A sync first makes the entries durable, and then records the last one's index in the mirror. So the
    loss of a synced entry is never mistaken for an interrupted write.
 """
@@ -208,7 +209,7 @@ class Journal:
         if job.is_mirrored and not self._superblock.is_outdated(job.mirror_write):
             self._superblock.complete_mirror_write(job.mirror_write)
         else:
-            self._store(self._superblock.store_in_mirror, **self._fields_synced_to(self.synced_index))
+            self._store(self._superblock.store_in_mirror, **self._fields_synced_to(self.ever_synced_index))
         self._durable_committed_index = self._superblock.current.committed_index
         if self.synced_index == self.last_index and self.committed_index > self._durable_committed_index:
             # Entries were committed during this sync, and no other sync is due that would save the commit index.
@@ -223,6 +224,11 @@ class Journal:
         with suppress(StorageError):  # Ignore the error here, because `complete_sync` raises it below.
             job.run()
         return self.complete_sync(job)
+
+    @property
+    def ever_synced_index(self) -> int:
+        """Return the last entry that may have been acknowledged. A repair lowers `synced_index`, but not this."""
+        return max(self.synced_index, self._superblock.current.synced_index)
 
     def record_commit(self, index: int) -> None:
         """Record that the entries up to `index` are committed. The next sync saves that.
@@ -461,7 +467,7 @@ class Journal:
             self._disk.fsync_folder("journal")
         start = segment.offset_of(index)
         stop = segment.end
-        synced_fields = self._fields_synced_to(min(self.synced_index, index - 1))
+        synced_fields = self._fields_synced_to(min(self.ever_synced_index, index - 1))
         self._superblock.store_durably(truncate_segment=segment.number, truncate_offset=start, **synced_fields)
         self._allocator.cancel()
         kept_count = self._segments.index(segment) + 1

@@ -90,6 +90,17 @@ def test_new_entries_on_top_of_an_older_copy_do_not_hide_it(node: Running) -> No
     node.stop_with(FIRST)
 
 
+def test_an_unsynced_repair_does_not_let_an_older_journal_pass(node: Running) -> None:
+    node.journal.rewrite_header(1)
+    shutil.copytree(node.older / "journal", node.path / "journal", dirs_exist_ok=True)
+    shutil.copyfile(node.older / "journal-marks", node.path / "journal-marks")
+
+    node.stop_with(FIRST)
+
+    with pytest.raises(DataDirectoryError, match="older than what it has acknowledged"):
+        check_files_are_back(node.path)
+
+
 def test_a_deleted_directory_is_not_created_again(node: Running) -> None:
     shutil.rmtree(node.path)
 

@@ -58,6 +58,29 @@ def test_what_a_sync_reports_is_in_the_mirror_whatever_happened_meanwhile(disk, 
     check_mirror_proves(disk, journal.last_index)
 
 
+def end_outdated_sync_and_compact(journal, job):
+    journal.record_vote_progress(7)
+    journal.complete_sync(job)
+    journal.compact_to(20)
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [end_outdated_sync_and_compact, lambda journal, _: journal.truncate_from(31)],
+    ids=["a vote and a compaction", "a truncation"],
+)
+def test_an_unsynced_repair_does_not_make_acknowledged_entries_pass_for_a_torn_tail(disk, journal, meanwhile):
+    append(journal, 1)
+    job = journal.begin_sync()
+    job.run()
+    journal.rewrite(25, [b"x" * 100])
+
+    meanwhile(journal, job)
+
+    assert journal.synced_index == 24
+    check_mirror_proves(disk, 30)
+
+
 def test_a_torn_slot_loses_only_the_sync_that_was_not_reported(disk, journal):
     for _ in range(3):
         append(journal, 1)
