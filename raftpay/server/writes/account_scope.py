@@ -303,7 +303,7 @@ class TransferVisibility:
         """
         for account_id, flags in accounts:
             if flags & LIMITS_CREDITS:
-                return f"pay {account_id!r} without PENDING, and not in a chain or as the last transfer of one"
+                return f"pay {account_id!r} without PENDING or conditions, either alone or as the last of a chain"
         return ""
 
     def _is_visible(self, transfer_id: str) -> bool:

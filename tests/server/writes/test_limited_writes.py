@@ -248,7 +248,7 @@ async def test_results_tell_nothing_of_other_accounts_and_their_transfers(tmp_pa
         assert set(targets) == {R.PENDING_TRANSFER_NOT_FOUND}
         for amount in (737, 738):
             for trial in ([pay("loan", amount, F.LINKED), pay(TILL)], [pay("loan", amount, F.PENDING)]):
-                with pytest.raises(Rejected, match="pay 'loan' without PENDING"):
+                with pytest.raises(Rejected, match="pay 'loan' without PENDING or conditions, either alone or as"):
                     await shop.create_transfers(trial)
         with pytest.raises(Rejected, match="uses 'b'"):
             await shop.create_transfer(Transfer("early", TILL, "b", 1, flags=F.IMPORTED, timestamp=1))
