@@ -322,8 +322,9 @@ class _Dialler:
         tls = None if self._options.tls is None else self._options.tls.call(self._peer)
         try:
             self._dialled_s = loop.time()
-            async with asyncio.timeout(HELLO_TIMEOUT_S) as timeout:
-                self._dial_timeout = timeout
+            # In a local variable, the timeout would form a reference cycle with a cancelled task's traceback.
+            self._dial_timeout = asyncio.timeout(HELLO_TIMEOUT_S)
+            async with self._dial_timeout:
                 await dial(lambda: connection, address, from_host=own_host, tls=tls)
                 connection.send(*_framed(self._events.hello(self._peer)))
                 if (reply := await self._hello_reply) is None:
