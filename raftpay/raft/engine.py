@@ -718,10 +718,10 @@ class Engine:
     @property
     def may_answer(self) -> bool:
         """Return whether this node is a leader with a current state, and the members do not disagree on the ledger."""
+        is_disputed = bool(self.cross_checks.divergence.dispute)
         # A new leader's state is current once it has applied its no-op. Full disks can keep that from committing. The
         # state is then current if only no-ops are left to apply, because they change nothing.
-        is_current = self.state.is_ready or self.full_disks.may_read_before_no_op
-        return is_current and not self.cross_checks.divergence.dispute
+        return (self.state.is_ready or self.full_disks.may_read_before_no_op) and not is_disputed
 
     @property
     def is_full(self) -> bool:
