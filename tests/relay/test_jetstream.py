@@ -39,7 +39,7 @@ async def test_no_event_overtakes_one_that_the_stream_refuses(tmp_path):
 
         await until(lambda: try_sending(events[:1]))
         config = (await bus.wait_stored(1)).config
-        await client.jetstream().update_stream(config, max_msg_size=5000)
+        await client.jetstream(timeout=60).update_stream(config, max_msg_size=5000)
 
         assert (await to.send(events[1:100]), config.num_replicas) == (18, 3)
         await send_all(to, events[19:100])

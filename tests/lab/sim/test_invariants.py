@@ -42,7 +42,7 @@ def without_node_invariants() -> Iterator[None]:
 
 
 def test_an_acknowledgement_before_the_fsync_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FollowerLog, "durable_index", lambda following: following.index)
+    monkeypatch.setattr(FollowerLog, "durable_index", lambda following: following.match_index)
 
     outcome = first_failure(range(3), SimPlan(0, requests=100))
 
