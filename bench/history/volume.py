@@ -14,6 +14,7 @@ import signal
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ BYTES_PER_S: Final = 125e6
 # An idle volume saves up this much of its rates.
 _BURST_S: Final = 0.05
 _OPERATION_BYTES_MAX: Final = 256 << 10
+_FLUSH_INTERVAL_S: Final = 0.05
 _FILLING: Final = "filling"
 
 # From linux/fuse.h, linux/sched.h and linux/prctl.h.
@@ -116,6 +118,7 @@ class Volume:
         os.nice(-15)
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         os.posix_fadvise(image, 0, 0, os.POSIX_FADV_RANDOM)
+        threading.Thread(target=_flush_steadily, args=(image,), daemon=True).start()
         fixed_replies = _fixed_replies(os.fstat(image).st_size)
         request = memoryview(bytearray(_OPERATION_BYTES_MAX + 8192))
         # The time at which each reply is due, the number of its request, and its body.
@@ -145,6 +148,13 @@ class Volume:
                 continue
             free_s = max(free_s, now_s - _BURST_S) + max(1 / OPERATIONS_PER_S, size / BYTES_PER_S)
             replies.append((max(free_s, now_s) + LATENCY_S, number, body))
+
+
+def _flush_steadily(image: int) -> None:
+    """Otherwise this machine writes the image back in bursts, and the volume's reads wait for those."""
+    while True:
+        os.fdatasync(image)
+        time.sleep(_FLUSH_INTERVAL_S)
 
 
 def _fixed_replies(size_bytes: int) -> dict[int, bytes]:
