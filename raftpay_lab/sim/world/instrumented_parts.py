@@ -222,6 +222,7 @@ class WatchedJournal(Journal):
         super().truncate_from(index)
         self.cut_index = None
         self._check_written()
+        self._check_recorded()
 
     def reset(self, index: int, term: int) -> None:
         if self.invariants is not None:
@@ -267,6 +268,7 @@ class WatchedJournal(Journal):
     def complete_sync(self, job: SyncJob) -> int:
         synced_index = super().complete_sync(job)
         self.check_synced(job.segments[0].first_index)
+        self._check_recorded()
         return synced_index
 
     def payload_on_disk(self, index: int, size: int) -> bytes:
@@ -321,6 +323,12 @@ class WatchedJournal(Journal):
                 segment.file.name, segment.offset_of(last + 1)
             ):
                 raise self._not_durable(f"entry {last}, and not all of {segment.file.name} up to it is on its disk")
+
+    def _check_recorded(self) -> None:
+        """Check that the superblock covers every entry that was synced, so that no loss can pass for a torn tail."""
+        recorded_index = self._superblock.current.synced_index
+        if recorded_index < self.held_index:
+            raise self._not_durable(f"entry {self.held_index}, and its superblock ends at entry {recorded_index}")
 
     def _check_beginning(self) -> None:
         """Check that the log's first segment is durable, and that a durable snapshot covers all entries before it."""
