@@ -3,6 +3,7 @@
 PATH has that release's source, compiled. Each side runs its own bench, client and three nodes. The same code differs
 by a few percent from process to process, so each round starts them all anew. Exits with 1 if a row loses more than 5 %.
 The work `csv` is a whole `raftpay pay` of a clean file, and may lose 15 %. `bulk` also compares the bytes written.
+With RAFTPAY_PURE=1, both sides run the ledger as Python.
 """
 
 import argparse
@@ -84,7 +85,7 @@ class Side:
         assert process.stdout is not None
         self._requests, self._replies = process.stdin, process.stdout
         is_compiled, self.works = json.loads(self._reply())
-        if not is_compiled:
+        if not is_compiled and not os.environ.get("RAFTPAY_PURE"):
             raise SystemExit(f"{source} lacks its compiled modules: run hatch_build.py there")
         self.rates: dict[str, list[float]] = {}
 
