@@ -16,8 +16,8 @@ from tools.mutants.pool import Mutant, compile_mutated, compile_probed
 from tools.mutants.results import Kill, Results, Run
 
 SAVE_INTERVAL_S = 20.0
-# More survivors than this at once would often fail a test that none of them fails alone.
-GROUP_MAX = 40
+# Each group costs a run of the whole tier. A larger one would often fail a test that none of its mutants fails alone.
+GROUP_MAX = 70
 
 
 class Search:
