@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.backup.rebuild import RebuiltLedger
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, StorageError
 from raftpay.protocol import LossInfo
 from raftpay.reconcile.loss_record import ComparedLoss
 from raftpay.reconcile.old_ledger import Ancestry, check_old_ledger, old_ledger_in, unchecked, uncompared_backups
@@ -80,6 +80,14 @@ def test_data_that_cannot_have_the_loss_is_refused(old, new, refusal):
             True,
             "id 2 is still open",
             [],
+        ),
+        "its nodes record no losses": ({}, {"losses": None}, False, "", []),
+        "closed for a rival, before a later loss": (
+            {"bootstrap_id": FIRST, "epoch": closed_for(RIVAL)},
+            {"losses": [EARLIER_LOSS, LOSS]},
+            False,
+            "id 4 took over",
+            [FIRST],
         ),
     },
 )
@@ -161,6 +169,7 @@ def recovered_from_disks(index, **fields):
         "before it on request": ("n1", recovered_from_disks(5), 4, None),
         "before it after a rollback": ("n1", recovered_from_disks(5, is_rolled_back=True), None, None),
         "the new ledger": ("n1", Ancestry(CLUSTER, BOOTSTRAP_ID, [], NEW_EPOCH, []), None, ConfigError("itself")),
+        "those of an earlier loss": ("n1", new_ledger(epoch=replace(NEW_EPOCH, time=time_of(5))), None, None),
     },
 )
 def test_which_disks_are_read(tmp_path, folder, new, to_index, refusal):
@@ -202,3 +211,29 @@ def test_only_a_rollback_of_this_very_cluster_has_compared_its_backup(tmp_path, 
 
     with old_ledger_in([path], ancestry, to_index=None, say=pytest.fail) as old:
         assert uncompared_backups(old, ancestry, [(tmp_path / "backup").as_uri()], None)
+
+
+@table(
+    "old, is_named",
+    {
+        "the ledger that was recovered": ({}, True),
+        "it ends with its closing entry": ({"epoch": closed_for(NEW)}, False),
+        "an earlier ledger": ({"bootstrap_id": FIRST}, False),
+    },
+)
+def test_a_backup_that_the_recovery_ignored_is_named_only_where_it_can_have_more(old, is_named):
+    warnings = uncompared_backups(old_ledger(**old), new_ledger(has_backup_more=True), [], None)
+
+    assert bool(warnings) == is_named
+
+
+def test_a_directory_without_the_old_ledger_is_named_and_a_mistyped_one_is_refused(tmp_path):
+    write_disk(tmp_path / "n1/aside-1", "1111|", incarnation=1)
+    paths = [tmp_path / "n1", tmp_path / "n2"]
+    said = []
+
+    with pytest.raises(StorageError), old_ledger_in(paths, recovered_from_disks(4), to_index=None, say=said.append):
+        pytest.fail("n2 does not exist")
+    paths[1].mkdir()
+    with old_ledger_in(paths, recovered_from_disks(4), to_index=None, say=said.append):
+        assert said[-1] == f"Ignoring {paths[1]}: it lacks the old ledger"

@@ -22,6 +22,7 @@ from raftpay.ledger import (
     days,
 )
 from raftpay.ledger import TransferFlag as Flag
+from raftpay.ledger.audit import audit_id
 from raftpay.payments.register import FILES, RUNS
 from raftpay.reconcile.loss_record import try_losses
 from raftpay.reconcile.mistakes import MistakeFilter
@@ -38,6 +39,7 @@ from tests.reconcile.parted_ledgers import (
     REVOKE,
     applied,
     chain,
+    has,
     parted,
     send,
     whole,
@@ -117,6 +119,10 @@ def reopen(**fields):
         ),
         "half the records of a file": ([chain(RECORD, replace(RECORD, id="name:b"))], [RECORD], {}, "+name:b"),
         "a record of a file is never doubtful": ([RECORD, OTHER], [], {"certain_until": 0}, "+name:a ?other"),
+        "an action right after an account": ([OPEN, GRANT], [], {}, "+cy +shop"),
+        "an action right after a note": ([OPEN, NOTE, GRANT], [], {}, "+cy +cy +shop"),
+        "the capture of a skipped hold": ([HOLD, POST], [], {"skip": ["hold"]}, "-hold -post"),
+        "a mistake whose id is spent now": ([SMALL], [replace(SMALL, amount=500)], {"mistakes": ["small"]}, "-small"),
     },
 )
 def test_what_comes_back_and_what_depends_on_it(lost, since, choices, expected):
@@ -146,6 +152,13 @@ def test_what_comes_back_and_what_depends_on_it(lost, since, choices, expected):
         "it is the same": ([POST, SMALL], [VOID, SMALL], {}, "+post"),
         "a refund since": ([POST], [VOID, Transfer("back", "ben", "ann", 1)], {}, "?post"),
         "a payment of others since": ([POST], [VOID, OTHER], {}, "+post"),
+        "a new payment beside the open hold": ([POST], [Transfer("back", "ben", "ann", 1)], {}, "+post"),
+        "a late repeat in a chain that is included": (
+            [chain(VOID, OTHER)],
+            [PART, chain(VOID, OTHER)],
+            {"include": ["void"]},
+            "",
+        ),
     },
 )
 def test_what_becomes_of_a_request_on_a_hold(lost, since, choices, expected):
@@ -219,6 +232,13 @@ def on_day(day, **fields):
         "one is there again": ([on_day(5), close(5)], [on_day(5)], {}, "+1970-01-05"),
         "more is closed now": ([close(5)], [close(3), close(6)], {}, "-1970-01-05"),
         "the days cannot move any more": ([OFFSET], [close(3)], {}, "-day-offset"),
+        "the same day is closed now": ([close(5)], [close(5)], {}, "-1970-01-05"),
+        "the days move although a payment is new": (
+            [AuditEvent("eve", "set_day_offset 120", days.day_offset_setting(120))],
+            [on_day(5)],
+            {},
+            "+day-offset",
+        ),
     },
 )
 def test_when_a_period_is_closed_again(lost, since, choices, expected):
@@ -289,3 +309,109 @@ def test_only_a_lookup_that_an_older_node_lacks_may_fail(lookup, code, refusal):
     with expecting(refusal):
         assert verdicts(old, new) == "-shop +other"
         assert not try_losses(new)
+
+
+@table(
+    "lost, since, choices, why",
+    {
+        "it is skipped": ([OTHER], [], {"skip": ["other"]}, "You named it with --skip"),
+        "it was skipped before": ([OTHER], [], {"skipped_before": ["other"]}, "--include its id"),
+        "a mistake that is skipped": ([OTHER], [], {"mistakes": ["other"], "skip": ["other"]}, "is a mistake"),
+        "one that was skipped before": (
+            [OTHER],
+            [],
+            {"mistakes": ["other"], "skipped_before": ["other"]},
+            "is a mistake",
+        ),
+        "one that was sent again": ([OTHER], [OTHER], {"mistakes": ["other"]}, "reverse it"),
+        "it has another amount now": ([OTHER], [replace(OTHER, amount=2)], {}, "in another form"),
+    },
+)
+def test_the_operator_is_told_the_reason_that_decides_what_to_do(lost, since, choices, why):
+    (item,) = items(*parted(lost, since), **choices)
+
+    assert why in item.why
+
+
+def test_a_mistyped_skip_can_be_told_from_those_that_matched():
+    matched = set()
+
+    items(*parted([OTHER, HOLD]), skip=["other", "ho*", "otter"], matched=matched)
+
+    assert matched == {"other", "ho*"}
+
+
+def test_one_of_two_actions_on_an_account_is_skipped_by_its_audit_id():
+    old, new = parted([FREEZE, AuditEvent("eve", "unfreeze ben", UNFREEZE)])
+
+    assert verdicts(old, new, skip=[audit_id(old.time)]) == "+ben -ben"
+
+
+def test_a_freeze_between_two_runs_stands_against_the_rest_of_the_lost_actions():
+    old, new = parted([FREEZE, AuditEvent("eve", "unfreeze ben", UNFREEZE)])
+    applied(old, new, skip=[audit_id(old.time)])
+
+    send(new, UNFREEZE, FREEZE)
+
+    assert verdicts(old, new) == "-ben"
+
+
+@pytest.mark.parametrize("since", [[], [SMALL]], ids=["alone", "beside a new payment"])
+def test_a_chain_comes_back_although_the_hold_that_it_voids_has_expired(since):
+    old, new = parted([chain(VOID, OTHER)], since, shared=[replace(HOLD, timeout_s=10)])
+
+    applied(old, new)
+
+    assert has(new, "void", "other") == ["void", "other"]
+
+
+REFUND = Transfer("refund", "", "", 1, flags=Flag.REVERSAL, target_id="other")
+
+
+@table(
+    "lost, kinds",
+    {
+        "its day is closed now": ([on_day(3)], ["moved to today"]),
+        "a refund on the day of its payment": ([OTHER, REFUND], ["transfers", "transfers"]),
+        "the refund of a payment that moves": ([on_day(3), REFUND], ["moved to today", "moved to today"]),
+        "the refund of one that is only chained to it": (
+            [chain(on_day(3, id="early"), OTHER), REFUND],
+            ["moved to today", "transfers"],
+        ),
+        "a capture": ([HOLD, POST], ["holds", "posts"]),
+    },
+)
+def test_which_payments_move_to_today(lost, kinds):
+    old, new = parted([])
+    send(old, *lost, after=9 * DAY_NS)
+    send(new, close(3), after=10 * DAY_NS)
+
+    assert [item.kind for item in items(old, new)] == kinds
+
+
+@table(
+    "lost",
+    {
+        "metadata": replace(OTHER, metadata={"k": "v"}),
+        "an import": replace(OTHER, flags=Flag.IMPORTED, timestamp=999),
+        "an adjustment": LOWER,
+        "a void": VOID,
+        "a refund": replace(REFUND, target_id="gift"),
+    },
+)
+def test_a_transfer_comes_back_as_it_was(lost):
+    old, new = parted([], shared=[HOLD, replace(OTHER, id="gift")])
+    send(old, lost, after=10**9)
+
+    applied(old, new)
+
+    (then,), (now,) = old.lookup_transfers([lost.id]), new.lookup_transfers([lost.id])
+    assert replace(now, timestamp=then.timestamp) == then
+
+
+def test_an_account_comes_back_with_the_metadata_that_it_was_opened_with():
+    old, new = parted([reopen(metadata={"k": "v"})])
+
+    applied(old, new)
+
+    assert new.lookup_accounts(["cy"])[0].metadata == {"k": "v"}

@@ -263,6 +263,18 @@ def test_refused_ids_come_back_from_sealed_history():
     assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))
 
 
+@pytest.mark.parametrize("shared_count", range(7))
+def test_a_refusal_right_after_the_last_common_payment_is_found_wherever_a_segment_ends(shared_count):
+    old, new = Ledger(sizes=SIZES), Ledger(sizes=SIZES)
+    for ledger in (old, new):
+        send(ledger, CreateAccounts(ACCOUNTS))
+        for number in range(shared_count):
+            send(ledger, replace(OTHER, id=f"t{number}"))
+    send(old, PAID)
+
+    assert named(planner.lost_refusals(old, None, new)) == ["paid"]
+
+
 @pytest.mark.parametrize(("decimals", "back"), [(6, ["other"]), (2, [])])
 def test_nothing_follows_a_unit_that_has_other_decimals_now(decimals, back):
     then, now = (AuditEvent("eve", f"set_unit USDC {number}", setting_of("USDC", number)) for number in (6, decimals))

@@ -10,10 +10,13 @@ from msgspec.structs import replace
 from raftpay.errors import ConfigError, StorageError
 from raftpay.ledger import (
     TIME_MAX,
+    Access,
     Account,
+    AuditEvent,
     Condition,
     CreateAccounts,
     CreateTransactions,
+    CreateTransfers,
     Operate,
     OperatorAction,
     Transaction,
@@ -132,6 +135,11 @@ def commands(files):
             [Transfer("a", "bank", "ben", 9), chain(OTHER, REFUND), TAKES_ALL],
             [Transfer("b", "bank", "ben", 9)],
             ["command a", "manual other", "manual refund", "manual later"],
+        ),
+        "after a transaction with a command": (
+            [whole("x", OTHER, HOLD), TAKES_ALL],
+            [INSTEAD],
+            ["command x/0", "manual x/1", "command later"],
         ),
     },
 )
@@ -272,3 +280,65 @@ def test_a_decision_that_must_wait_says_for_what_and_gets_its_command_once_that_
     send(new, chain(OTHER, LATER))
 
     assert places(write(tmp_path, old, new)[0]) == ["command refund"]
+
+
+@table(
+    "lost, since, why",
+    {
+        "it only waits": (
+            [OTHER, TAKES_ALL, Transfer("last", "ben", "bank", 3)],
+            [INSTEAD],
+            "It must come after later",
+        ),
+        "a transaction has its id": ([OTHER], [whole("other", HOLD)], "A transaction has its id now"),
+        "another payment has": ([OTHER], [replace(OTHER, amount=9)], "stands for another transfer now"),
+        "another leg is there": ([whole("x", LATER, OTHER)], [whole("x", HOLD)], "Its leg x/0 was made otherwise"),
+        "one leg is doubtful, and one unsafe": (
+            [whole("x", OTHER, KEPT_HOLD)],
+            [INSTEAD],
+            "only its maker can send it again",
+        ),
+        "it waits, and is unsafe itself": (
+            [KEPT_HOLD, whole("x", TAKES_ALL, KEPT_HOLD)],
+            [],
+            "only its maker can send it again",
+        ),
+    },
+)
+def test_a_decision_ends_with_its_gravest_reason(tmp_path, lost, since, why):
+    files, _ = write(tmp_path, *parted(lost, since))
+
+    assert rows(files.decisions)[-1]["why"].endswith(why)
+
+
+def test_only_the_open_hold_of_a_limited_token_must_be_sent_by_that_token(tmp_path):
+    shop = AuditEvent("root", "add_access shop", Access("shop", "payer", b"1", "d"))
+    lost = CreateTransfers([OTHER, replace(OTHER, id="hold", flags=Flag.PENDING)], "shop")
+
+    files, _ = write(tmp_path, *parted([lost], shared=[shop]))
+
+    assert places(files) == ["payments other", "manual hold"]
+
+
+def test_the_payments_of_an_unaffected_account_do_not_wait_for_what_a_mistake_has_funded(tmp_path):
+    lost = [OTHER, Transfer("on", "eve", "ann", 1), Transfer("own", "ann", "ben", 5)]
+
+    files, _ = write(tmp_path, *parted(lost), mistake_filter=MistakeFilter(["other"], ["ann"]))
+
+    assert places(files) == ["payments own", "manual on"]
+
+
+def test_the_summary_is_the_same_without_files(tmp_path):
+    ledgers = parted([OPEN, whole("x", GIFT), OTHER])
+
+    summary = reconcile(*ledgers, certain_until=TIME_MAX, now_ns=1, mistake_filter=MistakeFilter(["other"]))
+
+    assert summary == write(tmp_path, *ledgers, mistake_filter=MistakeFilter(["other"]))[1]
+
+
+@pytest.mark.parametrize(("name", "rest"), [("lost.csv", "lost.jsonl"), ("lost.jsonl", "lost.rest.jsonl")])
+def test_the_file_of_transactions_never_replaces_that_of_payments(tmp_path, name, rest):
+    with ReportFiles(tmp_path / name) as files:
+        reconcile(*parted([HOLD, whole("x", OTHER)]), certain_until=TIME_MAX, now_ns=1, files=files)
+
+    assert {path.name for path in tmp_path.iterdir()} == {name, rest}

@@ -2,12 +2,13 @@
 
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from raftpay.errors import OutcomeUnknown
 from raftpay.ledger import CreateTransferResult as Result
 from raftpay.ledger import CreateTransfers, Transfer
-from raftpay.ledger.rules.replays import STALE
+from raftpay.ledger.rules.replays import AHEAD, STALE
 from raftpay.ledger.types import Step
 from raftpay.payments.register import register_record
 from raftpay.reconcile import replay
@@ -15,6 +16,8 @@ from raftpay.reconcile.comparison import REPEATED_TOO_LATE, TransferFate, Transf
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.plan import PlanItem, PlanOptions, PlanVerdict
 from raftpay.reconcile.planner import CLOSINGS
+from raftpay.reconcile.report import FindingTotals
+from tests.reconcile.parted_ledgers import FREEZE, OTHER, PAID, parted, plan_of
 from tests.tables import table
 
 
@@ -38,6 +41,7 @@ def item(name):
         "its sender was faster": ("a b", Result.EXISTS, False, ["a b", "b"], []),
         "another transfer has its id": ("a b", Result.EXISTS_WITH_DIFFERENT_AMOUNT, True, ["a b", "replanned"], []),
         "another replay has run": ("a b", STALE, True, ["a b", "replanned"], []),
+        "it is ahead of the clocks": ("a b", AHEAD, False, ["a b"], ["a"]),
     },
 )
 def test_what_follows_the_result_of_the_first_step(plan, result, keeps_going, requests, refused):
@@ -52,6 +56,59 @@ def test_what_follows_the_result_of_the_first_step(plan, result, keeps_going, re
     left = replay.replay_plan(plans.__next__, SimpleNamespace(replay=apply), planned_at=0, keeps_going=keeps_going)
 
     assert (sent, [one.ids[0] for one in left]) == (requests, refused)
+
+
+def requests_for(plan):
+    """Return the ids in each request to a ledger that accepts everything."""
+
+    def apply(steps, *, planned_at):
+        sent.append(" ".join(step.request.events[0].id for step in steps))
+        return planned_at, bytes(len(steps))
+
+    sent = []
+    replay.replay_plan(lambda: plan, SimpleNamespace(replay=apply), planned_at=0, keeps_going=False)
+    return sent
+
+
+STEP_BYTES = len(msgspec.msgpack.encode(item("a").step))
+
+
+@table(
+    "limit, value, requests",
+    {
+        "events": ("_EVENTS_MAX", 2, ["a b", "c d", "e"]),
+        "bytes": ("_BYTES_MAX", 2 * STEP_BYTES, ["a b", "c d", "e"]),
+        "each step is too large": ("_BYTES_MAX", 1, ["a", "b", "c", "d", "e"]),
+    },
+)
+def test_a_plan_is_sent_once_and_in_order_in_requests_of_limited_size(monkeypatch, limit, value, requests):
+    monkeypatch.setattr(replay, limit, value)
+
+    assert requests_for(map(item, "abcde")) == requests
+
+
+@table(
+    "first, expected",
+    {
+        "a payment is left to a person": (item("left"), ["b"]),
+        "an action is": (PlanItem("acts", ["shop"], None, PlanVerdict.LEFT), ["b", "done"]),
+        "a payment is omitted": (item("omitted"), ["b", "done"]),
+    },
+)
+def test_the_end_of_a_file_is_announced_and_sent_unless_a_payment_is_undecided(first, expected):
+    plan = [first, item("b"), item("done")]
+
+    assert replay.summarize_plan(plan, with_ids=True).ids == expected
+    assert requests_for(plan) == [" ".join(expected)]
+
+
+def test_the_summary_of_a_plan_has_the_amounts_and_the_actions():
+    summary = replay.summarize_plan(plan_of(*parted([PAID, OTHER, FREEZE])))
+
+    assert summary.kinds == {
+        "transfers": FindingTotals(2, {"EUR": 101}, ["paid", "other"]),
+        "account changes": FindingTotals(1, {}, ["freeze ben"]),
+    }
 
 
 def test_a_replay_whose_plans_are_all_stale_does_not_pass_for_finished():
@@ -97,3 +154,19 @@ def test_what_comes_back_after_a_mistake(transactions, unaffected, back):
 @pytest.mark.parametrize(("fate", "why"), [(TransferFate.AGAIN, ""), (TransferFate.DECIDE, REPEATED_TOO_LATE)])
 def test_a_mistake_that_was_sent_again_does_not_pass_for_undone(fate, why):
     assert MistakeFilter(["bad"]).revise(lost("bad firm ann", fate, why)).fate is TransferFate.OTHERWISE
+
+
+@table(
+    "released, fate",
+    {
+        "it is a mistake": ("bad2 ann ben", TransferFate.DECIDE),
+        "it depended on one": ("hold ann ben", TransferFate.LOST),
+    },
+)
+def test_what_moved_no_money_holds_up_its_payee_only_if_it_is_a_mistake(released, fate):
+    mistakes = MistakeFilter(["bad*"])
+    mistakes.revise(lost("bad1 firm ann"))
+
+    mistakes.revise(lost(released, TransferFate.NOTHING))
+
+    assert mistakes.revise(lost("further ben eve")).fate is fate
