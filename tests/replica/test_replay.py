@@ -1,5 +1,8 @@
 """`check --deep`: a ledger that is rebuilt from snapshot and journal, beside what is sealed."""
 
+import shutil
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -24,14 +27,37 @@ from tests.replica.data_directory import (
     node,
     write_snapshot,
 )
+from tests.tables import nothing
+
+Stopped = Callable[..., Path]
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return node(tmp_path_factory.mktemp("original") / "n1")
+
+
+@pytest.fixture
+def stopped(original: Path, tmp_path: Path) -> Stopped:
+    """Gives a node of that name a copy of the original's data, because sealing it anew is slow."""
+
+    def copy(name: str, change: Change = nothing) -> Path:
+        path = tmp_path / name
+        with closing(DataDirectory.open(path, cluster_id=CLUSTER, node_name=name)) as directory:
+            own_files = shutil.ignore_patterns(*(file.name for file in path.iterdir() if file.is_file()))
+            shutil.copytree(original, path, ignore=own_files, dirs_exist_ok=True)
+            change(directory)
+        return path
+
+    return copy
 
 
 def check(*paths: Path, sizes: WindowSizes = SIZES) -> DeepCheck:
     return check_deeply({path.name: path for path in paths}, told=lambda _: None, sizes=sizes)
 
 
-def test_a_whole_node_is_replayed_and_left_as_it_is(tmp_path: Path) -> None:
-    path = node(tmp_path / "n1")
+def test_a_whole_node_is_replayed_and_left_as_it_is(stopped: Stopped) -> None:
+    path = stopped("n1")
     before = content(path)
 
     checked = check(path)
@@ -104,19 +130,19 @@ def without_segment(number: int) -> Change:
         pytest.param(without_segment(1), "-transfers.parquet is missing, and snapshots/", id="segment"),
     ],
 )
-def test_what_was_changed_is_said_though_the_crcs_are_right(tmp_path: Path, change: Change, said: str) -> None:
-    checked = check(node(tmp_path / "n1", change=change))
+def test_what_was_changed_is_said_though_the_crcs_are_right(stopped: Stopped, change: Change, said: str) -> None:
+    checked = check(stopped("n1", change=change))
 
     assert not checked.is_good
     assert any(said in problem for problem in checked.archives[0].problems), checked.archives[0].problems
 
 
-def test_a_segment_that_was_not_sealed_yet_is_no_problem(tmp_path: Path) -> None:
-    assert check(node(tmp_path / "n1", change=without_segment(4))).is_good
+def test_a_segment_that_was_not_sealed_yet_is_no_problem(stopped: Stopped) -> None:
+    assert check(stopped("n1", change=without_segment(4))).is_good
 
 
-def test_an_entry_behind_all_that_is_sealed_must_be_the_same_on_all_nodes(tmp_path: Path) -> None:
-    paths = [node(tmp_path / "n1"), node(tmp_path / "n2"), node(tmp_path / "n3", change=rewritten(LAST))]
+def test_an_entry_behind_all_that_is_sealed_must_be_the_same_on_all_nodes(stopped: Stopped) -> None:
+    paths = [stopped("n1"), stopped("n2"), stopped("n3", change=rewritten(LAST))]
 
     alone, together = check(paths[2]), check(*paths)
 
@@ -128,7 +154,7 @@ def test_an_entry_behind_all_that_is_sealed_must_be_the_same_on_all_nodes(tmp_pa
     ]
 
 
-def test_entries_of_two_terms_that_nobody_has_to_agree_on_are_no_difference(tmp_path: Path) -> None:
+def test_entries_of_two_terms_that_nobody_has_to_agree_on_are_no_difference(stopped: Stopped) -> None:
     def of_another_term(directory: DataDirectory) -> None:
         journal = Journal.open(directory.disk, OPTIONS)
         payload = journal.entry(LAST).payload
@@ -137,11 +163,11 @@ def test_entries_of_two_terms_that_nobody_has_to_agree_on_are_no_difference(tmp_
         journal.sync()
         journal.close()
 
-    assert check(node(tmp_path / "n1"), node(tmp_path / "n2", change=of_another_term)).is_good
+    assert check(stopped("n1"), stopped("n2", change=of_another_term)).is_good
 
 
-def test_what_a_running_node_has_in_memory_must_be_what_its_disk_gives(tmp_path: Path) -> None:
-    path = node(tmp_path / "n1")
+def test_what_a_running_node_has_in_memory_must_be_what_its_disk_gives(stopped: Stopped) -> None:
+    path = stopped("n1")
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")
 
     try:
