@@ -9,11 +9,11 @@ from raftpay.backup.rebuild import fetch_state
 from raftpay.errors import DamagedFileError
 from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.ledger.slices import DiskJob, ReadWait
-from raftpay.replica.epochs import encode_followed
+from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change, encode_followed
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import read_parts, run_steps
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, node
+from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, lose_history, node
 from tests.tables import expecting, table
 
 __all__ = ["node"]
@@ -86,6 +86,14 @@ def test_an_entry_is_ready_only_after_all_its_reads(node, monkeypatch, step, is_
     assert host.events == events
 
 
+def test_outside_a_node_nothing_waits_for_a_job_and_damage_is_an_error(node, monkeypatch):
+    script_reads(monkeypatch, node, DiskJob(iter(())), DamagedFileError("tables/0.details", "bad"))
+
+    assert not node.machine.prepare(3, payment("t"))
+    with pytest.raises(DamagedFileError):
+        node.machine.prepare(3, payment("t"))
+
+
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_an_entry_that_a_snapshot_has_overtaken_is_not_applied_in_place_of_the_next(node, monkeypatch, is_prepared):
     script_reads(monkeypatch, node, None)
@@ -107,6 +115,7 @@ def test_an_entry_that_a_snapshot_has_overtaken_is_not_applied_in_place_of_the_n
         "up to a large command": (ReadWait, payment("t" * 70_000, 2), [1]),
         "up to a damaged one": (ReadWait, payment("t", 2)[:9], [1]),
         "nothing without a wait for pages": (DiskJob, payment("t", 2), []),
+        "the oldest version too": (ReadWait, b"\x01" + payment("t", 2)[1:], [1, 2, 3]),
     },
 )
 def test_which_commands_of_a_backlog_are_read_ahead_once(node, monkeypatch, job, second, times):
@@ -138,6 +147,15 @@ def test_the_first_command_of_each_second_has_a_digest_under_the_primarys_index(
     assert (host.events, [index for index, _ in node.machine.samples]) == ([3, 5], indexes)
 
 
+def test_the_entry_that_closes_a_ledger_has_a_digest_under_its_own_index(node):
+    Host(node.machine)
+    change = EpochChange(Epoch(), Epoch(is_open=False, successor=8), command(SECOND)[1:])
+
+    node.machine.apply(3, encode_epoch_change(change))
+
+    assert [index for index, _ in node.machine.samples] == [3]
+
+
 @pytest.mark.parametrize(("has_summaries", "is_lazy"), [(False, False), (True, False), (True, True)])
 def test_a_peers_snapshot_brings_its_epoch_and_its_history_or_says_what_is_missing(node, has_summaries, is_lazy):
     node.machine.names_summaries = has_summaries
@@ -156,3 +174,37 @@ def test_a_peers_snapshot_brings_its_epoch_and_its_history_or_says_what_is_missi
         assert (host.events, empty.machine.epoch, empty.archive.segments) == (["loaded"], node.machine.epoch, 1)
         fetched = {file.name for file in info.header.files if empty.machine.is_fetching(file.name)}
         assert fetched == {file.name for file in node.archive.files if is_lazy}
+
+
+def test_a_segment_from_a_peer_is_taken_in_with_its_last_file(node):
+    node.pay(33)
+    node.take_snapshot()
+
+    with closing(StoredReplica.open(SimDisk(), node.options, PARTS)) as empty:
+        for file in node.archive.files:
+            assert empty.archive.segments == 0
+            empty.disk.put_files({file.name: node.disk.files()[file.name]})
+            run_steps(empty.machine.take_in(file.name))
+
+        assert empty.archive.files == node.archive.files
+
+
+def test_a_node_that_lacks_history_always_names_its_summaries(node):
+    node.machine.names_summaries = True
+    node.pay(33)
+    lose_history(node.disk, node.take_snapshot())
+    named = node.machine.history_files()
+
+    node.restart()
+
+    assert not node.machine.names_summaries
+    assert node.machine.history_files() == named
+
+
+def test_a_restored_ledger_knows_that_the_backup_of_its_origin_was_synchronous(node):
+    node.begin_synchronous_backup()
+    assert (node.machine.synchronous_term, node.machine.origin_synchronous_term) == (2, 0)
+
+    node.restore(lineage=7)
+
+    assert (node.machine.synchronous_term, node.machine.origin_synchronous_term) == (0, 2)

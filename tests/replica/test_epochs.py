@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from raftpay.ledger import Account, Ledger
+from raftpay.errors import CorruptionError
+from raftpay.ledger import Account, Ledger, Loss
+from raftpay.ledger.change_feed import LedgerPosition, Lineages
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import Epoch, EpochChange, advance, encode_epoch_change, encode_followed, is_known
 from raftpay.replica.state_machine import LedgerStateMachine
@@ -98,3 +100,24 @@ def test_whatever_is_restored_from_a_test_copy_is_one_too(was_copy, is_copy):
 
     assert (epoch.number, epoch.is_copy) == (2, was_copy or is_copy)
     assert epoch.fork == (None if epoch.is_copy else fork)
+
+
+@table(
+    "lineage, fork, expected",
+    {
+        "a switchover": (0, None, Lineages("7")),
+        "a loss": (8, LedgerPosition(5, 2), Lineages("7", (Loss("7-5-2", 7, 4, "8"),))),
+        "a loss at an unknown position": (8, None, Lineages("8")),
+    },
+)
+def test_which_cursors_of_the_old_cluster_stay_valid(lineage, fork, expected):
+    assert Epoch().restored(7, lineage=lineage, index=30, time=4, fork=fork).lineages(8) == expected
+
+
+def test_a_standby_knows_the_commands_up_to_its_own_version():
+    assert [is_known(bytes([version]), 5) for version in (4, 5, 6)] == [True, True, False]
+
+
+def test_a_change_of_epoch_that_cannot_be_decoded_is_not_skipped():
+    with pytest.raises(CorruptionError, match="cannot be decoded"):
+        advance(Epoch(), encode_epoch_change(EpochChange(Epoch(), CLOSED, b""))[:-1])

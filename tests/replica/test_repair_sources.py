@@ -304,3 +304,28 @@ def test_one_snapshot_is_fetched_and_only_if_it_has_the_lost_entry(node, short_l
     node.result_of(FileFetcher(inventory, peer, bool).fetch_snapshot_with(peer.snapshot.index + beyond))
 
     assert inventory.fetched == [peer.snapshot.name] * count
+
+
+@table(
+    "peer, harm, error",
+    {"a wrong copy": ({"wrong": "tables"}, nothing, NO_COPY), "no room": ({}, fill, DiskFullError("no room"))},
+)
+def test_a_failed_download_leaves_no_file_behind(node, short_log, monkeypatch, peer, harm, error):
+    disk = copy_of_disk(node)
+    tables(node, disk)
+    harm(node, disk)
+    names = set(disk.files())
+
+    with expecting(error):
+        repaired(node, disk, Peer(node, **peer), monkeypatch)
+
+    assert set(disk.files()) <= names
+
+
+def test_the_peers_are_shown_what_is_left_of_the_log_so_that_a_fork_is_noticed(node, short_log, monkeypatch):
+    disk = copy_of_disk(node)
+    tables(node, disk)
+    peer = Peer(node, outlines=None)
+
+    with repaired(node, disk, peer, monkeypatch):
+        assert peer.outlines

@@ -1,12 +1,17 @@
 """How far the replay of a stopped node's disk goes, and what it reports."""
 
 import pytest
+from msgspec.structs import replace
 
+from raftpay.errors import CorruptionError, FormatVersionError
+from raftpay.ledger import Ledger
+from raftpay.raft.log import REGULAR
 from raftpay.replica.backup_mode import begin_event
-from raftpay.replica.replay import replay
+from raftpay.replica.replay import apply_entry, entries_between, replay
+from raftpay.storage.journal import Entry
 from raftpay_lab.sim.world.plain_store import PlainStore
 from tests.lone_node import CLUSTER, SIZES, command, copy_of, node
-from tests.tables import says, table
+from tests.tables import expecting, says, table
 
 __all__ = ["node"]
 
@@ -51,6 +56,21 @@ def test_where_a_replay_ends(node, is_synchronous, options, last, is_held_back):
     assert result.common == ((6, digests[6]) if last > 5 else None)
 
 
+def omit_file_from_snapshot(node):
+    node.machine.history_files = lambda: node.archive.state_files[1:]
+    node.pay()
+    node.take_snapshot()
+
+
+def add_foreign_file_to_snapshot(node):
+    last = node.archive.files[-1]
+    foreign = replace(last, name=last.name.replace("00000001", "00000009"))
+    node.disk.put_files({foreign.name: node.disk.files()[last.name]})
+    node.machine.history_files = lambda: [*node.archive.state_files, foreign]
+    node.pay()
+    node.take_snapshot()
+
+
 def damage_old_table(node):
     old, new = (set(info.header.table_files) for info in (node.snapshots.previous, node.snapshots.newest))
     node.disk.flip_bit((old - new).pop().name, 20)
@@ -63,6 +83,8 @@ def damage_old_table(node):
         "a damaged snapshot": (lambda node: node.disk.flip_bit(node.snapshots.newest.name, 20), False, "snapshots/"),
         "a table of the older snapshot": (damage_old_table, True, "tables/"),
         "the same, without looking": (damage_old_table, False, ""),
+        "history that the snapshot does not list": (omit_file_from_snapshot, True, "does not list archive/"),
+        "history that only the snapshot lists": (add_foreign_file_to_snapshot, True, "which is not sealed here"),
     },
 )
 def test_what_a_replay_reports(node, harm, is_thorough, problem):
@@ -84,3 +106,50 @@ def test_a_compacted_journal_gives_the_rows_that_are_not_sealed_yet(node):
     assert (result.first_index, result.last_index) == (node.journal.first_index, last)
     assert [len(list(result.unsealed(sealed))) for sealed in range(3)] == [2, 1, 0]
     assert list(result.made_at) == [0]
+
+
+def test_a_replay_that_ends_before_the_journal_begins_has_the_term_of_what_was_compacted(node):
+    for term in range(3, 23):
+        node.raft.term = term  # Each entry has its index as its term.
+        node.pay()
+    node.take_snapshot(compacts=True)
+
+    assert replayed(node, last_index=3).last_term == node.journal.first_index - 1 > 3
+
+
+def test_every_entry_is_read_once_however_few_fit_into_memory(node, monkeypatch):
+    monkeypatch.setattr("raftpay.replica.replay._READ_BYTES", 1)
+    node.pay(4)
+
+    assert [entry.index for entry in entries_between(node.journal, 2, 5)] == [2, 3, 4, 5]
+
+
+@table(
+    "payload, error",
+    {
+        "of a later release": (REGULAR + b"\x63", FormatVersionError("version 99")),
+        "it meets a bug": (command(1), CorruptionError("log entry 3")),
+    },
+)
+def test_an_entry_that_cannot_be_applied_is_never_skipped(node, monkeypatch, payload, error):
+    monkeypatch.setattr(Ledger, "apply", lambda *_, **__: 1 / 0)
+
+    with expecting(error):
+        apply_entry(Entry(3, 3, payload), node.machine)
+
+
+def test_a_ledger_whose_debits_and_credits_differ_is_reported(node, monkeypatch):
+    node.pay()
+    (totals,) = node.ledger.recount()
+    monkeypatch.setattr(Ledger, "recount", lambda _: [replace(totals, debits_posted=2)])
+
+    assert "debits and credits of EUR differ" in "".join(replayed(node).problems)
+
+
+def test_a_segment_with_another_number_of_accounts_is_reported(node):
+    node.pay(33)
+    node.take_snapshot()
+
+    differences = replayed(node).beside(node.archive.sealed.manifest(0), [[0, 0]] * 4)
+
+    assert list(differences) == ["2 accounts are open at its end, 3 in the snapshot of entry 35"]

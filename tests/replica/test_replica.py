@@ -1,17 +1,26 @@
 """What a running replica does about failures, damage and missing history."""
 
 import asyncio
+import dataclasses
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 import raftpay
-from raftpay.errors import DamagedFileError, DivergedLedgerError, StorageError
+from raftpay.backup.catalog import SnapshotObject
+from raftpay.backup.rebuild import fetch_state
+from raftpay.errors import DamagedFileError, DivergedLedgerError, EntryFailedError, StorageError
+from raftpay.history.archive import Archive
 from raftpay.history.chain import lookup_of
 from raftpay.ledger import CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.slices import DiskJob, ReadWait
-from raftpay.replica.failed_entries import PAUSE_S, try_read_failure
+from raftpay.replica.failed_entries import PAUSE_S, record_failure, try_read_failure
+from raftpay.storage.atomic_files import read_parts, run_steps
 from raftpay.storage.snapshots import has_summaries
-from tests.lone_node import lose_history, node
+from tests.lone_node import CLUSTER, lose_history, node
+from tests.raft.engine_group import PlainHost
+from tests.replica.peer_files import PeerFiles
 from tests.replica.sole_voter import SoleVoter
 from tests.tables import nothing, table
 
@@ -38,6 +47,24 @@ def test_history_is_sealed_and_indexed_and_a_stop_leaves_nothing_running(node, r
 
     assert not asyncio.all_tasks(node.loop)
     assert not replica.raft.failure.done()
+
+
+def test_a_stop_waits_for_every_thread_that_uses_the_files(node):
+    def start_thread(loop):
+        thread = environment.threads(loop)
+        running.add(thread)
+        thread.stop = lambda: running.remove(thread)
+        return thread
+
+    running = set()
+    environment = node.environment
+    node.environment = dataclasses.replace(environment, threads=start_thread)
+    replica = SoleVoter(node).lead()
+    assert running
+
+    replica.shut_down()
+
+    assert not running
 
 
 def test_raft_gets_the_digests_by_which_the_members_compare_their_ledgers(node, replica):
@@ -85,6 +112,17 @@ def test_an_entry_that_failed_is_shown_until_it_is_applied_and_never_skipped(nod
     replica.pay(1)
 
     assert (replica.ledger.transfer_count, replica.failed_entry, try_read_failure(replica.disk)) == (3, None, None)
+
+
+def test_an_entry_that_failed_is_not_forgotten_when_an_earlier_one_is_applied(node):
+    replica = SoleVoter(node).lead()
+    disk = replica.shut_down()
+    record_failure(disk, EntryFailedError(99, b"", MemoryError()))
+    replica = SoleVoter(node, disk).lead()
+
+    replica.pay(1)
+
+    assert replica.failed_entry.index == try_read_failure(disk).index == 99
 
 
 def in_job(kind):
@@ -158,6 +196,55 @@ def test_an_entry_waits_for_the_repair_of_the_history_that_it_needs(node, replic
     node.run_s(2)
 
     assert (replica.ledger.transfer_count, replica.scrubber.report.found) == (41, 2)
+    assert replica.scrubber.report.repaired == 2 - len(replica.scrubber.damaged)
+
+
+@pytest.mark.parametrize(("copy", "transfer_count"), [("intact", 41), ("none", 40)])
+def test_an_entry_is_applied_as_soon_as_its_table_is_repaired_or_else_tried_again_later(
+    node, replica, monkeypatch, copy, transfer_count
+):
+    peers = PeerFiles(replica.disk.files())
+    peers.copies = [copy]
+    replica.raft.files.connected = peers.connected
+    monkeypatch.setattr(type(replica.raft.files), "fetch", peers.fetch)
+    name = min(replica.snapshots.tables.in_use)
+    replica.disk.flip_bit(name, 20)
+
+    replica.pay(1)
+    peers.copies = ["intact"]
+    node.run_s(0.3)
+    assert replica.scrubber.report.found == 1
+    assert replica.ledger.transfer_count == transfer_count
+
+    node.run_s(1)
+    assert replica.ledger.transfer_count == 41
+
+
+def test_the_end_of_a_repair_does_not_end_a_later_pause(node, replica):
+    replica.pause_for_repair(min(replica.snapshots.tables.in_use))
+    node.run_s(0.3)
+
+    replica.raft.pause_applying()
+    replica.pay(1)
+    node.run_s(1)
+
+    assert replica.ledger.transfer_count == 40
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_the_history_of_a_peers_snapshot_is_indexed_or_known_to_be_missing_at_once(node, replica, is_lazy):
+    info = replica.snapshots.newest
+    snapshot = SnapshotObject(info.index, info.term, info.digest.hex())
+    empty = SoleVoter(node).lead()
+    fetch_state(empty.disk, CLUSTER, snapshot, lambda name, _: read_parts(replica.disk, name), is_lazy=is_lazy)
+    run_steps(empty.machine.take_in_all(info.header.files, is_lazy=is_lazy))
+
+    empty.machine.load(replica.snapshots.chunks(info))()
+
+    assert empty.raft.history.is_partial == is_lazy
+    assert empty.archive.writes_row_major
+    node.run_s(0.3)
+    assert not any(index.has_work for index in empty.archive.indexes)
 
 
 class Source:
@@ -191,7 +278,26 @@ def test_an_entry_waits_for_missing_history_which_is_indexed_once_it_is_whole(no
     assert replica.raft.snapshot_index < replica.raft.applied_index
 
 
-def test_files_that_older_releases_cannot_read_are_written_only_after_the_upgrade(node):
+def test_a_start_begins_to_fetch_missing_history_and_a_stop_ends_that(node, replica):
+    def never_answer(_file):
+        downloads.append(node.loop.create_future())
+        return downloads[-1]
+
+    downloads = []
+    disk = replica.shut_down()
+    lose_history(disk, replica.snapshots.newest)
+    replica = SoleVoter(node, disk)
+    replica.fetcher.sources.append(SimpleNamespace(name="a slow source", fetch=never_answer))
+
+    node.result_of(replica.start(PlainHost()))
+    replica.shut_down()
+
+    assert [download.cancelled() for download in downloads] == [True]
+
+
+@pytest.mark.parametrize("list_segments", [2, 1], ids=["the snapshot names a segment", "it names only a list"])
+def test_files_that_older_releases_cannot_read_are_written_only_after_the_upgrade(node, monkeypatch, list_segments):
+    monkeypatch.setattr(Archive, "list_segments", list_segments)
     disk = None
     for version, is_upgraded in ((5, False), (6, True)):
         replica = SoleVoter(node, disk, version=version)
@@ -221,6 +327,24 @@ def test_history_that_arrived_in_other_bytes_than_the_snapshot_names_gets_a_new_
     assert len(reasons) == (not is_as_named)
 
 
+@pytest.mark.parametrize("is_as_named", [True, False])
+def test_a_list_of_files_that_differs_from_the_snapshots_gets_a_new_one(node, monkeypatch, is_as_named):
+    monkeypatch.setattr(Archive, "list_segments", 1)
+    replica = SoleVoter(node).lead()
+    replica.pay()
+    replica.take_snapshot()
+    reasons = []
+    replica.raft.snapshots.request = reasons.append
+    (listing,) = replica.archive.state_files
+    if not is_as_named:
+        monkeypatch.setattr(Archive, "state_files", [replace(listing, digest=bytes(32))])
+
+    for listener in replica.fetcher.on_complete:
+        listener()
+
+    assert len(reasons) == (not is_as_named)
+
+
 def test_derived_files_that_a_full_disk_kept_in_memory_are_written_once_there_is_room(node, replica):
     disk = replica.shut_down()
     lookup = lookup_of(replica.archive.files[-1].name)
@@ -233,6 +357,7 @@ def test_derived_files_that_a_full_disk_kept_in_memory_are_written_once_there_is
     node.run_s(10)
 
     assert disk.exists(lookup)
+    assert not replica.raft.failure.done()
 
 
 def test_only_a_long_backlog_is_read_ahead(node, monkeypatch):

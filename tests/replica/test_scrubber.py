@@ -1,11 +1,12 @@
 """Which copy a running node takes for a damaged file, and what it does without one."""
 
+from itertools import groupby
 from types import SimpleNamespace
 
 import pytest
 
 from raftpay.config import ScrubConfig
-from raftpay.errors import CorruptionError, StorageError
+from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.history.chain import lookup_of, number_in
 from raftpay.raft.io.file_transfer import entry_name
 from raftpay.replica.scrubber import Scrubber, ScrubParts
@@ -221,6 +222,12 @@ def test_a_file_that_cannot_be_read_is_neither_replaced_nor_trusted_lightly(node
     assert (scrubber.report.repaired, scrubber.damaged) == (found, [])
 
 
+def seal_three_segments(node):
+    node.pay(60)
+    for segment in node.ledger.segments():
+        run_steps(node.archive.seal(segment.rows()))
+
+
 def test_a_pass_goes_on_where_the_last_one_was_interrupted_and_misses_nothing(node, scrubber, monkeypatch):
     def open_file(name):
         if name.endswith("-transfers.parquet"):
@@ -229,12 +236,151 @@ def test_a_pass_goes_on_where_the_last_one_was_interrupted_and_misses_nothing(no
 
     monkeypatch.setattr("raftpay.replica.scrubber._SAVE_S", 0)
     seen = []
-    node.pay(60)
-    for segment in node.ledger.segments():
-        run_steps(node.archive.seal(segment.rows()))
+    seal_three_segments(node)
     run_steps(save_scrub_position(node.disk, 2))
     node.background.open = open_file
 
     one_pass(node, scrubber)
 
     assert (seen, read_scrub_position(node.disk)) == ([(2, 2), (0, 0), (1, 1)], 0)
+
+
+def test_a_file_of_any_segment_is_repaired_each_time_that_a_reader_reports_it(node, scrubber):
+    seal_three_segments(node)
+    name = lookup_of(node.archive.files[-1].name)
+
+    for count in (1, 2):
+        scrubber.check_soon(rot(node, name))
+        node.run_s(1)
+        assert scrubber.report.repaired == count
+
+
+def test_a_stopped_scrubber_writes_nothing(node, scrubber):
+    node.raft.files.copies = ["intact"]
+    name = rot(node, node.archive.files[0].name)
+    scrubber.check_soon(name, pytest.fail)
+
+    scrubber.stop()
+    node.run_s(1)
+
+    assert node.disk.is_damaged(name)
+
+
+COPIED = {
+    "history": lambda node: node.archive.files[0].name,
+    "a table": lambda node: table_file(node, is_in_use=True),
+}
+
+
+@table("choose", COPIED)
+def test_a_download_that_breaks_off_leaves_no_file_behind(node, scrubber, choose):
+    def break_off(_name, _size_max, take, then, **_):
+        take(b"a beginning", 0)
+        then(None)
+
+    node.raft.files.fetch = break_off
+    names = set(node.disk.files())
+
+    node.result_of(scrubber.check_now(rot(node, choose(node))))
+
+    assert set(node.disk.files()) == names
+
+
+WRITE_ERRORS = {"a full disk": (DiskFullError("full"), ""), "a failed write": (StorageError("io"), "io")}
+
+
+@table("choose", COPIED)
+@table("error, failure", WRITE_ERRORS)
+def test_a_copy_that_cannot_be_stored_stops_the_node_unless_the_disk_is_only_full(
+    node, scrubber, choose, error, failure
+):
+    def fail(*_):
+        raise error.with_traceback(None)
+
+    node.raft.files.copies = ["intact"]
+    node.disk.rename = fail
+
+    node.result_of(scrubber.check_now(rot(node, choose(node))))
+
+    assert says("".join(map(str, node.raft.failures)), failure)
+    assert scrubber.report.repaired == 0
+
+
+@table("error, failure", WRITE_ERRORS)
+def test_a_position_that_cannot_be_saved_stops_the_node_unless_the_disk_is_only_full(node, scrubber, error, failure):
+    run_steps(save_scrub_position(node.disk, 1))
+    node.disk.interrupt(0, error)
+
+    scrubber.start()
+    node.run_s(15)
+
+    assert says("".join(map(str, node.raft.failures)), failure)
+
+
+def test_a_copy_in_other_bytes_than_the_snapshot_names_gets_a_new_snapshot(node, scrubber):
+    def change_digest():
+        node.archive.has = lambda _file: False
+
+    reasons = []
+    node.raft.snapshots.request = reasons.append
+    node.raft.files.copies = ["intact"]
+    node.raft.files.meanwhile = change_digest
+
+    node.result_of(scrubber.check_now(rot(node, node.archive.files[0].name)))
+
+    assert (len(reasons), scrubber.damaged) == (1, [])
+
+
+def test_a_table_that_an_operator_has_put_back_is_trusted_again(node, scrubber):
+    name = rot(node, table_file(node, is_in_use=True))
+    node.result_of(scrubber.check_now(name))
+    assert name in node.snapshots.tables.damaged
+
+    node.disk.put_files({name: node.raft.files.files[name]})
+    node.result_of(scrubber.check_now(name))
+
+    assert (node.snapshots.tables.damaged, scrubber.damaged) == (set(), [])
+
+
+def test_a_snapshot_counts_as_repaired_once_another_has_been_taken(node, scrubber):
+    node.result_of(scrubber.check_now(rot(node, node.snapshots.newest.name)))
+
+    node.raft.snapshots.is_wanted = False
+
+    assert (scrubber.damaged, scrubber.report.repaired) == ([], 1)
+
+
+def test_a_pass_reads_each_file_once_and_reports_how_much_and_when(node, scrubber):
+    def open_file(name):
+        names.append(name)
+        return open_counted(name)
+
+    names = []
+    open_counted = node.background.open
+    node.background.open = open_file
+    begun_ns = node.clock_ns()
+
+    one_pass(node, scrubber)
+
+    assert len(names) == len(set(names))
+    assert set(names) > {*node.archive.derived, *scrubber.table_files}
+    assert scrubber.report.last_pass_bytes == node.background.read_bytes
+    assert begun_ns < scrubber.report.last_pass_ended < node.clock_ns()
+
+
+@table("save_s, positions", {"a slow pass": (0, [0, 1, 2, 0]), "a quick one": (60, [0])})
+def test_a_restart_during_the_indexes_would_go_on_with_the_oldest_segment(
+    node, scrubber, monkeypatch, save_s, positions
+):
+    def open_file(name):
+        seen.append(read_scrub_position(node.disk))
+        return node.disk.open(name)
+
+    monkeypatch.setattr("raftpay.replica.scrubber._SAVE_S", save_s)
+    seen = []
+    seal_three_segments(node)
+    node.background.open = open_file
+
+    one_pass(node, scrubber)
+
+    assert [position for position, _ in groupby(seen)] == positions

@@ -277,3 +277,19 @@ def test_a_listing_that_waits_for_details_sees_the_accounts_that_were_opened_mea
     node.apply(CreateAccounts([Account(name, "EUR")]))
 
     assert run_slices(slices) == node.plain.list_accounts(query)
+
+
+@pytest.mark.parametrize("offset", [10, -1], ids=["in a block", "at the end"])
+def test_details_are_read_from_the_copy_that_has_replaced_a_damaged_file(offset: int) -> None:
+    node = Node()
+    node.open_accounts(45)
+    first, _ = files_of(node.snapshot(), "details")
+    intact = node.disk.files()[first.name]
+    node.disk.flip_bit(first.name, offset % first.size_bytes)
+    with pytest.raises(DamagedFileError):
+        node.replica.ledger.lookup_accounts([name_of(1)])
+
+    node.disk.remove(first.name)
+    node.disk.put_files({first.name: intact})
+
+    node.check_same()

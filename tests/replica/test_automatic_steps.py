@@ -1,0 +1,66 @@
+"""The record of what a cluster did by itself, and the maintenance pause that stops it."""
+
+from types import SimpleNamespace
+
+from raftpay.ledger import Command, Ledger
+from raftpay.protocol.status import AutomaticStep
+from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event, pause_of, steps_of
+from tests.tables import table
+
+SECOND = 10**9
+
+
+def step_at(time_ns):
+    return AutomaticStep(time_ns, "promote_spare n4", "n3 is silent")
+
+
+def ledger_with_steps(times):
+    ledger = Ledger()
+    for time_ns in times:
+        ledger.apply(Command(ledger.time + 1, [audit_event_of(ledger, step_at(time_ns))]))
+    return ledger
+
+
+@table(
+    "recorded, kept",
+    {
+        "out of order": ([2, 1], [1, 2]),
+        "one of them twice": ([1, 2, 1], [1, 2]),
+        "more than there is room for": (range(18), range(2, 18)),
+    },
+)
+def test_the_latest_steps_are_kept_once_each_and_in_order(recorded, kept):
+    assert steps_of(ledger_with_steps(recorded)) == [step_at(time_ns) for time_ns in kept]
+
+
+@table(
+    "recorded, time_ns, expected",
+    {
+        "it is kept": ([5], 5, True),
+        "an older one": ([5], 4, False),
+        "it has made room for others": (range(17), 0, True),
+        "a new one, when there is no room": (range(17), 17, False),
+    },
+)
+def test_which_step_needs_no_further_record(recorded, time_ns, expected):
+    assert is_logged(ledger_with_steps(recorded), step_at(time_ns)) == expected
+
+
+@table(
+    "orders_s, agreed_ns, left_s",
+    {
+        "none was ordered": ([], 100 * SECOND, None),
+        "it lasts": ([60], 159 * SECOND, 1),
+        "it has run out": ([60], 160 * SECOND, None),
+        "it was ended": ([60, 0], 99 * SECOND, None),
+        "the clocks are unknown, so the ledger's time counts": ([60], None, 60),
+    },
+)
+def test_how_long_a_pause_that_began_at_second_100_still_lasts(orders_s, agreed_ns, left_s):
+    replica = SimpleNamespace(ledger=Ledger(), raft=SimpleNamespace(time_ns=lambda: 100 * SECOND, agreed_ns=agreed_ns))
+    orders = [pause_event(replica, seconds, by="ann", reason="patching") for seconds in orders_s]
+    replica.ledger.apply(Command(100 * SECOND, orders))
+
+    pause = pause_of(replica)
+
+    assert (pause and round(pause.left_s)) == left_s
