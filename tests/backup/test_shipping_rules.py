@@ -10,42 +10,23 @@ from types import SimpleNamespace
 import pytest
 
 from raftpay.backup.catalog import BackupHistory
-from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.rebuild import fetch_state
 from raftpay.backup.repository import KEY, BackupRepository
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.backup.takeover_records import TrustRecord
-from raftpay.config import BackupConfig
 from raftpay.errors import NotLeaderError
 from raftpay.history.missing import mark_partial
 from raftpay.replica.replay import apply_entry
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, URL, command, node, unavailable
+from tests.backup.shipping import shipped_end, slow_down_target, start, stored
+from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, command, node, unavailable
 from tests.tables import nothing, says, table
 
 __all__ = ["node"]
 
 DAY_S = 86_400
-
-
-def start(node, *, leads=False, name="n1", **config):
-    """By default the node is the follower whose turn it is to ship."""
-    if not leads:
-        node.raft.step_down()
-    node.backup_config = BackupConfig(URL, **config)
-    shipper = LogShipper(node.target, name)
-    shipper.start()
-    return shipper
-
-
-def shipped_end(node):
-    return max((block.last for block in node.backups.log(CLUSTER, OWN).chained(0)), default=0)
-
-
-def stored(node, folder):
-    return sorted(name for name in node.objects if name.startswith(folder) and not name.endswith(END_MARKER))
 
 
 def assert_restorable(node, shipper):
@@ -111,7 +92,7 @@ def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_els
     {
         "a caller waits": lambda node, shipper: node.loop.create_task(shipper.wait_covered(3)),
         "a synchronous backup needs a snapshot": lambda _, shipper: shipper.request_snapshot(),
-        "the target is too slow to wait": lambda node, _: [node.target.note_round_trip(2) for _ in range(2)],
+        "the target is too slow to wait": lambda node, _: slow_down_target(node),
     },
 )
 def test_a_leader_ships_at_once_if_payments_depend_on_it(node, change):
@@ -176,7 +157,7 @@ def test_a_node_that_cannot_save_states_leaves_the_log_to_another(node):
         "a successor waits": ({}, lambda node: node.change_epoch(successor=RIVAL), True),
         "only a leader has a lease to lose": (
             {"lease_s": 30},
-            lambda node: [node.target.note_round_trip(2) for _ in range(2)],
+            slow_down_target,
             False,
         ),
     },
