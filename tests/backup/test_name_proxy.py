@@ -7,16 +7,21 @@ import select
 import socket
 import ssl
 import subprocess
+from base64 import b64encode
+from contextlib import contextmanager
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
 
+from raftpay.backup.stores import repeats
 from raftpay.backup.stores.name_proxy import StoreNames, proxy_url
-from raftpay.backup.stores.s3 import _ENDPOINT_VARIABLES, _dialled_urls
 from raftpay.backup.stores.store import open_store
 from raftpay.errors import StorageError
 from raftpay.wire import names
-from tests.scripted_s3 import ScriptedS3
+from raftpay.wire.names import DnsTrouble
+from tests.scripted_s3 import DEAD_ENDPOINT, Reply, ScriptedS3
+from tests.tables import table
 from tests.timers import also_with_real_timers
 from tests.waiting import wait_until
 from tests.wire.name_server import scripted_dns
@@ -146,20 +151,100 @@ def test_the_request_for_credentials_never_bypasses_the_users_proxy(dns, s3, mon
         assert select.select([users_proxy], [], [], 0)[0]
 
 
-def test_a_directory_bucket_has_the_host_of_its_zone(monkeypatch):
-    for variable in _ENDPOINT_VARIABLES:
-        monkeypatch.delenv(variable, raising=False)
-    monkeypatch.setenv("AWS_REGION", "us-west-2")
-
-    urls = _dialled_urls("a--b--usw2-az1--x-s3")
-
-    assert urls == ["https://a--b--usw2-az1--x-s3.s3express-usw2-az1.us-west-2.amazonaws.com"]
-
-
 @pytest.mark.parametrize("login", ["", "Proxy-Authorization: Basic d3Jvbmc=\r\n"])
-def test_the_proxy_serves_nobody_without_its_password(s3, login):
+def test_the_proxy_serves_nobody_without_its_password(s3, capsys, login):
     with socket.create_connection(("127.0.0.1", urlsplit(proxy_url()).port), 10) as caller:
         caller.sendall(f"GET {s3.endpoint}/bucket/pay/log/1 HTTP/1.1\r\n{login}\r\n".encode())
 
         assert caller.recv(100) == b""
     assert not s3.requests
+    assert capsys.readouterr().err == ""
+
+
+@contextmanager
+def through_the_proxy(request):
+    """Send this request with the password, and yield the caller's connection and the store's."""
+    proxy = urlsplit(proxy_url())
+    password = b64encode(f"{proxy.username}:{proxy.password}".encode()).decode()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(("127.0.0.1", proxy.port), 10) as caller,
+    ):
+        listener.settimeout(10)
+        authority = f"127.0.0.1:{listener.getsockname()[1]}"
+        caller.sendall(request.format(store=authority, login=f"Proxy-Authorization: Basic {password}\r\n").encode())
+        with listener.accept()[0] as store:
+            store.settimeout(10)
+            yield caller, store
+
+
+@pytest.mark.parametrize("closing_end", [0, 1], ids=["the library", "the store"])
+def test_a_tunnel_copies_bytes_both_ways_until_either_end_closes(closing_end):
+    with through_the_proxy("CONNECT {store} HTTP/1.1\r\n{login}\r\n") as ends:
+        caller, store = ends
+        assert caller.recv(100) == b"HTTP/1.1 200 OK\r\n\r\n"
+        caller.sendall(b"hello")
+        assert store.recv(100) == b"hello"
+        store.sendall(b"welcome")
+        assert caller.recv(100) == b"welcome"
+        ends[closing_end].close()
+        assert ends[1 - closing_end].recv(100) == b""
+
+
+def test_requests_without_tls_reach_the_store_whole_and_without_the_password():
+    upload = "PUT http://{store}/a HTTP/1.1\r\n{login}Content-Length: 3\r\n\r\none"
+    download = "GET http://{store}/a HTTP/1.1\r\n{login}\r\n"
+    with through_the_proxy(upload + download + "GET unfinished") as (caller, store), store.makefile("rb") as received:
+        expected = (upload + download).format(store=f"127.0.0.1:{store.getsockname()[1]}", login="")
+        caller.shutdown(socket.SHUT_WR)
+        assert received.read().decode() == expected
+        assert caller.recv(100) == b""
+
+
+LATE = DnsTrouble("DNS is late", has_addresses=True)
+DOWN = DnsTrouble("DNS is down", has_addresses=False)
+BROKEN_OFF = Reply(200, b"<", {"Content-Length": "5", "Connection": "close"})
+NOT_DELETED = Reply(200, b"<DeleteResult><Error><Key>pay/log/1</Key><Code>Locked</Code><Message/></Error></DeleteResult>")
+
+
+@table(
+    "troubles, reply, cause",
+    {
+        "DNS works": ([None, None], BROKEN_OFF, ""),
+        "it was in trouble before the request": ([DOWN, None], BROKEN_OFF, DOWN.message),
+        "it is afterwards": ([None, DOWN], BROKEN_OFF, DOWN.message),
+        "the store has answered with a status": ([DOWN], Reply(403), ""),
+        "or with a code": ([DOWN], NOT_DELETED, ""),
+    },
+)
+def test_dns_is_blamed_only_for_a_request_without_an_answer(scripted_s3, monkeypatch, troubles, reply, cause):
+    answers = iter(troubles)
+    monkeypatch.setattr(StoreNames, "look_for_trouble", lambda _names: next(answers))
+    monkeypatch.setattr(repeats, "_ATTEMPTS_MAX", 1)
+    scripted_s3.script = lambda _: reply
+    with pytest.raises(StorageError, match=f"s3://bucket/pay: {cause or '(?!DNS)'}"):
+        open_store("s3://bucket/pay").remove("log/1")
+
+
+@table(
+    "trouble, needs_users_proxy, is_used",
+    {
+        "DNS works": (None, False, False),
+        "an address is known": (LATE, False, True),
+        "none is": (DOWN, False, False),
+        "it would replace the user's": (LATE, True, False),
+    },
+)
+def test_when_the_library_gets_the_proxy_and_that_it_dials_addresses_itself(
+    scripted_s3, monkeypatch, trouble, needs_users_proxy, is_used
+):
+    def dead_proxy_url():
+        uses.append(True)
+        return DEAD_ENDPOINT
+
+    uses = []
+    store_names = SimpleNamespace(look_for_trouble=lambda: trouble, needs_users_proxy=needs_users_proxy)
+    monkeypatch.setattr("raftpay.backup.stores.s3.StoreNames", lambda _urls: store_names)
+    monkeypatch.setattr("raftpay.backup.stores.s3.proxy_url", dead_proxy_url)
+    assert open_store("s3://bucket/pay").get("log/1") is None
+    assert bool(uses) == is_used

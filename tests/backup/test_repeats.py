@@ -1,5 +1,7 @@
-"""Which failed requests to S3 are sent again."""
+"""When a late or failed request to S3 is sent again, and which outcome counts, on a simulated clock."""
 
+import heapq
+import queue
 from types import SimpleNamespace
 
 import pytest
@@ -7,53 +9,128 @@ import pytest
 from raftpay.backup.stores import repeats
 from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.backup.stores.repeats import AnswerTimes, RepeatedRequest
-from tests.tables import table
+from tests.tables import expecting, table
+
+HANGS = (99, "too late")
+
+
+class Network:
+    """Stands in for the clock, the threads and their queue. An attempt runs at once, and its outcome arrives later."""
+
+    def __init__(self):
+        self.now_s = 0.0
+        # When each attempt began.
+        self.began_s = []
+        self._ends_s = 0.0
+        self._outcomes = []
+
+    def send(self, request, attempts):
+        """Each attempt is its seconds, and its answer, error or HTTP status."""
+
+        def attempt():
+            seconds, outcome = attempts[len(self.began_s)]
+            self.began_s.append(self.now_s)
+            self._ends_s = self.now_s + seconds
+            if isinstance(outcome, int):
+                raise S3ReplyError(outcome)
+            if isinstance(outcome, Exception):
+                raise outcome
+            return outcome
+
+        self.began_s.clear()
+        return request.send(attempt)
+
+    def put(self, outcome):
+        heapq.heappush(self._outcomes, (self._ends_s, len(self.began_s), outcome))
+
+    def get(self, timeout):
+        if self._outcomes and self._outcomes[0][0] <= self.now_s:
+            return heapq.heappop(self._outcomes)[-1]
+        self.now_s = round(self.now_s + timeout, 2)
+        assert self.now_s < 1000, "the request never ends"
+        raise queue.Empty
 
 
 @pytest.fixture
-def clock(monkeypatch):
-    """Time passes only when the test says so, and a repeat needs no pause."""
-    clock = SimpleNamespace(now_s=100.0, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(repeats, "time", clock)
-    monkeypatch.setattr(repeats, "_PAUSES_S", (0, 0))
-    monkeypatch.setattr(repeats, "_WAIT_S", 0.001)
-    return clock
+def network(monkeypatch):
+    network = Network()
+    monkeypatch.setattr(repeats, "time", SimpleNamespace(monotonic=lambda: network.now_s))
+    monkeypatch.setattr(repeats, "queue", SimpleNamespace(SimpleQueue=lambda: network, Empty=queue.Empty))
+    monkeypatch.setattr(repeats, "threading", SimpleNamespace(Thread=lambda target, **_: SimpleNamespace(start=target)))
+    monkeypatch.setattr(repeats, "random", SimpleNamespace(uniform=min))
+    return network
+
+
+def learnt(*times_s):
+    times = AnswerTimes()
+    for took_s in times_s:
+        times.note(took_s)
+    return times
 
 
 @table(
-    "statuses, each_s, attempt_count, is_repeated",
+    "statuses, each_s, began_s",
     {
-        "the object exists": ([412], 1, 1, False),
-        "the first attempt may have made it": ([0, 412], 1, 2, True),
-        "a lasting refusal": ([403, 412], 1, 1, False),
-        "three attempts at most": ([500, 502, 503, 412], 1, 3, True),
-        "none begins after six seconds": ([500, 502, 412], 4, 2, True),
+        "the object exists": ([412], 1, [0]),
+        "the first attempt may have made it": ([0, 412], 1, [0, 1.1]),
+        "a lasting refusal": ([403, 412], 1, [0]),
+        "a feature that the store lacks": ([501, 412], 1, [0]),
+        "three attempts at most": ([500, 408, 503, 412], 1, [0, 1.1, 2.3]),
+        "a store that throttles gets longer pauses": ([429, 429, 412], 1, [0, 1.2, 3.2]),
+        "none follows a failure after more than six seconds": ([500, 502, 412], 6, [0, 6.1]),
     },
 )
-def test_how_often_a_failing_request_is_sent(clock, statuses, each_s, attempt_count, is_repeated):
-    replies = iter(statuses)
-
-    def attempt():
-        clock.now_s += each_s
-        raise S3ReplyError(next(replies))
-
+def test_when_a_failing_request_is_sent(network, statuses, each_s, began_s):
     with pytest.raises(S3ReplyError) as raised:
-        RepeatedRequest(None).send(attempt)
+        network.send(RepeatedRequest(None), [(each_s, status) for status in statuses])
+    assert network.began_s == pytest.approx(began_s, abs=0.06)
+    assert raised.value.status == statuses[len(began_s) - 1]
+    assert raised.value.is_repeated == (len(began_s) > 1)
 
-    assert [raised.value.status, *replies] == statuses[attempt_count - 1 :]
-    assert raised.value.is_repeated == is_repeated
+
+@table(
+    "attempts, began_s, outcome",
+    {
+        "in time": ([(2, "first")], [0], "first"),
+        "it hangs": ([HANGS, (1, "second")], [0, 3], "second"),
+        "its repeat hangs": ([(9, "first"), HANGS], [0, 3], "first"),
+        "its repeat is refused": ([(9, "first"), (1, 403)], [0, 3], "first"),
+        "its repeat finds the object": ([HANGS, (1, 412)], [0, 3], S3ReplyError(412)),
+        "or that it is missing": ([HANGS, (1, S3ReplyError(404, "NoSuchKey"))], [0, 3], S3ReplyError(404)),
+        "a lasting failure tells more than a passing one": ([(9, 503), (1, 403)], [0, 3], S3ReplyError(403)),
+        "late and failed attempts share one budget": ([(5, 503), (1, 500), (0, 500)], [0, 3, 4.2], S3ReplyError(503)),
+        "an error code without a status": ([(1, S3ReplyError(0, "Locked"))], [0], S3ReplyError(0, "Locked")),
+        "a bug": ([HANGS, (1, ValueError("bug"))], [0, 3], ValueError("bug")),
+    },
+)
+def test_a_late_request_is_sent_again_and_the_first_answer_counts(network, attempts, began_s, outcome):
+    with expecting(outcome):
+        assert network.send(RepeatedRequest(learnt(1, 1, 1, 1, 1)), attempts) == outcome
+    assert network.began_s == began_s
 
 
-def test_a_download_is_timed_up_to_its_first_byte(clock):
-    times = AnswerTimes()
+@table(
+    "attempts, began_s",
+    {"it is long": ([(9, "whole")], [0]), "it breaks off": ([(4, 0), (1, "whole")], [0, 4.1])},
+)
+def test_a_download_that_has_begun_is_repeated_only_if_it_fails(network, attempts, began_s):
+    request = RepeatedRequest(learnt(1, 1, 1, 1, 1))
+    request.note_reply()
+    assert network.send(request, attempts) == "whole"
+    assert network.began_s == began_s
 
-    def download():
-        clock.now_s += 1
+
+@pytest.mark.parametrize(("is_download", "late_s"), [(True, 3), (False, 9)])
+def test_a_download_is_timed_up_to_its_first_byte_and_another_request_to_its_end(network, is_download, late_s):
+    times = learnt(0, 0, 60, 60)
+    request = RepeatedRequest(times)
+    network.now_s += 1
+    if is_download:
         request.note_reply()
-        clock.now_s += 60
+    network.send(request, [(2, "whole")])
+    assert times.late_s() == late_s
 
-    for _ in range(5):
-        request = RepeatedRequest(times)
-        request.send(download)
 
-    assert times.late_s() == 3
+@pytest.mark.parametrize(("times_s", "late_s"), [([1] * 4, None), ([0.01] * 5, 0.25), ([1] * 99 + [2] * 8, 6)])
+def test_what_is_late_follows_from_the_recent_answers(times_s, late_s):
+    assert learnt(*times_s).late_s() == late_s
