@@ -107,3 +107,39 @@ def test_a_command_relies_only_on_a_backup_that_it_can_read(node, environment, i
         assert missing.try_find_all([FILE]) == found
     with expecting(found or StorageError("is missing")):
         assert missing.read(FILE) == CONTENT
+
+
+def test_a_node_keeps_the_key_only_until_its_history_is_complete(node, environment, identity):
+    save_history_source(node.disk, URL, identity.read_bytes())
+    fetcher = SimpleNamespace(sources=[], on_complete=[])
+    replica = SimpleNamespace(disk=node.disk, fetcher=fetcher, archive=SimpleNamespace(is_partial=True))
+    source = BackupSource(replica, environment, URL, None)
+    source.start()
+    assert node.result_of(source.fetch(FILE)) == CONTENT
+
+    (complete,) = fetcher.on_complete
+    complete()
+    assert not read_history_key(node.disk)
+    with pytest.raises(StorageError, match="it is encrypted"):
+        node.result_of(source.fetch(FILE))
+
+
+def test_downloads_in_turn_share_one_thread_and_open_the_backup_again_only_after_a_failure(node, environment, identity):
+    def new_thread(loop):
+        events.append("thread")
+        thread = environment.threads(loop)
+        thread.leave = lambda: events.append("leave")
+        return thread
+
+    def open_store(url):
+        events.append("open")
+        return environment.open_store(url)
+
+    events = []
+    source = BackupSource(node, replace(environment, threads=new_thread, open_store=open_store), URL, identity)
+    with pytest.raises(StorageError, match="is missing"):
+        node.result_of(source.fetch(StateFile("archive/lost", 1, bytes(32))))
+    for _ in range(2):
+        node.result_of(source.fetch(FILE))
+    node.result_of(source.stop())
+    assert events == ["thread", "open", "open", "leave"]

@@ -8,8 +8,8 @@ from raftpay.backup import objects
 from raftpay.backup.catalog import SnapshotObject
 from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.backup.points import index_at, rebuild_before
-from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
-from raftpay.backup.repository import BackupRepository, object_name
+from raftpay.backup.rebuild import LazyRestore
+from raftpay.backup.repository import BackupRepository
 from raftpay.backup.retention import expire
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.backup.stores.store import part_name
@@ -18,8 +18,8 @@ from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rej
 from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS, REGULAR
-from raftpay.storage.snapshots import snapshot_name
-from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, SIZES, URL, command, node, unavailable
+from tests.backup.saving import history, name_of, rebuilt, save
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, node, unavailable
 from tests.tables import expecting, table
 from tests.unsynced import without_fsync
 
@@ -27,24 +27,6 @@ __all__ = ["node", "without_fsync"]
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
-
-
-def history(node):
-    return node.backups.history(CLUSTER, OWN, is_whole=False)
-
-
-def save(node, *, has_snapshot=True, **fields):
-    snapshot = put_snapshot(node.disk, node.backups, CLUSTER, OWN, node.take_snapshot()) if has_snapshot else None
-    usual = {"index": node.raft.applied_index, "digest": node.ledger.state_digest(), "snapshot": snapshot}
-    return node.put_state(OWN, **usual | fields)
-
-
-def name_of(snapshot):
-    return object_name(CLUSTER, OWN, snapshot_name(snapshot.index, snapshot.term), snapshot.digest)
-
-
-def rebuilt(node, tmp_path, **options):
-    return rebuild_ledger(node.backups, history(node).recipe(node.raft.last_index), tmp_path, SIZES, PARTS, **options)
 
 
 # ---- saved states
@@ -217,6 +199,14 @@ def test_a_restore_before_a_transfer_keeps_the_one_that_is_a_nanosecond_older(no
         assert (state.index, state.replica.ledger.transfer_count) == (index - 1, index - 3)
 
 
+def test_a_time_is_found_after_a_snapshot_of_format_1(node):
+    node.pay()
+    save(node, version=1)
+    time_ns = node.ledger.time
+    node.ship(4, node.pay())
+    assert index_at(node.backups, history(node), time_ns) == 3
+
+
 def test_what_a_closed_ledger_has_ignored_is_no_point_in_time(node):
     node.pay()
     node.restore(lineage=0)
@@ -298,6 +288,48 @@ def test_a_successor_that_was_never_opened_lets_no_ledger_expire(node, is_unopen
     assert (old.name in node.objects) == stays
 
 
+def test_a_ledger_without_a_bootstrap_id_lets_no_other_expire(node):
+    old = node.put_state(OLD, age_s=9 * DAY_S)
+    node.put_state(0)
+    expire(node.backups, CLUSTER, keep_days=1, now_ns=node.clock_ns())
+    assert old.name in node.objects
+
+
+def test_a_replaced_cluster_leaves_nothing_but_the_name_of_its_successor(node):
+    node.put_log(OLD, 11, 11, age_s=9 * DAY_S, is_tail=True)
+    for index in (10, 11):
+        node.put_state(OLD, index=index, age_s=9 * DAY_S, snapshot=SnapshotObject(index, 1, ""))
+    node.record(OLD).claim(OWN)
+    own = node.put_state(OWN)
+    expire(node.backups, CLUSTER, keep_days=1, now_ns=node.clock_ns())
+    assert set(node.objects) == {"end-pay-1-a/heir", own.name}
+
+
+@table(
+    "index, age_s, stays",
+    {
+        "a running restore may need it": (11, 6 * HOUR_S, True),
+        "it is older": (11, 6 * HOUR_S + 1, False),
+        "no other block has its entry": (12, 9 * DAY_S, True),
+    },
+)
+def test_when_a_block_of_the_tail_expires(node, index, age_s, stays):
+    for start in (2, 10):
+        node.put_state(OWN, index=start, snapshot=SnapshotObject(start, 1, ""))
+    node.put_log(OWN, 11, 11)
+    block = node.put_log(OWN, index, index, age_s=age_s, is_tail=True)
+    expire(node.backups, CLUSTER, keep_days=1, now_ns=node.clock_ns())
+    assert (block.name in node.objects) == stays
+
+
+def test_the_log_before_a_long_gap_expires_too(node):
+    block = node.put_log(OWN, 3, 3, age_s=9 * DAY_S)
+    for start, days in [(2, 9), (1_000_000, 2), (1_000_001, 0)]:
+        node.put_state(OWN, index=start, age_s=days * DAY_S, snapshot=SnapshotObject(start, 1, ""))
+    expire(node.backups, CLUSTER, keep_days=1, now_ns=node.clock_ns())
+    assert block.name not in node.objects
+
+
 def test_only_the_temporary_objects_that_are_days_old_expire(node):
     names = [part_name(node.clock_ns() - days * DAY_S * 10**9, "a") for days in (0, 2, 9, 16)]
     node.objects.update(dict.fromkeys(names, b""))
@@ -329,7 +361,7 @@ def test_a_key_file_that_cannot_be_read_does_not_turn_encryption_off(tmp_path, m
 
     monkeypatch.setattr(type(tmp_path), "read_bytes", read_bytes)
 
-    with pytest.raises(ConfigError, match="key file"):
+    with pytest.raises(ConfigError, match=r"not (be )?read"):
         BackupKeys.load(tmp_path / "key")
 
 

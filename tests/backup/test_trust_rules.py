@@ -55,6 +55,11 @@ def ledger(bootstrap_id, first_ns, last_ns, *, successor=0, is_unopened=False):
         "not a successor that never opened": ([ledger(1, 1, 2, successor=2), ledger(2, 3, 4, is_unopened=True)], 1),
         "the later one, whose successor is elsewhere": ([ledger(1, 1, 2), ledger(2, 3, 4, successor=3)], 2),
         "one that never opened, if it is alone": ([ledger(1, 1, 2, is_unopened=True)], 1),
+        "the successor, if none has opened": (
+            [ledger(1, 1, 9, successor=2, is_unopened=True), ledger(2, 3, 4, is_unopened=True)],
+            2,
+        ),
+        "one that began as the other ended": ([ledger(1, 1, 2), ledger(2, 2, 4)], 2),
         "neither of two that ran side by side": ([ledger(1, 1, 3), ledger(2, 2, 4)], Rejected("at the same time")),
     },
 )

@@ -1,0 +1,107 @@
+"""Which history a rebuild downloads, and what a new node's directory gets of it."""
+
+from contextlib import closing
+from itertools import pairwise
+
+import pytest
+
+from raftpay.backup import rebuild
+from raftpay.backup.rebuild import LazyRestore, _MissingFiles, copy_state
+from raftpay.errors import CorruptionError
+from raftpay.history.chain import DERIVED_FOLDER
+from raftpay.replica.stored import StoredReplica
+from raftpay.storage.atomic_files import read_whole
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.snapshots import StateFile
+from raftpay_lab.sim.world.disk import SimDisk
+from tests.backup.saving import commit, fill_segment, rebuilt, save, transfers
+from tests.lone_node import CLUSTER, PARTS, URL, copy_of, lose_history, node
+from tests.tables import says, table
+from tests.unsynced import without_fsync
+
+__all__ = ["node", "without_fsync"]
+
+
+def save_one_segment(node, *, has_summaries=True):
+    node.machine.names_summaries = has_summaries
+    node.pay()
+    fill_segment(node, "u")
+    return save(node).snapshot
+
+
+@table(
+    "is_lazy, has_summaries, last_id, lacks_history, message",
+    {
+        "a full restore": (False, True, "v", False, ""),
+        "a lazy one": (True, True, "v", True, ""),
+        "whose log repeats an old id": (True, True, "u05", False, ""),
+        "from a snapshot without summaries": (True, False, "v", False, "All history must be fetched"),
+    },
+)
+def test_when_a_rebuilt_ledger_leaves_history_in_the_backup(
+    node, tmp_path, is_lazy, has_summaries, last_id, lacks_history, message
+):
+    save_one_segment(node, has_summaries=has_summaries)
+    node.ship(5, commit(node, transfers(last_id)))
+    said = []
+    with rebuilt(node, tmp_path, lazy=LazyRestore(URL, said.append) if is_lazy else None) as state:
+        assert state.replica.ledger.state_digest() == node.ledger.state_digest()
+        assert state.replica.archive.is_partial == lacks_history
+        assert state.history_source == ((URL, b"") if lacks_history else None)
+    assert says("".join(said), message)
+
+
+@table(
+    "asked, downloads, is_told",
+    {
+        "a few": ("ge", ["g", "e"], False),
+        "many": ("gfedcb", ["g", "f", "cde", "", "", "ab"], True),
+        "none twice": ("fdg", ["f", "d", "eg"], True),
+    },
+)
+def test_a_replay_that_asks_for_many_files_gets_the_older_ones_ahead(monkeypatch, asked, downloads, is_told):
+    def read(name, _digest):
+        names.append(name)
+        if name == "a":
+            raise CorruptionError("a file that the replay does not need is damaged")
+        yield name.encode()
+
+    monkeypatch.setattr(rebuild, "_MANY_FILES", 3)
+    monkeypatch.setattr(rebuild, "_READ_AT_ONCE", 3)
+    files = {name: StateFile(name, 1, b"") for name in "abcdefg"}
+    said = []
+    missing = _MissingFiles(read, files.values(), said.append)
+    for name, expected in zip(asked, downloads, strict=True):
+        names = []
+        assert missing.content(files[name]) == name.encode()
+        assert "".join(sorted(names)) == expected
+    assert len(said) == is_told
+
+
+@pytest.mark.parametrize("lacks_history", [False, True])
+def test_a_copied_state_has_the_ledger_and_its_indexes_even_after_a_power_cut(node, lacks_history):
+    snapshot = save_one_segment(node)
+    source = copy_of(node.disk)
+    if lacks_history:
+        lose_history(source, node.snapshots.newest)
+    disk = SimDisk()
+    copy_state(source, disk, CLUSTER, snapshot)
+    disk.crash()
+
+    assert sorted(disk.list(DERIVED_FOLDER)) == sorted(source.list(DERIVED_FOLDER))
+    with closing(StoredReplica.open(disk, node.options, PARTS)) as replica:
+        assert replica.ledger.state_digest() == node.ledger.state_digest()
+        assert replica.archive.is_partial == lacks_history
+
+
+def test_index_files_are_shared_within_a_file_system_and_copied_otherwise(node, tmp_path):
+    snapshot = save_one_segment(node, has_summaries=False)
+    for name in ("n1", "n2"):
+        (tmp_path / name).mkdir()
+    disks = [node.disk, RealDisk(tmp_path / "n1"), RealDisk(tmp_path / "n2"), SimDisk()]
+    for source, disk in pairwise(disks):
+        copy_state(source, disk, CLUSTER, snapshot)
+
+    name = f"{DERIVED_FOLDER}/{min(node.disk.list(DERIVED_FOLDER))}"
+    assert {read_whole(disk, name) for disk in disks} == {read_whole(node.disk, name)}
+    assert (tmp_path / "n1" / name).samefile(tmp_path / "n2" / name)
