@@ -75,3 +75,29 @@ def test_whether_a_refused_upload_has_created_its_object(status, is_repeated, if
         assert store.put_new("heir", b"", if_unsure=if_unsure) == outcome
 
     assert len(pauses_s) == pause_count
+
+
+@table(
+    "replies, outcome",
+    {
+        "the object exists": ([(400, "NoChecksums"), (412, "")], False),
+        "that is refused too": ([(400, "First"), (400, "Second")], StorageError("400 First$")),
+        "the key is wrong": ([(501, ""), (403, "InvalidAccessKeyId")], StorageError("Check AWS_ACCESS_KEY_ID")),
+    },
+)
+def test_which_reply_counts_if_an_upload_is_sent_again_without_its_checksum(replies, outcome):
+    def put(*_args, **_options):
+        raise S3ReplyError(*next(remaining))
+
+    remaining = iter(replies)
+    with expecting(outcome):
+        assert BucketStore(SimpleNamespace(put=put), URL).put_new("heir", b"") == outcome
+
+
+def test_a_second_listing_that_ends_with_a_full_page_needs_a_third(monkeypatch):
+    monkeypatch.setattr(bucket, "PAGE_NAMES", 2)
+    replies = iter(["a", "ab", "bc", "c"])
+    requests = SimpleNamespace(
+        pages=lambda *_: [{f"log/{name}": 0 for name in next(replies)}], peek=lambda _name: not_found()
+    )
+    assert list(BucketStore(requests, URL).list("log")) == ["a", "b", "c"]

@@ -435,6 +435,7 @@ def test_objects_that_were_moved_and_linked_are_listed(tmp_path):
     {
         "one wins": (False, [True, False, False, False, False], None, True),
         "the losers get errors": (False, [True, *[StorageError("429")] * 3, False], None, True),
+        "another node was faster": (False, [False] * 5, None, True),
         "nobody can write": (False, [StorageError("denied")], StorageError("denied"), False),
         "two win a race": (False, [True, True, False, False, False], ConfigError("2 of 5"), False),
         "all win a race": (False, [True, True, True, True, False], ConfigError("4 of 5"), False),
@@ -471,6 +472,59 @@ def test_a_writer_outside_the_folders_group_does_not_open_the_backup_to_its_own(
 
 
 def test_an_unmounted_volume_is_neither_opened_nor_scanned_as_empty(tmp_path):
-    for use in (lambda path: open_store(path.as_uri()), lambda path: list(FolderStore(path).scan("log"))):
+    for use in (
+        lambda path: open_store(path.as_uri()),
+        lambda path: list(FolderStore(path).scan("log")),
+        lambda path: FolderStore(path).identity(),
+    ):
         with pytest.raises(ConfigError, match="volume is mounted"):
             use(tmp_path / "unmounted")
+
+
+@table(
+    "causes, refusal",
+    {
+        "its folder has vanished": ([FileNotFoundError()] * 7, None),
+        "it keeps vanishing": ([FileNotFoundError()] * 8, StorageError("creating")),
+        "the disk fails": ([OSError()], StorageError("creating")),
+    },
+)
+def test_when_a_file_that_cannot_be_created_is_tried_again(tmp_path, monkeypatch, causes, refusal):
+    def create_or_fail(disk, name):
+        if cause := next(remaining, None):
+            raise StorageError("creating") from cause
+        return create(disk, name)
+
+    remaining = iter(causes)
+    create = RealDisk.create
+    monkeypatch.setattr(RealDisk, "create", create_or_fail)
+    with expecting(refusal):
+        assert FolderStore(tmp_path).put_new("log/a", b"")
+
+
+@pytest.mark.parametrize("rival", [os.link, os.symlink])
+def test_a_writer_that_is_overtaken_at_the_last_moment_has_not_created_the_object(tmp_path, monkeypatch, rival):
+    store = FolderStore(tmp_path)
+    store.put_new("end/other", b"first")
+    monkeypatch.setattr(RealFile, "fdatasync", lambda _file: rival(tmp_path / "end/other", tmp_path / "end/heir"))
+    assert not store.put_new("end/heir", b"second")
+    assert store.get("end/heir") == b"first"
+
+
+def test_a_folder_that_nfs_renames_and_reports_as_failed_counts(tmp_path, monkeypatch):
+    def rename_and_fail(source, target):
+        os.replace(source, target)
+        raise OSError(errno.EIO, "it failed")
+
+    monkeypatch.setattr(os, "rename", rename_and_fail)
+    assert FolderStore(tmp_path).put_new("log/a", b"")
+
+
+def test_a_write_keeps_the_folders_that_exist_and_leaves_no_file_open(tmp_path):
+    (tmp_path / "end").mkdir()
+    store = FolderStore(tmp_path)
+    identity = store.folder_identity("end")
+    open_count = len(os.listdir("/dev/fd"))
+    store.put_new("end/heir", b"")
+    assert store.folder_identity("end") == identity
+    assert len(os.listdir("/dev/fd")) <= open_count

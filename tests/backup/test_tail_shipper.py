@@ -4,10 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftpay.backup.repository import KEY
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.config import BackupConfig
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.replica.backup_mode import end_event
+from tests.backup.shipping import count_requests, stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, node, unavailable
 from tests.tables import nothing, says, table
 
@@ -62,6 +64,7 @@ def foreign(index, **options):
         "an earlier leader has stored some": (lambda node: node.ship(4, 4, is_tail=True), 5, ""),
         "an earlier leader has stored all": (lambda node: node.ship(4, 5, is_tail=True), 5, ""),
         "an earlier leader has left a gap": (lambda node: node.ship(5, 5, is_tail=True), 5, ""),
+        "the backup has no lease": (lambda node: setattr(node.target, "config", BackupConfig(URL)), 5, ""),
         "a follower": (lambda node: node.raft.step_down(), 3, ""),
         "nothing of this term is committed": (next_term, 3, ""),
         "a successor": (lambda node: node.record(OWN).claim(RIVAL), 3, ""),
@@ -202,3 +205,81 @@ def test_a_stopped_shipper_releases_nothing(node, tail):
     node.pay(is_applied=False)
 
     assert ship(node, tail) == 5
+
+
+def test_a_stopped_shipper_does_not_repeat_a_hanging_upload(node, tail):
+    node.before[UPLOAD] = lambda: node.delay_request(99)
+    ship(node, tail)
+    node.result_of(tail.stop())
+    requests = count_requests(node, "")
+    node.run_s(10)
+    assert not requests
+
+
+def test_a_target_with_another_key_is_not_marked(node):
+    node.put_state(OWN)
+    node.objects[KEY] = b"age1" + b"q" * 58
+    with pytest.raises(StorageError, match="encrypted for age1"):
+        node.result_of(TailShipper(node.target, None).mark_target(2))
+    assert stored(node, "end-") == []
+
+
+def test_a_leader_that_is_deposed_while_it_lists_takes_the_next_leaders_entries_for_no_fork(node, tail):
+    foreign(6)(node)
+    node.before["pages states"] = node.raft.step_down
+    assert ship(node, tail) == 3
+    assert tail.problem == ""
+
+
+def test_a_leader_that_is_deposed_while_it_uploads_begins_nothing_more(node, tail):
+    node.before[UPLOAD] = lambda: node.delay_request(0.4)
+    ship(node, tail)
+    node.raft.step_down()
+    node.pay(is_applied=False)
+    requests = count_requests(node, UPLOAD, "pages states")
+    assert ship(node, tail) == 3
+    assert not requests
+
+
+@pytest.mark.parametrize(("has_block", "applied"), [(True, 4), (False, 3)])
+def test_after_a_takeover_a_block_before_the_newest_state_shows_what_was_applied(node, tail, has_block, applied):
+    lose(node, "log-pay-1-b.2/0")
+    if has_block:
+        node.ship(4, 4)
+    node.put_state(OWN, index=5)
+    node.record(OWN).claim(RIVAL)
+    assert ship(node, tail) == applied
+
+
+def test_entries_that_the_journal_drops_before_their_upload_need_a_snapshot(node, tail):
+    ship(node, tail)
+    compact(node)
+    assert ship(node, tail) == 5
+    assert node.wants_snapshot
+
+
+def test_each_release_renews_the_lease(node, tail):
+    node.record(OWN).watch(2)
+    ship(node, tail, 1)
+    node.pay(is_applied=False)
+    ship(node, tail)
+    assert node.target.clocks.age_s(tail.listed_at) < 1
+
+
+def test_a_failure_is_followed_by_a_pause_and_forgotten_only_with_the_next_release(node, tail):
+    node.ship(4, 5)
+    node.raft.release(5)
+    block = foreign(6)(node)
+    ship(node, tail, 0.05)
+    del node.objects[block.name]
+    requests = count_requests(node, "pages log-pay-1-b.2")
+    ship(node, tail)
+    assert not requests
+
+    ship(node, tail)
+    assert requests.total() == 2
+    assert tail.has_found_fork
+
+    node.pay(is_applied=False)
+    assert ship(node, tail) == 6
+    assert not tail.has_found_fork

@@ -12,7 +12,11 @@ from raftpay.backup.stores.store import FolderStore, open_store
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import BackupConfig
-from raftpay.errors import CorruptionError, Rejected, StorageError
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, Rejected, StorageError
+from raftpay.history.missing import mark_partial
+from raftpay.storage.atomic_files import run_steps
+from tests.backup.saving import fill_segment, object_of
+from tests.backup.shipping import stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, command, node
 from tests.tables import expecting, table
 from tests.unsynced import without_fsync
@@ -130,3 +134,65 @@ def test_another_folder_at_the_same_path_must_have_this_backup(node, tmp_path, n
 
     with expecting(refusal):
         (start() if is_restarted else target).open()
+
+
+@table(
+    "errors, refusal",
+    {
+        "a file has changed four times": ([StorageError("changed")] * 4, None),
+        "five times": ([StorageError("changed")] * 5, StorageError("changed")),
+        "the target is full": ([DiskFullError("full")], DiskFullError("full")),
+    },
+)
+def test_how_often_a_backup_is_tried(node, tmp_path, errors, refusal):
+    def applied():
+        if error := next(remaining, None):
+            raise error.with_traceback(None)
+        return AppliedState(OWN, 3, "")
+
+    remaining = iter(errors)
+    node.pay()
+    with expecting(refusal):
+        assert take_backup(node.copy_to(tmp_path / "n1"), node.backups, applied).index == 3
+
+
+@pytest.fixture
+def snapshot(node):
+    """It names one segment of history, and table files."""
+    node.pay()
+    fill_segment(node, "u")
+    return node.take_snapshot()
+
+
+@table(
+    "is_fetching, folder, refusal",
+    {
+        "a segment that it has yet to fetch": (True, "archive/", None),
+        "a segment that it has lost": (False, "archive/", DamagedFileError("", "is missing or damaged")),
+        "a table file": (True, "tables/", DamagedFileError("", "is missing or damaged")),
+    },
+)
+def test_which_file_a_node_may_lack_if_the_backup_has_it(node, snapshot, is_fetching, folder, refusal):
+    upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+    if is_fetching:
+        run_steps(mark_partial(node.disk, node.archive.files))
+    node.disk.remove(next(file.name for file in snapshot.header.files if file.name.startswith(folder)))
+    with expecting(refusal):
+        upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+
+
+def test_while_neither_has_a_segment_a_node_uploads_the_rest_of_its_history_and_no_snapshot(node, snapshot):
+    absent, *fetched = node.archive.files
+    run_steps(mark_partial(node.disk, node.archive.files))
+    node.disk.remove(absent.name)
+    with pytest.raises(HistoryMissingError, match=absent.name):
+        upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+    assert stored(node, ("history/", "snapshots-")) == sorted(map(object_of, fetched)) != []
+
+
+def test_a_segment_that_vanishes_during_an_upload_is_not_taken_for_one_that_will_be_fetched(node, snapshot):
+    files = upload.snapshot_files(node.disk, CLUSTER, OWN, snapshot, {})
+    node.disk.remove(node.archive.files[0].name)
+    with pytest.raises(StorageError) as raised:
+        upload.put_files(node.disk, node.backups, files)
+    assert not isinstance(raised.value, HistoryMissingError)
