@@ -11,6 +11,7 @@ from raftpay.failover.auto_promotion import ArmingRecord, ArmingState, pause_pro
 from raftpay.local.ports import free_pairs
 from raftpay_cli.recovery.restore import disarm_for
 from raftpay_cli.root import run
+from tests.failover.disks import new_cluster
 
 ARMED = ArmingState(standby=2, origin=1, silence_s=60, by="alice")
 DECIDED = replace(ARMED, evidence="it was silent")
@@ -24,9 +25,9 @@ def record(tmp_path):
     return made
 
 
-def pause(target):
+def pause(target, until_ns=7):
     nodes = render_local(cluster_id="pay", ports=[(1, 2), (3, 4), (5, 6)])
-    return pause_promotion(parse(f'{nodes}[backup]\ntarget = "{target.as_uri()}"\n', target / "cluster.toml"), 7)
+    return pause_promotion(parse(f'{nodes}[backup]\ntarget = "{target.as_uri()}"\n', target / "cluster.toml"), until_ns)
 
 
 def restore(target, override="--founding 1"):
@@ -45,6 +46,7 @@ def test_what_comes_between_a_look_and_the_decision_prevents_it(record, tmp_path
 def test_what_comes_after_the_decision_learns_of_it(record, tmp_path):
     assert record.try_follow(1, DECIDED)
 
+    assert pause(tmp_path, until_ns=0) == ""
     assert "it was silent" in pause(tmp_path)
     with pytest.raises(Rejected, match=r"has promoted itself.*--founding 1"):
         restore(tmp_path)
@@ -95,6 +97,10 @@ def test_without_nodes_a_pause_in_the_log_is_not_said_to_have_ended(record, tmp_
     assert run(["--config", f"{tmp_path}/cluster.toml", "maintenance", *words.split()]) == 0
 
     assert "still holds the standby back" in " ".join(capsys.readouterr().err.split())
+
+
+def test_a_cluster_without_a_backup_has_no_standby_to_pause(tmp_path):
+    assert pause_promotion(new_cluster(tmp_path), 7) == ""
 
 
 def test_a_mount_point_without_its_volume_takes_no_pause(tmp_path):

@@ -16,16 +16,23 @@ from raftpay.failover.standby import StandbyFollower
 from raftpay.ledger import Account, CreateAccounts
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.protocol import ArmStandby
+from raftpay.protocol.recovery import ArmingInfo
 from raftpay.replica.automatic_steps import pause_event
 from raftpay.replica.epochs import Epoch
 from raftpay_lab.sim.world.object_store import StoreCondition
 from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, node, unavailable
-from tests.tables import expecting, nothing, table
+from tests.tables import expecting, nothing, says, table
 
 __all__ = ["node"]
 
 SILENCE_S = 6
 ARMED = ArmingState(standby=OWN, origin=OLD, silence_s=SILENCE_S, by="alice")
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    """A standby tests the target with random bytes of this size, which take long to draw."""
+    monkeypatch.setattr("raftpay.failover.auto_promotion.READ_BYTES_MAX", 1024)
 
 
 class Standby:
@@ -78,12 +85,16 @@ def pause(node, seconds=3600):
     record(node).change(lambda old: replace(old, paused_until_ns=node.clock_ns() + seconds * 10**9))
 
 
-def pause_without_a_clock(node):
+def lose_clock(node):
     def disagree():
         raise ClockError("the clocks disagree")
 
-    pause(node, 1)
     node.raft.time_ns = disagree
+
+
+def pause_without_a_clock(node):
+    pause(node, 1)
+    lose_clock(node)
 
 
 def fill_target(node):
@@ -92,6 +103,15 @@ def fill_target(node):
 
 def log_entry(node):
     node.put_log(OLD, 11, 11)
+
+
+def apply_late_entry(node):
+    """An entry that was proposed earlier is applied between two rounds of copying."""
+    node.change_epoch(index=11)
+
+
+def probe_as_primary(node):
+    node.objects[part_name(node.clock_ns(), "a")] = b""
 
 
 def disconnect(node, **fields):
@@ -120,6 +140,7 @@ def unready(node):
         "a learner is down": (True, lambda node: disconnect(node, is_voter=False), SILENCE_S),
         "the same CAs": (True, lambda node: trust(node, "1", "1"), SILENCE_S),
         "no right to delete": (True, failing("delete"), SILENCE_S),
+        "the clocks disagree": (True, lose_clock, SILENCE_S),
     },
 )
 def test_a_standby_decides_after_the_silence_and_opens_after_the_lease(node, is_synchronous, change, silence_s):
@@ -131,6 +152,7 @@ def test_a_standby_decides_after_the_silence_and_opens_after_the_lease(node, is_
     assert f"parts/{END_MARKER}" in node.objects
     assert standby.decides_within(1.9)
     assert (standby.promoter.info.state, standby.openings) == ("promoting", [])
+    assert "was told to close its ledger" in standby.promoter.info.held_back
     node.run_s(6)
     assert standby.openings == [(False, is_synchronous)]
 
@@ -193,7 +215,7 @@ def test_only_the_ready_leader_of_the_armed_standby_acts(node, stored, change):
     "event",
     {
         "a log entry": log_entry,
-        "a probe of the primary": lambda node: node.objects.update({part_name(node.clock_ns(), "a"): b""}),
+        "a probe of the primary": probe_as_primary,
         "a short pause": lambda node: pause(node, 1),
         "a new arming": lambda node: record(node).try_follow(1, ARMED),
         "a failed write": failing("put parts"),
@@ -239,9 +261,12 @@ def test_the_room_in_the_target_is_tested_in_each_silence(node):
     node.run_s(SILENCE_S)
 
     assert "free some space" in standby.promoter.info.held_back
+    node.put_log(OLD, 12, 12)
+    node.run_s(2)
+    assert standby.promoter.info.held_back == ""
 
 
-@pytest.mark.parametrize("event", [log_entry, pause, disconnect, unready])
+@pytest.mark.parametrize("event", [log_entry, apply_late_entry, pause, disconnect, unready])
 def test_what_happens_during_the_last_test_of_the_target_prevents_the_decision(node, event):
     standby = Standby(node)
     standby.arm()
@@ -354,3 +379,90 @@ def test_a_copy_of_an_earlier_arming_can_do_no_more_than_the_original(node, tmp_
     assert not standby.decides_within(SILENCE_S)
     node.run_s(15)
     assert bool(standby.openings) == opens
+
+
+def test_only_the_ready_leader_reports_the_arming_and_the_silence_so_far(node):
+    standby = Standby(node)
+    standby.arm(admits=True)
+
+    node.run_s(2.5)
+
+    assert standby.promoter.info == ArmingInfo(
+        state="armed", by="alice", admits=True, silence_s=SILENCE_S, silent_s=pytest.approx(2, abs=0.2), held_back=""
+    )
+    unready(node)
+    assert standby.promoter.info is None
+
+
+def test_a_standby_knows_that_another_was_armed_in_its_place_whatever_the_seal(node, tmp_path):
+    standby = standby_with_key(node, tmp_path)
+    standby.arm()
+
+    record(node).change(lambda _: OF_RIVAL)
+    node.run_s(1)
+
+    assert standby.promoter.info is None
+
+
+@table("request_", {"a write": "put parts", "a listing of the log": "pages log-"})
+def test_a_request_that_hangs_prevents_the_decision_and_shows_in_the_status(node, request_):
+    standby = Standby(node)
+    standby.arm()
+    node.run_s(1.5)
+
+    node.before[request_] = lambda: node.delay_request(60)
+
+    assert not standby.decides_within(30)
+    assert "it is too slow, or does not answer" in standby.promoter.info.held_back
+
+
+@table(
+    "event, reason",
+    {
+        "nothing": (nothing, "no log entry has arrived for 14 s"),
+        "a log entry": (log_entry, ""),
+        "a probe of the primary": (probe_as_primary, ""),
+        "a short pause": (lambda node: node.apply(pause_event(node, 1, by="bob", reason="")), ""),
+        "a moment without leadership": (unready, ""),
+    },
+)
+def test_the_status_blames_a_past_outage_of_the_target_until_the_silence_restarts(node, event, reason):
+    standby = Standby(node)
+    standby.arm(4)
+    node.run_s(0.5)
+    node.before[""] = unavailable
+    node.run_s(11.5)
+    node.before.clear()
+
+    event(node)
+    node.run_s(1)
+    node.raft.is_ready = True
+    node.run_s(1)
+
+    assert says(standby.promoter.info.held_back, reason)
+
+
+def test_while_entries_arrive_only_a_failure_repeats_the_test_write_and_none_is_left_behind(node):
+    writes = []
+    # The name of a test object begins with the time.
+    node.before["put parts/1"] = lambda: writes.append(node.machine.epoch.index)
+    record(node).try_follow(0, ARMED)
+    Standby(node)
+    node.run_s(0.5)
+
+    for index in range(11, 16):
+        node.change_epoch(index=index)
+        node.before["pages promotion-"] = unavailable if index == 13 else nothing
+        node.run_s(1)
+
+    assert writes == [10, 14]
+    assert [name for name in node.objects if name.startswith("parts/")] == [f"parts/{END_MARKER}"]
+
+
+def test_a_node_that_has_stopped_decides_nothing(node):
+    standby = Standby(node)
+    standby.arm()
+
+    node.result_of(standby.promoter.stop())
+
+    assert not standby.decides_within(SILENCE_S + 2)

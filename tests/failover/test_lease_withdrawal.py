@@ -5,7 +5,7 @@ import pytest
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.failover.lease_withdrawal import withdraw_lease
 from raftpay.storage.marker_files import record_leased_target
-from tests.lone_node import CLUSTER, OWN, URL, node
+from tests.lone_node import CLUSTER, OWN, URL, node, unavailable
 
 __all__ = ["node"]
 
@@ -25,3 +25,14 @@ def test_a_lease_is_withdrawn_once_the_target_shows_a_backup_and_only_then_is_th
 
     assert (node.record(OWN).leases_s(), record_leased_target(node.disk, "")) == (after, [])
     assert f"{node.record(OWN).folder}/{END_MARKER}" in node.objects
+
+
+def test_a_target_is_left_alone_once_the_lease_is_withdrawn(node):
+    node.put_state(OWN)
+    worker = withdraw_lease(node, CLUSTER, URL, node.environment)
+    node.run_s(1)
+
+    node.before[""] = unavailable
+    node.run_s(5)
+
+    assert worker.problem == ""

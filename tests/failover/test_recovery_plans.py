@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import closing
+from functools import partial
 
 import pytest
 from msgspec import msgpack
@@ -15,6 +16,7 @@ from raftpay.errors import (
     DataDirectoryError,
     DivergedLedgerError,
     EntryFailedError,
+    HistoryMissingError,
     Rejected,
 )
 from raftpay.failover.quorum_loss import (
@@ -30,16 +32,21 @@ from raftpay.failover.quorum_loss import (
     survey_disks,
     survey_sides,
     surviving_ledger,
+    transfers_after,
 )
+from raftpay.history.missing import is_partial, mark_partial
+from raftpay.ledger import CreateTransfers, Transfer, TransferFlag
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.raft.messages import Watermark
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
 from raftpay.replica.failed_entries import record_failure
+from raftpay.replica.stored import StoredReplica
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.hard_state import HardStateFile
-from raftpay.storage.marker_files import mark_if_diverged, may_be_standby, read_restore_point
+from raftpay.storage.marker_files import mark_if_diverged, may_be_standby, read_history_source, read_restore_point
 from tests.failover.disks import (
     BOOTSTRAP_ID,
     SIZES,
@@ -51,7 +58,7 @@ from tests.failover.disks import (
     write_disk,
     write_disks,
 )
-from tests.lone_node import CLUSTER, OWN, command, node
+from tests.lone_node import CLUSTER, OWN, PARTS, command, lose_history, node
 from tests.replica import data_directory
 from tests.tables import expecting, says, table
 from tests.unsynced import without_fsync
@@ -126,6 +133,12 @@ def test_logs_that_no_longer_overlap_have_forked_if_a_node_has_noted_that(
     assert len(survey_sides([behind, node.copy_to(tmp_path / "n1")])) == side_count
 
 
+def test_logs_that_overlap_and_agree_are_one_side_whatever_a_node_has_noted(tmp_path):
+    paths = [write_disk(tmp_path / "n1", "111|", forked_from=["n2"]), write_disk(tmp_path / "n2", "111|")]
+
+    assert len(survey_sides(paths)) == 1
+
+
 @pytest.mark.parametrize(("to_index", "refusal"), [(3, Rejected("expected 4 to 6")), (4, None), (6, None)])
 def test_a_disk_is_replayed_from_its_snapshot_on(node, tmp_path, to_index, refusal):
     node.pay(2)
@@ -196,6 +209,13 @@ def test_a_plan_says_what_is_certain_in_doubt_and_left_out(tmp_path, log, to_ind
     assert says(plan.caution, "may have been acknowledged" if left_out else "")
 
 
+def test_the_doubt_begins_one_nanosecond_after_the_last_certain_transfer(node):
+    node.pay()
+    (applied,) = node.apply(CreateTransfers([Transfer(id_, "alice", "bob", 1) for id_ in ("certain", "next")]))
+
+    assert [record.id for record in transfers_after(node.ledger, applied.timestamp)] == ["next"]
+
+
 @table(
     "epoch, caution",
     {
@@ -238,6 +258,15 @@ def test_how_far_a_backup_reaches_beyond_the_disks(tmp_path, disk, backup, witho
     assert check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index).reach is reach
 
 
+@pytest.mark.parametrize(("disk", "reach"), [("11111|", COVERED), ("1111|1", COVERED), ("111|11", UNKNOWN)])
+def test_the_blocks_of_a_backup_must_be_readable_only_if_it_ends_among_the_entries_in_doubt(tmp_path, disk, reach):
+    found = survey_disks(write_disks(tmp_path, [disk]))
+    (block,) = write_backup(tmp_path / "backup", "1111").log(CLUSTER, BOOTSTRAP_ID).since(1)
+    (tmp_path / "backup" / block.name).write_bytes(bytes(block.size_bytes))
+
+    assert check_backup(found, (tmp_path / "backup").as_uri(), None).reach is reach
+
+
 def claim(folder, backups):
     SuccessorRecord(backups.store, CLUSTER, BOOTSTRAP_ID).claim(0xABC)
 
@@ -256,7 +285,10 @@ def test_a_backup_whose_log_the_disks_have_may_still_stand_in_the_way(tmp_path, 
     found = survey_disks(write_disks(tmp_path, ["111|"]))
     change(tmp_path / "backup", write_backup(tmp_path / "backup", "111"))
 
-    assert check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index).reach is reach
+    check = check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index)
+
+    assert check.reach is reach
+    assert check.found
 
 
 @pytest.mark.parametrize(
@@ -353,6 +385,12 @@ def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index,
     assert (read_restore_point(disk), may_be_standby(disk)) == (point, False)
 
 
+def test_readers_rewind_to_the_start_if_no_event_is_known_to_be_committed(tmp_path):
+    plan = make_plan([write_disk(tmp_path / "n1", "1|11")], SIZES)
+
+    assert sum(recover(tmp_path, plan).fork) == 0
+
+
 def test_without_the_other_side_of_a_fork_readers_rewind_no_further_than_to_the_last_loss(node):
     node.pay()
     fork = node.ledger.changes.end
@@ -383,3 +421,50 @@ def test_a_recovery_cannot_stop_before_history_that_is_sealed(tmp_path):
 
     with pytest.raises(Rejected, match="has applied and sealed entries after"):
         make_plan([path], data_directory.SIZES, to_index=data_directory.SNAPSHOT_AT + 1)
+
+
+# ---- disks that lack history
+
+
+@pytest.fixture
+def sealed(node, monkeypatch):
+    """The transfer t3 is in the first of three sealed segments, and the log after the snapshot refunds it."""
+    monkeypatch.setattr(StoredReplica, "open", partial(StoredReplica.open, parts=PARTS))
+    node.machine.names_summaries = True
+    node.pay()
+    for segment in "abc":
+        node.apply(CreateTransfers([Transfer(f"{segment}{number}", "alice", "bob", 1) for number in range(32)]))
+    snapshot = node.take_snapshot()
+    refund = Transfer("refund", "", "", None, flags=TransferFlag.REVERSAL, target_id="t3")
+    node.raft.release(node.raft.commit(command(node.ledger.time + 1, CreateTransfers([refund]))))
+    node.journal.sync()
+    return snapshot
+
+
+def test_a_disk_that_lacks_history_is_recovered_only_with_a_backup_that_has_it(node, sealed, tmp_path):
+    backups = write_backup(tmp_path / "backup", "11")
+    url = (tmp_path / "backup").as_uri()
+    contents = node.disk.files()
+    lose_history(node.disk, sealed)
+    paths = [node.copy_to(tmp_path / "n1")]
+    with pytest.raises(HistoryMissingError, match="cannot all be read from"):
+        make_plan(paths, node.options.sizes, backup_urls=[url])
+
+    for file in sealed.header.files:
+        backups.objects.put_file(f"history/{file.digest.hex()}", [contents[file.name]], file.name)
+    plan = make_plan(paths, node.options.sizes, backup_urls=[url])
+    summary = execute_plan(plan, new_cluster(tmp_path), 0, sizes=node.options.sizes)
+
+    assert plan.digest == node.ledger.state_digest()
+    assert summary.missing_segments > 0
+    assert read_history_source(RealDisk(tmp_path / "new/n1")) == url
+
+
+def test_a_disk_that_had_just_fetched_all_its_history_needs_no_backup(node, sealed, tmp_path):
+    run_steps(mark_partial(node.disk, sealed.header.files))
+
+    plan = make_plan([node.copy_to(tmp_path / "n1")], node.options.sizes)
+    execute_plan(plan, new_cluster(tmp_path), 0, sizes=node.options.sizes)
+
+    assert plan.history_source == ""
+    assert not is_partial(RealDisk(tmp_path / "new/n1"))

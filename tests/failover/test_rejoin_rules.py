@@ -10,6 +10,7 @@ from raftpay.errors import NotCommitted, Rejected
 from raftpay.failover.rejoin import NodeRejoin
 from raftpay.history.missing import is_partial
 from raftpay.protocol import Rejoin
+from raftpay.protocol.recovery import RejoinState
 from raftpay.raft.configurations import Member, bootstrap_id, encode_members
 from raftpay.raft.log import MEMBERS
 from raftpay.replica.epochs import Epoch
@@ -121,6 +122,33 @@ def test_an_empty_node_rejoins_unless_the_live_cluster_has_its_address(node, hos
     assert is_standby_of(host.disk, URL) == host.rejoining.restart.done() == (not is_member)
 
 
+@table(
+    "is_key_given, knows_source, refusal, restarts",
+    {
+        "it is given the key": (True, False, None, True),
+        "it is given none": (False, False, Rejected("Add --identity"), False),
+        "it has rejoined before": (False, True, None, False),
+    },
+)
+def test_an_empty_node_follows_an_encrypted_backup_only_with_its_key(
+    node, host, is_key_given, knows_source, refusal, restarts
+):
+    key = host.encrypt()
+    host.back_up_rival()
+    node.raft.last_index = 1
+    node.raft.bootstrap_id = 0
+    if knows_source:
+        save_standby_source(host.disk, URL)
+        save_standby_key(host.disk, key)
+
+    with expecting(refusal):
+        host.ask("commit", identity=key if is_key_given else b"")
+        assert standby_key_path(host.disk).read_bytes() == key
+
+    assert is_standby_of(host.disk, URL) == (refusal is None)
+    assert host.rejoining.restart.done() == restarts
+
+
 def test_the_backup_of_a_successor_that_never_opened_is_not_followed(host):
     host.back_up_rival(is_unopened=True)
 
@@ -212,6 +240,7 @@ def test_a_node_that_has_got_the_new_data_from_its_peers_never_goes_back_to_what
     assert host.rejoining.restart.done() == (not knows_source)
     assert is_standby_of(host.disk, URL)
     assert not (host.data / "snapshots").exists()
+    assert DirectorySwap(host.data).ready == (NEW if knows_source else 0)
 
 
 @table(
@@ -240,6 +269,27 @@ def test_the_key_must_fit_the_backup_and_is_saved_only_in_the_last_step(host, tm
         host.ask("commit")
         DirectorySwap(host.data).finish()
         assert standby_key_path(host.disk).read_bytes() == key
+
+
+@table(
+    "folder_of",
+    {
+        "by an earlier rejoin": lambda data: data,
+        "by an interrupted last step": lambda data: DirectorySwap(data).ready_path,
+    },
+)
+def test_after_a_restart_the_last_step_uses_the_key_that_was_saved(host, folder_of):
+    key = host.encrypt()
+    host.back_up_rival()
+    host.ask("prepare", identity=key)
+    save_standby_source(RealDisk(folder_of(host.data)), URL)
+    save_standby_key(RealDisk(folder_of(host.data)), key)
+    host.rejoining = None
+
+    host.ask("commit")
+    DirectorySwap(host.data).finish()
+
+    assert standby_key_path(host.disk).read_bytes() == key
 
 
 @pytest.mark.parametrize("step", ["prepare", "prepare_lazily"])
@@ -272,3 +322,34 @@ def test_a_slow_step_goes_on_and_is_not_taken_for_the_answer_to_another(node, ho
     assert host.ask("look") is None
     assert host.ask("prepare") is None
     assert host.ask("prepare").ready == NEW
+
+
+def test_a_look_reports_the_live_ledger_even_while_an_upgrade_is_held(node, host):
+    host.back_up_rival()
+    node.raft.upgrade_holders = ["n2"]
+
+    assert host.ask("look") == RejoinState(
+        founding_id=OWN, ready=0, source=URL, live=RIVAL, index=3, is_standby=False, follows=False, aside=""
+    )
+
+
+def test_the_result_of_a_slow_step_is_kept_until_it_is_asked_for(node, host):
+    host.back_up_rival()
+    node.before["pages states"] = lambda: node.delay_request(3)
+    assert host.ask("look") is None
+
+    node.run_s(60)
+
+    assert host.ask("look").live == RIVAL
+
+
+def test_a_node_that_stops_during_the_last_step_asks_for_no_restart(node, host):
+    host.back_up_rival()
+    host.ask("prepare")
+    node.before["pages states"] = lambda: node.delay_request(3)
+    assert host.ask("commit") is None
+
+    node.result_of(host.rejoining.stop())
+    node.run_s(60)
+
+    assert not host.rejoining.restart.done()

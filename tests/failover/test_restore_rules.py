@@ -6,11 +6,11 @@ import pytest
 
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.errors import DataDirectoryError, Rejected
-from raftpay.failover.restore import fill_disks, restore_into
+from raftpay.failover.restore import fill_disks, restore_into, scratch_folder
 from raftpay.ledger import Account, CreateAccounts
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.replica.stored import StoredReplica
-from raftpay.storage.directory import read_identity
+from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.marker_files import (
     has_synchronous_origin,
     may_be_standby,
@@ -106,3 +106,29 @@ def test_a_refused_restore_writes_into_no_directory(node, tmp_path, cluster_id, 
         restore_into(CLUSTER, nullcontext(rebuilt(node, index)), config, 0)
 
     assert [file.name for file in tmp_path.glob("new/*/*") if file.name != "lock"] == files
+
+
+@table(
+    "exists, is_mounted, may_write_beside, is_inside",
+    {
+        "an ordinary directory": (True, False, True, False),
+        "a volume": (True, True, True, True),
+        "a read-only parent": (True, False, False, True),
+        "no directory yet": (False, False, False, False),
+    },
+)
+def test_where_a_ledger_is_rebuilt(tmp_path, monkeypatch, exists, is_mounted, may_write_beside, is_inside):
+    data = tmp_path if exists else tmp_path / "n1"
+    monkeypatch.setattr("os.path.ismount", lambda _path: is_mounted)
+    monkeypatch.setattr("os.access", lambda _path, _mode: may_write_beside)
+
+    assert scratch_folder(data) == (data if is_inside else data.parent)
+
+
+def test_a_node_can_start_in_its_directory_as_soon_as_the_restore_has_ended(node, tmp_path):
+    config = new_cluster(tmp_path)
+
+    restore_into(CLUSTER, nullcontext(rebuilt(node)), config, 0)
+
+    with lock_if_unused(config.node("n1").data) as is_unused:
+        assert is_unused

@@ -9,8 +9,8 @@ from raftpay.failover.standby import StandbyFollower
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.backup_mode import begin_event
-from raftpay.replica.epochs import Epoch
-from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, command, node, not_found, unavailable
+from raftpay.replica.epochs import Epoch, encode_followed
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, ScriptedRaft, command, node, not_found, unavailable
 from tests.tables import expecting, nothing, says, table
 
 __all__ = ["node"]
@@ -19,15 +19,19 @@ WAITING = OutcomeUnknown("was told to close its ledger")
 CLOSED_FOR_US = Epoch(is_open=False, successor=OWN)
 
 
+def follow(node):
+    follower = StandbyFollower(node, CLUSTER, StandbyConfig(URL), node.environment)
+    follower.start()
+    node.run_s(0.5)
+    return follower
+
+
 @pytest.fixture
 def standby(node):
     node.restore(lineage=0)
     node.put_state(OLD)
     node.put_log(OLD, 1, 10)
-    follower = StandbyFollower(node, CLUSTER, StandbyConfig(URL), node.environment)
-    follower.start()
-    node.run_s(0.5)
-    return follower
+    return follow(node)
 
 
 @pytest.fixture
@@ -138,9 +142,7 @@ def test_a_whole_copy_replaces_a_damaged_block(node, standby):
 
 
 def test_a_new_leader_knows_the_age_of_its_ledger_before_a_block_arrives(node, standby):
-    successor = StandbyFollower(node, CLUSTER, StandbyConfig(URL), node.environment)
-    successor.start()
-    node.run_s(0.5)
+    successor = follow(node)
 
     assert successor.info.time == standby.info.time > 0
 
@@ -209,6 +211,43 @@ def test_how_long_a_standby_waits_for_a_silent_primary(node, take_over, marked_u
 
     with expecting(outcome):
         assert take_over(accepts_loss) is outcome
+
+
+def mark_synchronous(node):
+    node.record(OLD).mark_synchronous(2, URL)
+
+
+def begin_synchronous_backup_here(node):
+    node.begin_synchronous_backup()
+    mark_synchronous(node)
+
+
+@table(
+    "change, reason",
+    {
+        "an ordinary backup": (nothing, "its last entries have not arrived yet$"),
+        "a synchronous one": (begin_synchronous_backup_here, "its last entries have not arrived yet$"),
+        "a gap": (lambda node: node.put_log(OLD, 12, 12), "no other one can: .* --replace b`$"),
+    },
+)
+def test_a_takeover_in_progress_says_what_it_waits_for(node, take_over, change, reason):
+    node.record(OLD).claim(OWN)
+    change(node)
+    node.run_s(1)
+
+    with pytest.raises(OutcomeUnknown, match=reason):
+        take_over()
+
+
+def test_a_takeover_that_is_recorded_can_finish_in_a_target_that_takes_no_more_writes(node, take_over):
+    begin_synchronous_backup_here(node)
+    with expecting(WAITING):
+        take_over()
+
+    node.before["put"] = unavailable
+    node.run_s(0.2)
+
+    assert take_over() is True
 
 
 @pytest.mark.parametrize("is_synchronous", [False, True])
@@ -293,3 +332,205 @@ def test_the_status_warns_of_a_backup_that_has_stood_still_for_a_minute(node, st
     node.run_s(1)
 
     assert says(standby.info.problem, problem)
+
+
+def hang(node):
+    node.before[""] = lambda: node.delay_request(3600)
+
+
+@table(
+    "source, then, problem",
+    {
+        "it has never answered": (hang, nothing, "the source does not answer"),
+        "it has stopped answering": (lambda node: node.put_log(OLD, 1, 10), hang, "nothing has been backed up"),
+        "it hangs after an error": (nothing, hang, "has no backup"),
+        "it hangs after a gap": (
+            lambda node: [node.put_log(OLD, index, index) for index in (11, 13)],
+            hang,
+            "entry 12 is not in the backup",
+        ),
+    },
+)
+def test_what_the_status_says_after_a_minute_without_an_answer(node, source, then, problem):
+    node.restore(lineage=0)
+    source(node)
+    standby = follow(node)
+
+    then(node)
+    node.run_s(62)
+
+    assert problem in standby.info.problem
+
+
+@table(
+    "source, problem",
+    {
+        "only a state": (lambda node: node.put_state(OLD), ""),
+        "only a log": (lambda node: node.put_log(OLD, 1, 10), ""),
+        "a log that ends before the restored entry": (lambda node: node.put_log(OLD, 1, 8), ""),
+        "the backup of another cluster": (lambda node: node.put_state(RIVAL), "has no backup of the first cluster"),
+    },
+)
+def test_a_source_without_new_entries_must_have_some_backup_of_the_primary(node, source, problem):
+    node.restore(lineage=0)
+    source(node)
+
+    assert says(follow(node).info.problem, problem)
+
+
+@table(
+    "change, age_s, is_taking_over, index",
+    {
+        "a fresh log": (nothing, 0, False, 10),
+        "a stale log": (nothing, 16, False, 11),
+        "a stale log that is known to be synchronous": (lambda node: node.begin_synchronous_backup(), 16, False, 10),
+        "a takeover": (nothing, 0, True, 10),
+        "a takeover, synchronous by the log": (lambda node: node.begin_synchronous_backup(), 0, True, 11),
+        "a takeover, synchronous by the target": (mark_synchronous, 0, True, 11),
+    },
+)
+def test_when_the_tail_of_a_synchronous_backup_is_copied(node, change, age_s, is_taking_over, index):
+    node.restore(lineage=0)
+    node.put_log(OLD, 1, 10, age_s=age_s)
+    change(node)
+    standby = follow(node)
+    node.put_log(OLD, 11, 11, is_tail=True)
+
+    if is_taking_over:
+        with expecting(WAITING):
+            node.result_of(standby.take_over(accepts_loss=False))
+    node.run_s(0.7)
+
+    assert standby.info.index == index
+
+
+@pytest.mark.parametrize("last", [12, 13, 14, 17])
+def test_a_takeover_that_reports_no_loss_has_the_tail_wherever_a_page_of_blocks_ends(
+    node, take_over, monkeypatch, last
+):
+    monkeypatch.setattr("raftpay.failover.standby.PAGE_NAMES", 4)
+    begin_synchronous_backup_here(node)
+    for index in range(11, last + 1):
+        node.put_log(OLD, index, index)
+    node.put_log(OLD, last + 1, last + 1, is_tail=True)
+
+    with expecting(WAITING):
+        take_over()
+    node.run_s(0.1)
+
+    assert take_over() is True
+    assert node.machine.epoch.index == last + 1
+
+
+@pytest.mark.parametrize(("age_s", "index"), [(0, 11), (16, 12)])
+def test_blocks_of_the_old_format_are_looked_for_once_the_log_seems_stale(node, standby, age_s, index):
+    node.put_log(OLD, 11, 11, age_s=age_s)
+    put_format_1(node, 12)
+
+    node.run_s(2)
+
+    assert standby.info.index == index
+
+
+def test_an_entry_that_just_fits_into_the_log_is_copied(node, standby):
+    node.raft.options.entry_bytes_max = len(encode_followed(11, command(1)))
+    node.put_log(OLD, 11, 11, payload=command(1))
+
+    node.run_s(1)
+
+    assert (standby.info.index, standby.problem) == (11, "")
+
+
+def test_a_block_is_downloaded_only_once(node, standby):
+    node.put_log(OLD, 11, 11)
+    node.run_s(1)
+
+    node.before["get log-"] = unavailable
+    node.run_s(1)
+
+    assert (standby.info.index, standby.problem) == (11, "")
+
+
+def test_heartbeats_can_pass_while_a_long_block_is_copied(node, standby):
+    def propose(payload):
+        node.loop.call_soon(lambda: seen.add(node.machine.epoch.index))
+        return ScriptedRaft.propose(node.raft, payload)
+
+    seen = set()
+    node.raft.propose = propose
+    node.put_log(OLD, 11, 50)
+
+    node.run_s(1)
+
+    assert seen == {10 + 32, 50}
+
+
+def test_a_new_leader_follows_at_once(node, standby):
+    node.raft.step_down()
+    node.run_s(0.7)
+    node.put_log(OLD, 11, 11)
+
+    del node.raft.role, node.raft.is_ready
+    node.run_s(0.1)
+
+    assert standby.info.index == 11
+
+
+def test_a_failing_target_is_asked_only_once_a_second_even_in_a_takeover(node, take_over, caplog):
+    listings = []
+    with expecting(WAITING):
+        take_over()
+    node.before["pages log-pay-1-a.2"] = lambda: listings.append(node.schedule.now_s)
+    lose_target(node)
+
+    node.run_s(2.5)
+
+    assert len(set(listings)) == 3
+    assert caplog.messages == ["the standby does not follow"]
+
+
+def test_a_deposed_leader_drops_its_complaint(node, standby):
+    damage(node)
+    node.run_s(1)
+    node.raft.error = LeadershipLostError("deposed")
+    node.put_log(OLD, 11, 12)
+
+    node.run_s(1)
+
+    assert standby.problem == ""
+
+
+def test_the_status_warns_if_a_successor_could_go_unnoticed_for_long(node, standby):
+    node.before["get end-"] = unavailable
+
+    node.run_s(6)
+    assert standby.info.problem == ""
+    node.run_s(5)
+    assert "SlowDown" in standby.info.problem
+
+
+def test_a_standby_that_has_the_closing_entry_opens_although_it_follows_no_further(node, standby, take_over):
+    node.change_epoch(origin=CLOSED_FOR_US)
+    node.record(OLD).claim(OWN)
+    fail_proposals(node, KeyError())
+    node.run_s(1)
+
+    assert "internal error" in standby.problem
+    assert take_over() is True
+
+
+@table(
+    "change",
+    {
+        "a follower": lambda node, _: node.raft.step_down(),
+        "a node that has stopped": lambda node, standby: node.result_of(standby.stop()),
+    },
+)
+def test_only_a_running_leader_uses_the_source(node, standby, change):
+    requests = []
+    change(node, standby)
+    node.before[""] = lambda: requests.append(node.schedule.now_s)
+
+    node.run_s(6)
+
+    assert requests == []

@@ -28,6 +28,11 @@ def follow(node, is_awaited):
     node.raft.health.peers["n2"] = SimpleNamespace(target=TargetAccess(is_awaited))
 
 
+def follow_leader_without_target(node):
+    node.raft.step_down()
+    node.raft.health.peers["n2"] = SimpleNamespace(target=None)
+
+
 def synchronous(node, url=URL):
     node.begin_synchronous_backup()
     node.record(OWN).mark_synchronous(2, url)
@@ -39,6 +44,8 @@ def synchronous(node, url=URL):
         "payments wait here": ({}, nothing, 3, False, 3),
         "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, False, 3),
         "none wait": ({"is_awaited": False}, lambda node: follow(node, is_awaited=False), 0, False, 0),
+        "the leader has not reported yet": ({"is_awaited": False}, lambda node: node.raft.step_down(), 0, False, 0),
+        "the leader has no target": ({"is_awaited": False}, follow_leader_without_target, 0, False, 0),
         "a test copy": ({}, lambda node: node.change_epoch(is_copy=True), 0, False, 0),
         "a closed ledger": ({}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, False, 0),
         "a successor": ({}, lambda node: node.record(OWN).claim(RIVAL), 0, True, 0),
@@ -95,3 +102,35 @@ def test_no_probe_passes_while_a_real_call_hangs(node):
     with node.target.payment_calls.timed():
         node.run_s(11.7)
         assert probe.access == TargetAccess(are_payments_waiting=True, is_probing_or_failed=True)
+
+
+def test_probes_become_rare_after_thirty_good_ones_and_end_with_the_node(node):
+    probe = start(node, lease_s=None)
+
+    node.run_s(38)
+    assert probe.access.passed_count == 30
+    node.run_s(4)
+    assert probe.access.passed_count == 31
+    node.result_of(probe.stop())
+    node.run_s(11)
+    assert probe.access.passed_count == 31
+
+
+def test_a_former_leader_whose_blocks_failed_trusts_its_probes(node):
+    probe = start(node, is_awaited=False, failed_upload=True)
+    follow(node, is_awaited=True)
+
+    node.run_s(9.9)
+
+    assert probe.access == TargetAccess(passed_count=10)
+
+
+def test_a_failure_is_forgotten_when_the_ledger_closes(node):
+    probe = start(node, is_awaited=False, broken_fence=True)
+    follow(node, is_awaited=True)
+    node.run_s(0.5)
+
+    node.change_epoch(is_open=False, successor=RIVAL)
+    node.run_s(0.1)
+
+    assert probe.access == TargetAccess()
