@@ -220,7 +220,7 @@ class NodeRejoin:
             if self._has_source():
                 return False
             self._swap.begin()
-            self._note(self._disk, asked.identity or self._noted_key(self._disk))
+            self._note(self._disk, asked.identity)
         else:
             raise Rejected(f"the others have rejoined without it. Run `raftpay node rebuild --name {self._node.name}`")
         return True
