@@ -10,9 +10,9 @@ from raftpay.errors import (
     ProtocolError,
     RaftpayError,
 )
-from raftpay.server.rpc.calls import RefusalSender
+from raftpay.server.rpc.calls import CallProxy, RefusalSender
 from raftpay.server.rpc.rpc_calls import RpcCall
-from raftpay.wire.rpc import RpcError
+from raftpay.wire.rpc import RpcError, encode_response
 from tests.server.fake_connections import Collected
 
 ADDRESSES = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
@@ -80,3 +80,22 @@ def test_a_node_that_waits_for_its_operator_does_not_speak_of_elections() -> Non
     error = connection.only().error
     assert error is not None
     assert error.message == "n1 knows no leader that is ready; run `raftpay found`"
+
+
+@pytest.mark.parametrize(("excess_bytes", "is_refused"), [(0, False), (1, True)])
+def test_a_wrapped_call_ends_with_a_reply_up_to_the_limit(excess_bytes: int, is_refused: bool) -> None:
+    call = RpcCall(Collected(), 1)
+    proxy = CallProxy(call)
+
+    proxy.answer("reply", size_bytes_max=len(encode_response(1, "reply")) - excess_bytes)
+
+    assert (proxy.is_open, call.is_open, call.is_refused) == (False, False, is_refused)
+
+
+def test_only_a_lack_of_rights_is_reported_as_such() -> None:
+    reported: list[str] = []
+
+    for code in ("forbidden", "overloaded", "forbidden/token", "invalid"):
+        RpcCall(Collected(), 1, on_forbidden=lambda _caller, message: reported.append(message)).refuse(code, code)
+
+    assert reported == ["forbidden", "forbidden/token"]

@@ -123,6 +123,7 @@ def test_a_refusal_is_logged_and_a_stranger_gets_only_one_guess(node, caplog, ce
     assert (socket.state, socket.outcomes()) == (state, ["forbidden"] * count)
     assert server.refused == {"forbidden/token": count}
     assert line in caplog.text
+    assert "127.0.0.1" in repr(vars(caplog.records[0]))
 
 
 def test_strangers_push_out_only_the_oldest_stranger(node, monkeypatch):
@@ -199,6 +200,7 @@ def test_each_request_has_its_own_time_to_arrive(node):
         "it cannot be repeated": ("status+repeat", nothing, ["ok", "method_not_found"]),
         "it has no records": ("status+echo", nothing, ["ok", "method_not_found"]),
         "its suffix is unknown": ("create_transfers+repeat+more", nothing, ["ok", "method_not_found"]),
+        "its suffix comes twice": ("create_transfers+repeat+repeat", nothing, ["ok", "method_not_found"]),
         "its caller has gone": ("status", Socket.abort, []),
     },
 )
@@ -234,6 +236,24 @@ def test_clients_that_send_much_are_read_in_turns(node):
 
     assert counts == [BULK_PER_TURN]
     assert all(socket.is_read for socket in sockets)
+
+
+def test_a_caller_that_has_used_up_its_turn_waits_and_is_not_read_further(node):
+    def begin_slowly(call, *_):
+        server.calls.append(call)
+        node.loop.spend(1)
+
+    server = Server(node)
+    server.begin = begin_slowly
+    first, second = server.dial(), server.dial()
+
+    first.connection.data_received(LARGE + REQUEST)
+    for piece in (LARGE[:1], LARGE[1:BULK_BYTES]):
+        second.connection.data_received(piece)
+
+    assert (len(server.calls), second.is_read) == (1, False)
+    node.run_s(3)
+    assert (len(server.calls), second.is_read) == (2, True)
 
 
 def test_each_large_request_gives_way_to_payments_but_not_for_ever(node):
@@ -329,6 +349,20 @@ def test_unread_replies_stop_the_queries_of_those_who_leave_them(node, unread, a
     assert not reader.connection.is_full
 
 
+@pytest.mark.parametrize(("reply_bytes", "oldest"), [(100, "open"), (3000, "aborted")])
+def test_a_reply_to_a_stalled_client_counts_against_the_memory_of_all_clients(node, reply_bytes, oldest):
+    server = Server(node, waiting_bytes_max=10_000)
+    sockets = [server.dial(), server.dial(), server.dial(REQUEST)]
+    for socket in sockets:
+        socket.stall(1000)
+    node.run_s(0.01)
+
+    sockets[-1].unsent_bytes += reply_bytes
+    server.answer(bytes(reply_bytes))
+
+    assert [socket.state for socket in sockets] == [oldest, "open", "open"]
+
+
 # ---- the end of a connection
 
 
@@ -366,6 +400,49 @@ def test_a_request_keeps_a_connection_from_counting_as_idle(node):
     assert (server.dial().state, old.state) == ("closed", "open")
 
 
+def test_a_connection_is_idle_again_after_a_request_that_arrived_in_pieces(node):
+    server = Server(node)
+    socket = server.dial(REQUEST[:3], REQUEST[3:])
+
+    server.answer(None)
+
+    assert socket.connection.is_idle
+
+
+def test_a_lost_connection_drops_its_replies_and_its_last_write(node):
+    server = Server(node)
+    socket = server.dial(REQUEST * 2)
+    socket.connection.last_write = server.calls[0]
+    server.calls[0].answer(None)
+
+    socket.connection.connection_lost(None)
+    node.run_s(0.01)
+
+    assert socket.written == []
+    assert (socket.connection.unsent_bytes, socket.connection.last_write) == (0, None)
+
+
+def test_a_closing_connection_gets_no_second_error_while_its_last_bytes_leave(node):
+    server = Server(node, message_timeout_s=1)
+    socket = server.dial()
+    socket.unsent_bytes = 1
+
+    socket.connection.data_received(encode_response(1, None) + REQUEST[:3])
+    node.run_s(3)
+
+    assert socket.outcomes() == ["protocol"]
+
+
+def test_a_closing_connection_is_not_read_again(node):
+    socket = Server(node).dial()
+    socket.stall(1)
+
+    socket.connection.close()
+    socket.connection.resume_writing()
+
+    assert not socket.is_read
+
+
 def test_a_caller_with_more_than_its_share_loses_its_least_busy_connection(node):
     server = Server(node, connections_max=2)
     sockets = [server.dial(REQUEST), server.dial()]
@@ -388,3 +465,23 @@ def test_a_stop_delivers_the_last_replies_and_does_not_wait_for_a_stalled_client
 
     assert [socket.state for socket in sockets] == ["closed", "closed", "aborted"]
     assert (sockets[0].outcomes(), listener.is_open) == (["ok"], False)
+
+
+def test_a_stop_ends_as_soon_as_all_connections_are_closed(node):
+    server = Server(node)
+    server.dial()
+
+    stopping = node.loop.create_task(server.stop())
+    node.run_s(0.01)
+
+    assert stopping.done()
+
+
+def test_a_server_that_no_longer_listens_ends_its_regular_checks(node):
+    server = Server(node, message_timeout_s=1)
+    socket = server.dial(REQUEST[:3])
+
+    server.stop_listening()
+    node.run_s(3)
+
+    assert socket.state == "open"
