@@ -180,6 +180,23 @@ def test_a_write_whose_check_is_interrupted_goes_no_further(node, monkeypatch, e
     assert is_logged(node, "first") == (checked == "ok")
 
 
+@table(
+    "event, outcome",
+    {
+        "it waits for its operator": (raft(waits_for="run `raftpay found`"), "unavailable: run `raftpay found`"),
+        "it waits for the backup": (raft(gate=SimpleNamespace(held_s=9)), "unavailable: the backup is synchronous"),
+    },
+)
+def test_a_leader_that_is_not_ready_says_what_it_waits_for(node, event, outcome):
+    service = serve(node)
+    node.raft.is_ready = False
+    event(node)
+
+    pay(node, "first").assert_is(outcome)
+
+    assert service.lifecycle.waits_for_target() == ("backup" in outcome)
+
+
 # ---- reads
 
 

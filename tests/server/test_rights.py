@@ -21,7 +21,7 @@ from raftpay.ledger import (
 from raftpay.ledger import TransferFlag as Flag
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, RUNS_ACCOUNT
 from raftpay.ledger.records import HoldsQuery
-from raftpay.ledger.types import Step
+from raftpay.ledger.types import LEGS_MAX, Step
 from raftpay.protocol import OPERATIONS, ExpiringAccess, Role
 from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, known_client, may_relay, token_hash
 from raftpay.server.writes.account_scope import is_visible_to
@@ -232,11 +232,16 @@ def paid(node, service):
     "request_, outcome",
     {
         "pay anybody": (pay(credit_account="loan"), "ok"),
+        "pay in a batch": (("create_transfers", [PAYMENT] * LEGS_MAX), "ok"),
         "debit another": (pay(debit_account="bank"), "forbidden: uses 'bank'"),
         "debit another in a transaction": (transact(debit_account="bank"), "forbidden: uses 'bank'"),
         "debit another, as a repeat": (("create_transfers+repeat", pay(debit_account="bank")[1]), "forbidden"),
         "import a credit to another": (pay(flags=Flag.IMPORTED), "forbidden: uses 'ann'"),
         "import a hold": (pay(credit_account="shop:b", flags=Flag.IMPORTED | Flag.PENDING), "forbidden: imported hold"),
+        "import it in a transaction": (
+            transact(credit_account="shop:b", flags=Flag.IMPORTED | Flag.PENDING),
+            "forbidden: imported hold",
+        ),
         "a condition of its own": (transact(OWN_CONDITION), "ok"),
         "a condition on another": (transact(Condition("bank", balance_min=0)), "forbidden: uses 'bank'"),
         "try a balance with a hold": (pay(credit_account="loan", flags=Flag.PENDING), "forbidden: pay 'loan'"),
@@ -250,16 +255,23 @@ def paid(node, service):
         "refund a transaction": (reverse_transaction(), "ok"),
         "take a payment back": (settle("sent", Flag.REVERSAL), "forbidden: was not paid to one of them"),
         "post a colleague's hold": (settle("own"), "ok"),
+        "post it in a chain": (
+            pay(credit_account="loan", flags=Flag.POST_PENDING | Flag.LINKED, target_id="own"),
+            "ok",
+        ),
         "capture": (settle("promised"), "ok"),
         "void the bank's hold": (settle("seized", Flag.VOID_PENDING), "forbidden: A payer for all accounts"),
         "capture what its maker keeps": (settle("kept"), "forbidden: MAKER_ONLY"),
         "take an id of a payment file": (pay(id="file:" + "0" * 24), "forbidden: `raftpay pay`"),
         "take it for a transaction": (transact(id_="file:" + "0" * 24), "forbidden: `raftpay pay`"),
+        "take it for a leg": (transact(id="file:" + "0" * 24), "forbidden: `raftpay pay`"),
         "take an id of the nodes": (pay(id=f"{MARK_PREFIX}1"), "forbidden: reserved"),
         "take the id of another's message": (pay(id=ISO_ID.format("bank")), "forbidden: uses 'bank'"),
         "take that for a transaction": (transact(id_=ISO_ID.format("bank")), "forbidden: uses 'bank'"),
         "register its own message": (register(), "ok"),
         "register it with an amount": (register(amount=1), "forbidden: uses 'raftpay:files'"),
+        "register it from another's account": (register(debit_account="bank"), "forbidden: uses 'bank'"),
+        "register it to another account": (register(credit_account="ann"), "forbidden: uses 'raftpay:files'"),
         "close the register": (register(flags=Flag.PENDING | Flag.CLOSING_DEBIT), "forbidden: uses 'raftpay:files'"),
         "open another's account": (("create_accounts", [Account("mine", "EUR")]), "forbidden: uses 'mine'"),
         "change another's account": (("update_account", "bank", {}), "forbidden: uses 'bank'"),
@@ -285,6 +297,11 @@ def test_what_a_limited_payer_may_ask_for(service, paid, request_, outcome, is_s
     "role, request_, outcome",
     {
         "capture without the right": ("payer -capture", settle("promised"), "forbidden: right to capture"),
+        "void the bank's hold without it": (
+            "payer -capture",
+            settle("seized", Flag.VOID_PENDING),
+            "forbidden: A payer for all accounts",
+        ),
         "freeze its own": ("controller", ("operate", OperatorAction.FREEZE, "shop:till"), "ok"),
         "freeze another": ("controller", ("operate", OperatorAction.FREEZE, "bank"), "forbidden: uses 'bank'"),
         "close a period": ("controller", ("close_period", "2020-01-01"), "forbidden: all accounts"),
@@ -358,6 +375,17 @@ def test_who_may_void_a_hold_from_before_callers_were_recorded(node, service, ow
         service.ask("add_access", "app", Role.PAYER, SHOP.token, "shop:", by=ROOT).assert_is("ok")
 
     check(service, known_client("app", ""), settle("old", Flag.VOID_PENDING), outcome)
+
+
+@table("request_", {"a hold that names its maker": settle("own"), "an old payment": settle("old", Flag.REVERSAL)})
+def test_a_new_token_needs_a_mark_for_nothing_but_old_holds(node, service, paid, monkeypatch, request_):
+    monkeypatch.setattr("raftpay.server.service.screened", lambda _ledger, request, _name: request)
+    node.apply(CreateTransfers([Transfer("old", "ann", "shop:till", 1)]))
+    service.ask("add_access", "app", Role.PAYER, SHOP.token, "shop:", by=ROOT).assert_is("ok")
+
+    check(service, known_client("app", ""), request_, "ok")
+
+    assert node.ledger.lookup_transfers(["t"])[0].by == "app"
 
 
 @pytest.mark.parametrize(("is_revoked", "outcome"), [(False, "ok"), (True, "not_leader")])

@@ -3,8 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from msgspec.structs import astuple
 
-from raftpay.ledger import AccountsQuery
+from raftpay.ledger import AccountsQuery, Transaction, Transfer
+from raftpay.protocol import ChangesRequest
 from raftpay.server.queries.cursor_epoch import CursorEpoch
 from raftpay.server.service import REQUEST_BYTES_MAX
 from raftpay.storage.marker_files import save_restore_point, save_synchronous_origin
@@ -71,6 +73,7 @@ def test_what_a_restored_ledger_says_to_a_cursor(node, origin_id, is_lost, has_l
         "the clock": (("clock",), "ok"),
         "the access list": (("list_access",), "ok"),
         "a bad cursor": (("list_accounts", AccountsQuery(cursor="?")), "invalid: cursor"),
+        "no cursor at all": (("changes", "?"), "invalid/field: expected the cursor"),
         "too long a request": (("list_accounts", AccountsQuery(prefix="a" * REQUEST_BYTES_MAX)), "too_large: params"),
         "too long a reply": (("list_accounts", AccountsQuery()), "too_large: the answer"),
         "as long a page of events, which nobody can skip": (("changes",), "ok"),
@@ -111,3 +114,40 @@ def test_a_node_that_lacks_history_refuses_probes_and_reads_for_their_own_reason
     for ids in ([], ["ann"]):
         service.ask("lookup_accounts", ids).assert_is("unavailable: still fetching" if ids == refused_ids else "ok")
         service.ask("lookup_accounts", ids, "local").assert_is("ok")
+
+
+def test_a_lookup_is_given_up_as_soon_as_its_reply_is_too_long(node):
+    service = LoneService(node, {"limits": replace(CONFIG.limits, message_bytes_max=200)})
+    service.ask("create_transactions", [Transaction("x", [Transfer("", "bank", "ann", 1)])])
+
+    service.ask("lookup_transactions", ["x"] * 9).assert_is("too_large: bytes or more")
+
+
+def test_a_node_that_is_behind_a_cursor_sends_a_local_reader_elsewhere(node):
+    node.take_snapshot()
+    service = LoneService(node)
+    node.pay()
+    cursor = service.ask("changes").reply["cursor"]
+    node.restart()
+
+    request = ChangesRequest(after=cursor, read="local")
+
+    LoneService(node).ask("changes", *astuple(request)).assert_is("unavailable: has not come as far")
+
+
+@table(
+    "facts, outcome",
+    {
+        "another cluster has taken over": ({"is_over": True}, "unavailable: another cluster"),
+        "the backup has more": ({"fork": "it has more"}, "unavailable: it has more"),
+        "the lease may yet be renewed": ({"is_fenced": True}, "open"),
+    },
+)
+def test_a_ledger_that_is_known_to_be_stale_refuses_reads_without_waiting_for_a_majority(node, facts, outcome):
+    fence = ScriptedFence()
+    service = LoneService(node, fence=fence)
+    service.ask("lookup_accounts", ["ann"]).assert_is("ok")
+    vars(fence).update(facts)
+
+    for _ in range(2):
+        service.send("lookup_accounts", ["ann"]).assert_is(outcome)

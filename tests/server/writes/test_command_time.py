@@ -68,3 +68,23 @@ def test_a_time_beyond_2262_is_refused_and_not_given(clock: Clock, command_time:
     with pytest.raises(ClockError, match="the year 2262"):
         command_time.take(1)
     assert command_time.now() > TIME_MAX - 1
+
+
+def test_the_last_nanoseconds_before_the_limit_can_be_given(ledger: Ledger) -> None:
+    assert CommandTime(ledger, lambda: TIME_MAX - 3, float).take(3) == TIME_MAX - 3
+
+
+def test_a_new_leader_goes_on_from_the_old_ones_time_however_long_it_has_followed(
+    clock: Clock, ledger: Ledger, command_time: CommandTime
+) -> None:
+    clock.pass_s(100)
+    ledger.apply(Command(1109 * S, []))
+
+    assert command_time.take(1) == 1109 * S + 1
+
+
+def test_a_command_that_ignores_the_clock_gets_the_next_nanosecond(clock: Clock, command_time: CommandTime) -> None:
+    command_time.take(3)
+    clock.pass_s(100)
+
+    assert command_time.take(1, ignores_clock=True) == 1000 * S + 3

@@ -4,12 +4,15 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from msgspec import msgpack
 
+from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, MIB
 from raftpay.errors import ClockError, DiskFullError, NotLeaderError
-from raftpay.ledger import AuditEvent, Transfer, TransferFlag, TransferQuery
+from raftpay.ledger import AuditEvent, CreateTransfers, Transfer, TransferFlag, TransferQuery
 from raftpay.server.load.write_queue import WriteThrottle
+from raftpay.server.writes.group_commit import GroupCommit
 from tests.lone_node import node
-from tests.server.lone_service import CONFIG, LoneService
+from tests.server.lone_service import CONFIG, ROOT, LoneService
 from tests.tables import nothing, says, table
 
 __all__ = ["node"]
@@ -43,6 +46,17 @@ def raising(error):
         raise error.with_traceback(None)
 
     return fail
+
+
+def elect(node):
+    del node.raft.role, node.raft.is_ready
+    for listener in node.raft.on_role_change:
+        listener(node.raft.role)
+
+
+def close_on_full_disks(node):
+    node.change_epoch(is_open=False)
+    node.raft.full_disk_reason = "full"
 
 
 NO_CLOCK = raft(time_ns=raising(ClockError("the clocks disagree")))
@@ -81,6 +95,7 @@ def test_how_many_commands_are_in_flight(node, change, wait_s, names, logged):
         "its disk fills up just now": (raft(propose_then=raising(DiskFullError("full"))), "disk_full", ""),
         "the disks are full": (raft(full_disk_reason="full"), "disk_full", "Free some space"),
         "the log has forked": (raft(fork="n2"), "unavailable", "forked"),
+        "a closed ledger needs no space": (close_on_full_disks, "unavailable: read-only", ""),
         "a follower has no say": (raft(fork="n2", is_ready=False), "unavailable", ""),
     },
 )
@@ -122,12 +137,52 @@ def test_a_new_leader_expires_what_fell_due_under_the_old_one(node):
     node.run_s(3)
     assert node.ledger.pending_count == 1
 
-    del node.raft.role, node.raft.is_ready
-    for listener in node.raft.on_role_change:
-        listener(node.raft.role)
+    elect(node)
     node.run_s(1.1)
 
     assert node.ledger.pending_count == 0
+
+
+@pytest.mark.parametrize(("excess_bytes", "outcome"), [(0, "ok"), (1, "too_large")])
+def test_a_write_must_fit_into_an_entry_with_the_name_of_its_caller(node, excess_bytes, outcome):
+    events = [Transfer("t", "bank", "ann", 1)]
+    size_bytes = len(msgpack.encode(CreateTransfers(events, ROOT.name)))
+    node.raft.options.entry_bytes_max = COMMAND_OVERHEAD_BYTES_MAX + size_bytes - excess_bytes
+
+    LoneService(node).ask("create_transfers", events, by=ROOT).assert_is(outcome)
+
+
+@pytest.mark.parametrize(("free_mib", "outcome"), [(200, "ok"), (100, "overloaded: MiB of free memory")])
+def test_much_metadata_is_logged_only_if_the_leader_has_the_memory(node, free_mib, outcome):
+    node.raft.options.entry_bytes_max = MIB
+    service = Writes(node)
+    node.raft.majority_s = 0.001
+    service.group_commit.throttle = WriteThrottle(node.ledger, service.priority, 1, lambda: free_mib * MIB)
+
+    service.pay("a", 32, metadata={f"k{n}": "v" * 128 for n in range(16)}).assert_is(outcome)
+
+    assert service.booked() == ("a" if outcome == "ok" else "")
+
+
+@pytest.mark.parametrize(("majority_s", "rests"), [(0.05, False), (0.5, True)])
+def test_a_caller_whose_command_kept_another_waiting_rests(node, majority_s, rests):
+    service = LoneService(node)
+    service.ask("update_account", "ann", {})
+    node.raft.majority_s = majority_s
+
+    service.send("update_account", "ann", {}, by=ROOT)
+    node.run_s(majority_s + 0.01)
+
+    assert service.priority.is_resting(ROOT.name) == rests
+
+
+@pytest.mark.parametrize(("count", "has_payers"), [(1, True), (2, False)])
+def test_only_a_small_write_counts_as_a_payment_that_others_give_way_to(node, count, has_payers):
+    service = Writes(node)
+
+    service.pay("a", count)
+
+    assert service.priority.has_payers == has_payers
 
 
 def test_a_full_queue_refuses_the_next_write(node):
@@ -195,6 +250,28 @@ def test_while_sealing_is_behind_only_a_few_payments_pass(node):
     assert service.booked() == "bcA"
 
 
+def test_a_new_leader_does_not_pause_for_the_sealing_that_it_did_before(node):
+    service = Writes(node)
+    node.raft.majority_s = 0.001
+    (pause,) = node.sealer.on_behind
+    node.raft.is_ready = False
+    pause(1)
+    node.raft.is_ready = True
+
+    service.pay("A", LARGE).assert_is("ok")
+
+
+def test_payments_that_passed_no_batch_do_not_use_up_the_right_to_overtake(node, monkeypatch):
+    monkeypatch.setattr("raftpay.server.writes.group_commit.OVERTAKING_MAX", 1)
+    service = Writes(node)
+
+    for name, count in (("a", 1), ("B", LARGE), ("c", 1)):
+        service.pay(name, count)
+    node.run_s(3)
+
+    assert service.booked() == "acB"
+
+
 def test_a_throttled_write_goes_on_by_itself(node, monkeypatch):
     service = Writes(node)
     node.raft.majority_s = 0.001
@@ -249,6 +326,38 @@ def test_what_a_stop_waits_for(node, names, majority_s, is_holding, took_s, is_d
     assert task.result() == (is_drained, took_s)
 
 
+def test_a_stop_waits_for_a_write_that_a_pause_keeps_in_the_queue(node):
+    service = Writes(node)
+    (pause,) = node.sealer.on_behind
+    pause(0.5)
+    call = service.pay("A", LARGE)
+
+    service.group_commit.close()
+
+    assert node.result_of(service.group_commit.drain(8))
+    call.assert_is("ok")
+
+
+@table(
+    "change",
+    {
+        "an idle node": nothing,
+        "a node whose writes are paused": lambda node: node.sealer.on_behind[0](1),
+    },
+)
+@pytest.mark.parametrize("stop", [GroupCommit.close, GroupCommit.abandon])
+def test_no_timer_logs_anything_after_a_stop(node, stop, change):
+    service = LoneService(node)
+    service.ask("update_account", "ann", {})
+    change(node)
+    before = node.raft.last_index
+
+    stop(service.group_commit)
+    node.run_s(11)
+
+    assert node.raft.last_index == before
+
+
 @table(
     "change, expires, records",
     {
@@ -301,3 +410,67 @@ def test_how_often_an_idle_leader_logs_a_sign_of_life(node, is_synchronous, disp
     node.run_s(10.5)
 
     assert node.raft.last_index - before == count
+
+
+def test_a_ledger_without_accounts_logs_no_sign_of_life(node, monkeypatch):
+    monkeypatch.setattr("tests.server.lone_service.ACCOUNTS", [])
+    before = node.raft.last_index
+
+    LoneService(node).group_commit.flush_soon()
+    node.run_s(11)
+
+    assert node.raft.last_index == before
+
+
+def test_a_command_in_flight_makes_a_sweep_needless(node):
+    service = Writes(node)
+    service.pay("a", flags=TransferFlag.PENDING, timeout_s=2)
+    node.run_s(1.5)
+    before = node.raft.last_index
+
+    service.pay("b")
+    node.run_s(0.8)
+
+    assert node.raft.last_index == before + 1
+
+
+def test_a_sweep_in_flight_is_never_overdue(node):
+    service = Writes(node)
+    node.raft.majority_s = 60
+
+    service.group_commit.flush_soon()
+    node.run_s(TIMEOUT_S + 1)
+
+    assert node.raft.last_index == node.raft.applied_index + 1
+    assert service.group_commit.refusal == ""
+
+
+@table(
+    "change, count",
+    {
+        "a new leader": (raft(is_ready=False), 0),
+        "one that waits for the ledgers to agree": (raft(is_ready=False, dispute="n2"), 1),
+        "its follower": (raft(is_ready=False, dispute="n2", role="follower"), 0),
+    },
+)
+def test_only_a_dispute_makes_a_leader_sweep_before_it_is_ready(node, change, count):
+    proposals = []
+    node.raft.propose_then = lambda payload, _then: proposals.append(payload)
+    change(node)
+
+    LoneService(node).group_commit.flush_soon()
+    node.run_s(0.1)
+
+    assert len(proposals) == count
+
+
+def test_a_leader_that_is_elected_again_before_a_hold_is_due_expires_it_on_time(node):
+    service = Writes(node)
+    node.raft.majority_s = 0.001
+    service.pay("a", flags=TransferFlag.PENDING, timeout_s=1)
+    node.raft.step_down()
+
+    elect(node)
+    node.run_s(1)
+
+    assert node.ledger.pending_count == 0

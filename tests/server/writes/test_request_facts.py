@@ -7,10 +7,13 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftpay.errors import TooLargeError
-from raftpay.ledger import Account, AccountFlag, Command, Condition, Transaction, Transfer
+from raftpay.ledger import Account, AccountFlag, Command, Condition, OperatorAction, Transaction, Transfer
 from raftpay.ledger import TransferFlag as Flag
-from raftpay.ledger.types import CALLERS_VERSION, ID_LENGTH_MAX, LEGS_MAX
+from raftpay.ledger.ledger import version_of
+from raftpay.ledger.types import CALLERS_VERSION, COMMAND_VERSION_MIN, ID_LENGTH_MAX, LEGS_MAX
+from raftpay.protocol import AccountUpdate, OperateRequest
 from raftpay.server.writes import requests
+from raftpay.server.writes.ledger_actions import check_action
 from tests.tables import expecting, table
 
 ACCOUNT = Account("a", "EUR")
@@ -61,6 +64,18 @@ def test_no_form_of_a_request_hides_what_needs_a_right_or_a_quota(request, is_sc
         assert [fact for fact in ("is_dated", "is_forced", "has_holds") if getattr(checked(*events), fact)] == facts
 
 
+@pytest.mark.parametrize("event", [ACCOUNT, PAYMENT], ids=["account", "transfer"])
+@pytest.mark.parametrize(("metadata", "version"), [(None, COMMAND_VERSION_MIN), (PAIRS, CALLERS_VERSION)])
+def test_metadata_needs_its_command_version_even_if_the_scan_fails(unscanned, event, metadata, version):
+    assert checked(replace(event, metadata=metadata)).version == version
+
+
+def test_a_repeat_needs_the_command_version_that_knows_repeats():
+    repeat = requests.as_repeat(checked(PAYMENT))
+
+    assert repeat.version == version_of(logged(requests.with_caller(repeat, "shop")))
+
+
 @table(
     "events, weight",
     {
@@ -97,6 +112,10 @@ def test_pairs_and_conditions_are_counted_before_they_are_decoded(unscanned, mon
     "event, cut",
     {
         "a long id": (replace(PAYMENT, id="t" * 600), replace(PAYMENT, id="t" * (ID_LENGTH_MAX + 1))),
+        "an id that is two too long": (
+            replace(PAYMENT, id="t" * (ID_LENGTH_MAX + 2), metadata=MUCH),
+            replace(PAYMENT, id="t" * (ID_LENGTH_MAX + 1), metadata=MUCH),
+        ),
         "too much metadata": (replace(PAYMENT, metadata={"k": "v" * 99_999}), replace(PAYMENT, metadata={"": ""})),
         "nothing": (replace(ACCOUNT, metadata=MUCH), replace(ACCOUNT, metadata=MUCH)),
     },
@@ -105,6 +124,28 @@ def test_what_is_overlong_reaches_the_log_short_but_still_invalid(unscanned, eve
     other = ACCOUNT if isinstance(event, Account) else PAYMENT
 
     assert logged(checked(other, event)).events == [other, cut]
+
+
+def test_a_long_event_without_an_overlong_text_reaches_the_log_as_it_came(unscanned):
+    # No encoder of ours would give one event such a long header.
+    events = b"\xdc\x00\x01" + msgpack.encode(replace(PAYMENT, id="t" * (ID_LENGTH_MAX + 1), metadata=MUCH))
+
+    assert bytes(requests.check_create_transfers(events).encoded).endswith(events)
+
+
+@table(
+    "action", {"a freeze": OperateRequest(OperatorAction.FREEZE, "a" * 600), "an update": AccountUpdate("a" * 600, {})}
+)
+def test_an_overlong_id_of_an_action_is_not_cut_to_that_of_another_account(action):
+    assert logged(check_action(action, "root")).account_id == "a" * (ID_LENGTH_MAX + 1)
+
+
+def test_legs_are_counted_before_they_are_decoded(unscanned, monkeypatch):
+    monkeypatch.setattr(requests, "BATCH_EVENTS_MAX", 2)
+    monkeypatch.setattr(requests, "_UNCOUNTED_BYTES_MAX", 0)
+
+    with pytest.raises(TooLargeError, match="found 3 legs"):
+        checked(Transaction("x", ["no leg"] * 3))
 
 
 @pytest.mark.parametrize(("version", "by"), [(CALLERS_VERSION - 1, ""), (CALLERS_VERSION, "shop")])

@@ -4,11 +4,15 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from msgspec import msgpack, structs
 
+from raftpay.config import KIB
 from raftpay.errors import HistoryMissingError
 from raftpay.ledger import Account, CreateTransfers, Ledger, Transaction, Transfer
 from raftpay.ledger import TransferFlag as Flag
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
+from raftpay.server.writes.requests import check_create_transfers
+from raftpay.server.writes.scope_check import write_violation
 from tests.lone_node import OWN, lose_history, node
 from tests.server.lone_service import CONFIG, LoneService
 from tests.tables import table
@@ -110,6 +114,34 @@ def test_the_writes_that_wait_for_a_stage_are_limited(node, limits):
     calls[-1].assert_is("overloaded: too many writes wait")
 
 
+@table("request_", {"a payment": transfers(PAYMENT), "a hold that just fits": transfers(hold("a"))})
+def test_a_write_that_needs_no_check_does_not_queue_behind_the_check_of_another_connection(node, request_):
+    service = with_quotas(node, queue_requests_max=2)
+    for _ in range(2):
+        service.send(*accounts("a", "b"))
+
+    service.ask(*request_).assert_is("ok")
+
+
+def test_a_leader_that_is_not_ready_gives_no_verdict(node):
+    call = with_quotas(node).send(*accounts("a", "b"))
+
+    node.raft.is_ready = False
+    node.run_s(0.1)
+
+    call.assert_is("unavailable: the leader has changed")
+
+
+@pytest.mark.parametrize(("size_kib", "pause_count"), [(64, 0), (65, 4)])
+def test_the_scope_check_of_a_large_write_lets_payments_pass_between_its_steps(node, size_kib, pause_count):
+    def steps(request):
+        return len(list(write_violation(node.ledger, request, "shop", "bank")))
+
+    small = check_create_transfers(msgpack.encode([PAYMENT]))
+
+    assert steps(structs.replace(small, size_bytes=size_kib * KIB)) - steps(small) == pause_count
+
+
 @pytest.fixture
 def sealed(node):
     """The transfers t3 and t4, and the open hold "old", are in a sealed segment."""
@@ -153,6 +185,19 @@ def test_a_leader_logs_nothing_that_needs_history_which_it_lacks(node, sealed, e
     for call, outcome in zip(calls, outcomes, strict=True):
         call.assert_is(outcome)
     assert node.raft.last_index - before == outcomes.count("ok")
+
+
+def test_a_leader_that_lacks_history_still_has_several_payments_in_flight(node, sealed):
+    lose_history(node.disk, sealed)
+    node.restart()
+    service = LoneService(node)
+    node.raft.majority_s = 0.5
+    node.raft.distance_us = 90_000
+
+    for id_ in "yz":
+        service.ask(*transfers(Transfer(id_, "bank", "ann", 1)))
+
+    assert node.raft.last_index - node.raft.applied_index == 2
 
 
 @table(
@@ -207,6 +252,7 @@ def test_the_refusal_of_a_wrapped_write_reaches_its_caller_and_stops_its_followe
     {
         "a full batch": (accounts("a", "b"), "ok"),
         "one event more": (accounts("a", "b", "c"), "too_large: found 3"),
+        "no events": (("create_accounts",), "invalid: params"),
         "no array": (("create_accounts", 7), "invalid: events"),
         "a bad leg": (("create_transactions", [["x", [7]]]), "invalid: events[0].legs[0]"),
     },

@@ -1,7 +1,9 @@
 """What the reply to a write tells beyond its results, and to whom."""
 
+from types import SimpleNamespace
+
 import pytest
-from msgspec import convert
+from msgspec import convert, msgpack
 
 from raftpay.errors import StorageError
 from raftpay.ledger import (
@@ -19,6 +21,7 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.server.writes import write_replies
+from raftpay.server.writes.requests import check_create_transfers
 from tests.lone_node import node
 from tests.server.lone_service import ROOT, LoneService
 from tests.tables import table
@@ -111,6 +114,28 @@ def test_a_receipt_has_only_the_balances_that_its_caller_may_read(service, ids, 
     assert [[one.account_id for one in receipt.balances] for receipt in receipts] == [accounts] * len(ids)
 
 
+def test_balances_are_hidden_without_the_compiled_ledger_too(service, monkeypatch):
+    monkeypatch.setattr(write_replies, "native", SimpleNamespace(IS_COMPILED=False))
+
+    (receipt,) = service.ask("create_transactions", [order("new")], by=service.grant(SHOP)).reply[-1]
+
+    assert [one.account_id for one in convert(receipt, Receipt).balances] == ["shop:till"]
+
+
+@table(
+    "request_",
+    {"receipts": ("create_transactions", [order("new")]), "records": ("create_transfers+echo", [pay("t")])},
+)
+def test_a_huge_write_with_details_stops_delaying_the_next_once_it_is_answered(node, service, monkeypatch, request_):
+    service.ask("create_transfers", [pay("small")])
+    monkeypatch.setattr("raftpay.server.load.payment_priority.HUGE_BYTES", 1)
+    connection = service.ask(*request_).connection
+
+    node.run_s(2 * service.priority.delay_s(connection, 2))
+
+    assert service.priority.delay_s(connection, 2) == 0
+
+
 def test_the_retry_of_a_refused_transaction_learns_the_first_reason(service):
     (receipt,) = service.ask("create_transactions", [order("failed")]).reply[-1]
 
@@ -124,6 +149,13 @@ def test_too_many_records_are_left_out(service, monkeypatch, limit, value, id_):
     monkeypatch.setattr(write_replies, limit, value)
 
     assert len(service.ask("create_transfers+echo", [pay(id_)]).reply) == 2
+
+
+def test_a_request_at_both_limits_gets_its_records(service, monkeypatch):
+    monkeypatch.setattr(write_replies, "ROWS_MAX", 1)
+    monkeypatch.setattr(write_replies, "SIZE_BYTES_MAX", check_create_transfers(msgpack.encode([pay("t")])).size_bytes)
+
+    assert service.ask("create_transfers+echo", [pay("t")]).reply[-1][-1] == [["EUR"]]
 
 
 @table(

@@ -1,0 +1,128 @@
+"""What the leader puts into the log, with which time, and how it hands out the results."""
+
+import logging
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import LeadershipLostError
+from raftpay.ledger import Access, AuditEvent, Command, Transfer
+from tests.lone_node import node
+from tests.server.lone_service import LoneService
+from tests.tables import table
+
+__all__ = ["node"]
+
+SECOND_NS = 10**9
+PAYMENT = Transfer("t", "bank", "ann", 1)
+
+
+@pytest.fixture
+def service(node):
+    return LoneService(node)
+
+
+@pytest.fixture
+def proposer(service):
+    return service.group_commit.proposer
+
+
+@table(
+    "is_ready, agreed_ns, ledger_ns, now_ns",
+    {
+        "a leader": (True, 300, 100, 400),
+        "a follower": (False, 300, 100, 300),
+        "the clocks have not agreed": (False, None, 100, 200),
+        "the ledger is ahead": (False, 300, 500, 500),
+    },
+)
+def test_by_which_time_a_node_judges_tokens(node, monkeypatch, is_ready, agreed_ns, ledger_ns, now_ns):
+    monkeypatch.setattr(type(node.raft), "agreed_ns", agreed_ns)
+    vars(node.raft).update(is_ready=is_ready, wall_ns=lambda: 200, time_ns=lambda: 400)
+    service = LoneService(node)
+    node.ledger.apply(Command(ledger_ns, []))
+
+    assert service.group_commit.proposer.now_ns() == now_ns
+
+
+@pytest.mark.parametrize(("version", "is_logged"), [(5, False), (6, True)])
+def test_an_audit_event_is_logged_only_if_every_member_can_apply_it(node, proposer, version, is_logged):
+    node.raft.command_version = version
+    before = node.raft.last_index
+    expiring = AuditEvent("root", "add_access", Access("app", "payer", b"1").until(SECOND_NS))
+    outcomes = []
+
+    proposer.propose_audit_events([expiring], then=lambda: outcomes.append(list(node.ledger.access)))
+    node.run_s(0.1)
+
+    assert node.raft.last_index - before == is_logged
+    assert outcomes == ([["app"]] if is_logged else [])
+
+
+@pytest.mark.parametrize(("change", "moves_time"), [({}, False), ({"is_open": True}, True)], ids=str)
+def test_an_epoch_is_logged_even_on_full_disks_and_only_a_new_one_moves_the_time(node, proposer, change, moves_time):
+    node.change_epoch(is_open=False)
+    node.raft.full_disk_reason = "full"
+    epoch = replace(node.machine.epoch, **change)
+
+    assert proposer.propose([], epoch)
+    node.run_s(0.1)
+
+    assert node.machine.epoch.is_open == epoch.is_open
+    assert (node.ledger.time > SECOND_NS) == moves_time
+
+
+def test_a_leader_with_full_disks_asks_to_hand_over_and_logs_only_the_changes(node, service, caplog):
+    caplog.set_level(logging.INFO)
+    handovers = []
+    node.raft.request_handover = handovers.append
+
+    for reason in ("", "full", "full", "", ""):
+        node.raft.full_disk_reason = reason
+        service.ask("create_transfers", [PAYMENT]).assert_is("disk_full" if reason else "ok")
+
+    assert set(handovers) == {"full"}
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
+
+
+def test_a_failure_that_is_reported_twice_gets_one_reply(node, service):
+    def fail_twice(_payload, then):
+        node.raft.role = "follower"
+        for _ in range(2):
+            then(None, LeadershipLostError("stopped"))
+
+    node.raft.propose_then = fail_twice
+
+    service.ask("create_transfers", [PAYMENT]).assert_is("unknown")
+
+
+@table(
+    "methods, outcome",
+    {
+        "one plain write": (["create_transfers"], "ok"),
+        "one that awaits records": (["create_transfers+echo"], "open"),
+        "two writes": (["create_transfers"] * 2, "open"),
+    },
+)
+def test_only_a_single_plain_write_is_answered_from_within_the_raft_engine(node, service, methods, outcome):
+    proposals = []
+    node.raft.propose_then = lambda *proposal: proposals.append(proposal)
+    calls = [service.send(method, [PAYMENT]) for method in methods]
+    node.run_s(0.1)
+    ((payload, then),) = proposals
+
+    then(node.raft.propose(payload).result(), None)
+
+    assert {call.outcome for call in calls} == {outcome}
+    node.run_s(0.1)
+    assert {call.outcome for call in calls} == {"ok"}
+
+
+@pytest.mark.parametrize(("error", "times_s"), [(None, [0.05]), (LeadershipLostError("deposed"), [])])
+def test_the_health_of_a_leader_counts_the_time_of_applied_commands_only(node, service, error, times_s):
+    node.raft.majority_s = 0.05
+    node.raft.error = error
+
+    service.ask("create_transfers", [PAYMENT])
+
+    assert list(node.raft.health.commits) == pytest.approx(times_s)
