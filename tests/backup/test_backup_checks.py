@@ -46,6 +46,23 @@ def test_a_state_waits_for_its_very_last_entry(node):
     assert (len(stored(node, "states")), shipper.shipped_index) == (2, 3)
 
 
+def test_entries_that_are_dropped_unshipped_while_a_state_is_saved_get_another_at_once(node):
+    node.before[PUT_STATE] = lambda: node.delay_request(1)
+    shipper = start(node)
+    node.run_s(0.7)
+    node.before.clear()
+    node.pay(20)
+    node.take_snapshot(compacts=True)
+    node.run_s(2.5)
+    assert (len(stored(node, "states")), shipper.shipped_index) == (2, 22)
+
+
+def test_a_repair_ends_where_the_gap_does(node):
+    node.ship(4, node.pay(2))
+    started(node)
+    assert shipped_spans(node) == [(1, 3), (4, 4)]
+
+
 def test_a_test_copy_ships_no_snapshot_even_on_request(node):
     node.change_epoch(is_copy=True)
     start(node).request_snapshot()

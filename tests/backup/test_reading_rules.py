@@ -17,7 +17,7 @@ from raftpay.backup.upload import put_snapshot
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected, StorageError
 from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.raft.configurations import encode_members
-from raftpay.raft.log import MEMBERS, REGULAR
+from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
 from tests.backup.saving import history, name_of, rebuilt, save
 from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, node, unavailable
 from tests.tables import expecting, table
@@ -94,6 +94,19 @@ def test_every_object_of_a_cluster_is_counted_and_verified(node, monkeypatch):
         node.objects.update(own | {name: b"damaged"})
         with pytest.raises(CorruptionError):
             BackupRepository(node.backups.store).read_all(history(node))
+
+
+def test_a_table_file_that_two_snapshots_have_each_uploaded_is_verified_for_both(node):
+    node.pay()
+    older = put_snapshot(node.disk, node.backups, CLUSTER, OWN, node.take_snapshot())
+    node.raft.release(node.raft.commit(NO_OP))
+    newer = save(node).snapshot
+    node.put_state(OWN, index=3, snapshot=older)
+    tables = node.backups.tables(CLUSTER, OWN)
+    assert tables.used_by(older).keys() == tables.used_by(newer).keys()
+    del node.objects[min(tables.used_by(older).values())]
+    with pytest.raises(CorruptionError, match="is missing"):
+        node.backups.read_all(history(node))
 
 
 def test_a_recovery_marks_the_ends_of_its_clusters_folders_if_it_may_write(node):
@@ -295,8 +308,9 @@ def test_a_ledger_without_a_bootstrap_id_lets_no_other_expire(node):
     assert old.name in node.objects
 
 
-def test_a_replaced_cluster_leaves_nothing_but_the_name_of_its_successor(node):
-    node.put_log(OLD, 11, 11, age_s=9 * DAY_S, is_tail=True)
+@pytest.mark.parametrize("last", [11, 12])
+def test_a_replaced_cluster_leaves_nothing_but_the_name_of_its_successor(node, last):
+    node.put_log(OLD, 11, last, age_s=9 * DAY_S, is_tail=True)
     for index in (10, 11):
         node.put_state(OLD, index=index, age_s=9 * DAY_S, snapshot=SnapshotObject(index, 1, ""))
     node.record(OLD).claim(OWN)

@@ -84,11 +84,11 @@ def test_a_copied_state_has_the_ledger_and_its_indexes_even_after_a_power_cut(no
     source = copy_of(node.disk)
     if lacks_history:
         lose_history(source, node.snapshots.newest)
-    disk = SimDisk()
-    copy_state(source, disk, CLUSTER, snapshot)
-    disk.crash()
+    for disk in map(SimDisk, range(4)):
+        copy_state(source, disk, CLUSTER, snapshot)
+        disk.crash()
+        assert sorted(disk.list(DERIVED_FOLDER)) == sorted(source.list(DERIVED_FOLDER))
 
-    assert sorted(disk.list(DERIVED_FOLDER)) == sorted(source.list(DERIVED_FOLDER))
     with closing(StoredReplica.open(disk, node.options, PARTS)) as replica:
         assert replica.ledger.state_digest() == node.ledger.state_digest()
         assert replica.archive.is_partial == lacks_history
