@@ -43,6 +43,10 @@ def test_a_loss_names_the_last_cluster_that_took_payments(steps, losses):
     assert [(loss.bootstrap_id, loss.state) for loss in losses_of(history(*steps), {})] == losses
 
 
+def test_a_later_switchover_changes_nothing_about_a_loss():
+    assert losses_of(history("failover", "switchover"), {}) == losses_of(history("failover"), {})
+
+
 def test_closing_and_skipping_concern_only_their_own_loss():
     ledger, epoch = Ledger(), history("failover", "failover")
     skips = [skipping_event("ann", 2, ids) for ids in (["b", "a*"], ["c"], ["c"])]

@@ -16,6 +16,7 @@ from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import pause
+from raftpay.storage.journal import Journal
 from raftpay.storage.journal_salvage import EntryId
 from raftpay.storage.marker_files import mark_if_diverged
 from raftpay.storage.snapshots import SUMMARY_SUFFIX
@@ -329,3 +330,16 @@ def test_the_peers_are_shown_what_is_left_of_the_log_so_that_a_fork_is_noticed(n
 
     with repaired(node, disk, peer, monkeypatch):
         assert peer.outlines
+
+
+def test_a_lost_snapshot_is_made_up_for_by_the_entries_that_a_peer_has_kept(node, monkeypatch):
+    last = node.pay(18)
+    node.take_snapshot()
+    disk = copy_of_disk(node)
+    with closing(Journal.open(disk, JOURNAL)) as journal:
+        journal.compact_to(last)
+        assert journal.first_index > 1
+    snapshot(node, disk)
+
+    with repaired(node, disk, Peer(node, lacking="snapshots"), monkeypatch) as replica:
+        assert list(entries_between(replica.journal, 1, last)) == list(entries_between(node.journal, 1, last))

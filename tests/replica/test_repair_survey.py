@@ -13,7 +13,7 @@ from raftpay.replica.repair.survey import Inventory
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.snapshots import SUMMARY_SUFFIX
-from tests.lone_node import JOURNAL, LoneNode, copy_of
+from tests.lone_node import JOURNAL, LoneNode, copy_of, lose_history
 from tests.tables import table
 
 
@@ -92,6 +92,13 @@ def test_a_node_that_is_fetching_history_needs_all_but_the_segments_that_it_has_
         disk.remove(names[word])
 
     assert [file.name for file in survey_of(disk).damaged_files] == [names[fetched]]
+
+
+def test_marked_segments_are_not_needed_whether_a_list_names_them_or_the_snapshot(stopped):
+    disk = copy_of(stopped.disk)
+    lose_history(disk, stopped.snapshots.newest)
+
+    assert survey_of(disk).damaged_files == ()
 
 
 def test_a_journal_that_is_damaged_only_before_the_snapshot_is_written_anew(stopped):

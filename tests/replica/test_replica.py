@@ -17,7 +17,7 @@ from raftpay.ledger import CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.slices import DiskJob, ReadWait
 from raftpay.replica.failed_entries import PAUSE_S, record_failure, try_read_failure
 from raftpay.storage.atomic_files import read_parts, run_steps
-from raftpay.storage.snapshots import has_summaries
+from raftpay.storage.snapshots import SUMMARY_SUFFIX, has_summaries
 from tests.lone_node import CLUSTER, lose_history, node
 from tests.raft.engine_group import PlainHost
 from tests.replica.peer_files import PeerFiles
@@ -358,6 +358,36 @@ def test_derived_files_that_a_full_disk_kept_in_memory_are_written_once_there_is
 
     assert disk.exists(lookup)
     assert not replica.raft.failure.done()
+
+
+def test_a_failed_write_of_a_derived_file_that_was_kept_in_memory_stops_the_node(node, replica):
+    def fail():
+        yield
+        raise StorageError("io")
+
+    disk = replica.shut_down()
+    disk.remove(lookup_of(replica.archive.files[-1].name))
+    disk.capacity_bytes = 0
+    replica = SoleVoter(node, disk)
+    replica.archive.disk.write_back = fail
+
+    node.result_of(replica.start(PlainHost()))
+    node.run_s(0.1)
+
+    assert str(replica.raft.failure.result()) == "io"
+
+
+def test_a_start_writes_the_summaries_that_an_older_release_has_not(node):
+    replica = SoleVoter(node, version=5).lead()
+    replica.pay()
+    replica.take_snapshot()
+    disk = replica.shut_down()
+    (summary,) = (name for name in disk.files() if name.endswith(SUMMARY_SUFFIX))
+    disk.remove(summary)
+
+    SoleVoter(node, disk).lead()
+
+    assert disk.exists(summary)
 
 
 def test_only_a_long_backlog_is_read_ahead(node, monkeypatch):
