@@ -28,11 +28,6 @@ def follow(node, is_awaited):
     node.raft.health.peers["n2"] = SimpleNamespace(target=TargetAccess(is_awaited))
 
 
-def follow_leader_without_target(node):
-    node.raft.step_down()
-    node.raft.health.peers["n2"] = SimpleNamespace(target=None)
-
-
 def synchronous(node, url=URL):
     node.begin_synchronous_backup()
     node.record(OWN).mark_synchronous(2, url)
@@ -44,8 +39,6 @@ def synchronous(node, url=URL):
         "payments wait here": ({}, nothing, 3, False, 3),
         "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, False, 3),
         "none wait": ({"is_awaited": False}, lambda node: follow(node, is_awaited=False), 0, False, 0),
-        "the leader has not reported yet": ({"is_awaited": False}, lambda node: node.raft.step_down(), 0, False, 0),
-        "the leader has no target": ({"is_awaited": False}, follow_leader_without_target, 0, False, 0),
         "a test copy": ({}, lambda node: node.change_epoch(is_copy=True), 0, False, 0),
         "a closed ledger": ({}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, False, 0),
         "a successor": ({}, lambda node: node.record(OWN).claim(RIVAL), 0, True, 0),
@@ -134,3 +127,17 @@ def test_a_failure_is_forgotten_when_the_ledger_closes(node):
     node.run_s(0.1)
 
     assert probe.access == TargetAccess()
+
+
+@table("peers", {"no report": {}, "a report without a target": {"n2": SimpleNamespace(target=None)}})
+def test_a_follower_probes_only_once_its_leader_reports_that_payments_wait(node, peers):
+    probe = start(node, is_awaited=False)
+    node.raft.step_down()
+    node.raft.health.peers.update(peers)
+    node.run_s(0.5)
+    assert probe.access.passed_count == 0
+
+    follow(node, is_awaited=True)
+    node.run_s(0.5)
+
+    assert probe.access.passed_count == 1
