@@ -15,6 +15,7 @@ from raftpay.config import BackupConfig
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, Rejected, StorageError
 from raftpay.history.missing import mark_partial
 from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.snapshots import StateFile
 from tests.backup.saving import fill_segment, object_of
 from tests.backup.shipping import stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, command, node
@@ -196,3 +197,9 @@ def test_a_segment_that_vanishes_during_an_upload_is_not_taken_for_one_that_will
     with pytest.raises(StorageError) as raised:
         upload.put_files(node.disk, node.backups, files)
     assert not isinstance(raised.value, HistoryMissingError)
+
+
+def test_a_piece_that_a_failed_upload_has_left_does_not_make_up_for_the_last_one():
+    files = {"history/a": StateFile("archive/a", objects.PIECE_BYTES + 1, b"")}
+    first, stray = (f"history/a.{digit * 64}" for digit in "12")
+    assert upload.incomplete_files(files, {first: 1, stray: 1}) == ["history/a"]
