@@ -35,7 +35,7 @@ from raftpay.failover.quorum_loss import (
     transfers_after,
 )
 from raftpay.history.missing import is_partial, mark_partial
-from raftpay.ledger import CreateTransfers, Transfer, TransferFlag
+from raftpay.ledger import Command, CreateTransfers, Transfer, TransferFlag
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.raft.messages import Watermark
 from raftpay.reconcile.rollback_plan import make_rollback_plan
@@ -58,7 +58,7 @@ from tests.failover.disks import (
     write_disk,
     write_disks,
 )
-from tests.lone_node import CLUSTER, OWN, PARTS, command, lose_history, node
+from tests.lone_node import ACCOUNTS, CLUSTER, OWN, PARTS, command, lose_history, node
 from tests.replica import data_directory
 from tests.tables import expecting, says, table
 from tests.unsynced import without_fsync
@@ -385,8 +385,12 @@ def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index,
     assert (read_restore_point(disk), may_be_standby(disk)) == (point, False)
 
 
-def test_readers_rewind_to_the_start_if_no_event_is_known_to_be_committed(tmp_path):
-    plan = make_plan([write_disk(tmp_path / "n1", "1|11")], SIZES)
+def test_readers_rewind_to_the_start_if_the_upgrade_that_ordered_the_events_is_in_doubt(node, tmp_path):
+    of_version_3 = REGULAR + bytes([3]) + msgpack.encode(Command(1, [ACCOUNTS]))
+    node.journal.committed_index = node.raft.commit(of_version_3)
+    node.pay()
+
+    plan = make_plan([node.copy_to(tmp_path / "n1")], SIZES)
 
     assert sum(recover(tmp_path, plan).fork) == 0
 
