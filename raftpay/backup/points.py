@@ -161,9 +161,19 @@ class _PointSearch:
         for newer in map(states.at, reversed(range(place))):
             if newer and newer.snapshot and newer.start > start and self._try_head(newer.snapshot):
                 if not is_old_enough(newer):
-                    return self._history.reach_from(start, newer.start)
+                    return self._reach_from_readable(start, newer.start)
                 start = newer.start  # A damaged snapshot has led the search past this one.
-        return self._history.reach_from(start, self._history.end)
+        return self._reach_from_readable(start, self._history.end)
+
+    def _reach_from_readable(self, start_max: int, last: int) -> RestoreRecipe:
+        """Return a recipe like that of `BackupHistory.reach_from`, but pass over damaged snapshots.
+
+        Two nodes may each have saved a snapshot of one entry, and a recipe need not take the one that the search read.
+        """
+        recipe = self._history.reach_from(start_max, last)
+        while recipe.snapshot is not None and self._try_head(recipe.snapshot) is None:
+            recipe = self._history.reach_from(recipe.snapshot.index - 1, last)
+        return recipe
 
     def _not_reached(self, recipe: RestoreRecipe) -> str:
         if not recipe.index:
@@ -218,8 +228,6 @@ class _PointSearch:
     def _look_up(self, transfer_id: str, downloads: RealDisk, is_lazy: bool) -> tuple[RestoreRecipe, _FoundRow | None]:
         """Return the recipe from the newest snapshot that can be searched, and the transfer if it is in there."""
         while (snapshot := (recipe := self._stretch(lambda _: True, self._history.last_ns)).snapshot) is not None:
-            if self._damage is not None and self._try_head(snapshot) is None:
-                raise self._damage
             try:
                 return recipe, self._try_find(snapshot, transfer_id, downloads, is_lazy)
             except CorruptionError as error:

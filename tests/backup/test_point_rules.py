@@ -188,6 +188,16 @@ def test_the_ledger_before_a_transfer_must_be_what_the_nodes_had_in_memory(node,
         before("t5")
 
 
+def test_the_log_makes_up_for_the_later_of_two_snapshots_of_one_entry(node, before):
+    node.pay()
+    save(node, age_s=1)
+    expected = present_ledger(node)
+    node.ship(1, node.pay())
+    lost = SnapshotObject(3, 3, "0" * 64)
+    node.put_state(OWN, node="n2", index=4, snapshot=lost, digest=node.ledger.state_digest())
+    assert before("t4") == expected
+
+
 def test_a_search_ends_if_two_nodes_have_saved_a_snapshot_of_one_entry_and_neither_is_whole(node, before):
     node.pay()
     save(node, age_s=1)
