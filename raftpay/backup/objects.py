@@ -7,7 +7,7 @@ name. A piece begins with a hash of its stored bytes, so that a node can verify 
 
 import hashlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
@@ -61,11 +61,22 @@ class BackupObjects:
 
     def _file(self, name: str) -> Iterator[bytes]:
         data = self.piece(name)
-        start = _packed_at(data)
-        for place in range(_COUNT_BYTES, min(start, len(data)), _HASH_BYTES):
-            piece = f"{name}.{data[place : place + _HASH_BYTES].hex()}"
+        for piece in _earlier_pieces(name, data):
             yield self.keys.unpack(piece, self.piece(piece))
-        yield self.keys.unpack(name, data[start:])
+        yield self.keys.unpack(name, data[_packed_at(data) :])
+
+    def check_piece(self, name: str, listed: Container[str]) -> None:
+        """Raise CorruptionError if a piece is damaged, or if it is a file's last piece and names one that is missing.
+
+        `listed` has the pieces that are known to exist. Their count proves little, because the failed upload of a
+        damaged file leaves pieces that nothing names.
+        """
+        data = self.piece(name)
+        if PIECE.search(name):
+            return
+        for piece in _earlier_pieces(name, data):
+            if piece not in listed and not self.store.has(piece):
+                raise CorruptionError(f"{piece} is missing from the backup, so {name} cannot be read")
 
     def piece(self, name: str) -> bytes:
         """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if damaged or missing."""
@@ -109,6 +120,12 @@ def _wrapped(body: bytes) -> bytes:
 def _packed_at(data: bytes) -> int:
     """Return the offset of the data in a file's last piece. The hashes of the earlier pieces come before it."""
     return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
+
+
+def _earlier_pieces(name: str, last_piece: bytes) -> Iterator[str]:
+    """Yield the names of a file's other pieces, in order."""
+    for place in range(_COUNT_BYTES, min(_packed_at(last_piece), len(last_piece)), _HASH_BYTES):
+        yield f"{name}.{last_piece[place : place + _HASH_BYTES].hex()}"
 
 
 def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:

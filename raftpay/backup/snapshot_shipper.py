@@ -289,7 +289,10 @@ class SnapshotShipper:
             if self._read_excess_bytes >= _READ_BACK_BYTES:
                 break
             try:
-                (backups.objects.piece if name in pieces else backups.objects.record)(name)
+                if name in pieces:
+                    backups.objects.check_piece(name, pieces)
+                else:
+                    backups.objects.record(name)
             except CorruptionError as damage:
                 if name in pieces:
                     if self._is_unfetched(self._files[PIECE.sub("", name)].name):

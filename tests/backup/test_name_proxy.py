@@ -204,7 +204,9 @@ def test_requests_without_tls_reach_the_store_whole_and_without_the_password():
 LATE = DnsTrouble("DNS is late", has_addresses=True)
 DOWN = DnsTrouble("DNS is down", has_addresses=False)
 BROKEN_OFF = Reply(200, b"<", {"Content-Length": "5", "Connection": "close"})
-NOT_DELETED = Reply(200, b"<DeleteResult><Error><Key>pay/log/1</Key><Code>Locked</Code><Message/></Error></DeleteResult>")
+NOT_DELETED = Reply(
+    200, b"<DeleteResult><Error><Key>pay/log/1</Key><Code>Locked</Code><Message/></Error></DeleteResult>"
+)
 
 
 @table(

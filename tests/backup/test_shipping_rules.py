@@ -14,13 +14,13 @@ from raftpay.backup.rebuild import fetch_state
 from raftpay.backup.repository import KEY, BackupRepository
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.backup.takeover_records import TrustRecord
-from raftpay.errors import NotLeaderError
+from raftpay.errors import CorruptionError, NotLeaderError
 from raftpay.history.missing import mark_partial
 from raftpay.replica.replay import apply_entry
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.backup.shipping import shipped_end, slow_down_target, start, stored
+from tests.backup.shipping import count_requests, shipped_end, slow_down_target, start, stored
 from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, command, node, unavailable
 from tests.tables import nothing, says, table
 
@@ -505,6 +505,43 @@ def test_whatever_a_restore_needs_is_shipped_again(node, shipper, harm, folder, 
     node.run_s(11)
 
     assert_restorable(node, shipper)
+
+
+@pytest.fixture
+def small_pieces(monkeypatch):
+    monkeypatch.setattr("raftpay.backup.objects.PIECE_BYTES", 1000)
+
+
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("harm", [rot, lambda node, name: node.objects.pop(name)], ids=["damaged", "lost"])
+def test_a_piece_that_a_failed_upload_has_left_does_not_hide_the_loss_of_another(node, shipper, harm):
+    name, piece, *_ = stored(node, f"history/{node.archive.files[0].digest.hex()}")
+    node.objects[f"{name}.{'0' * 64}"] = node.objects[piece]
+    harm(node, piece)
+
+    node.run_s(60)
+
+    assert_restorable(node, shipper)
+
+
+@pytest.mark.usefixtures("small_pieces")
+def test_no_piece_of_an_intact_backup_is_removed(node, shipper):
+    requests = count_requests(node, "delete", "get history/")
+
+    node.run_s(60)
+
+    assert requests["get history/"] >= len(stored(node, "history/"))
+    assert requests["delete"] == 0
+
+
+@pytest.mark.usefixtures("small_pieces")
+def test_a_piece_that_only_a_listing_lacks_is_no_reason_to_remove_its_file(node, shipper):
+    name, piece, *_ = stored(node, f"history/{node.archive.files[0].digest.hex()}")
+    node.backups.objects.check_piece(name, listed=[])
+
+    del node.objects[piece]
+    with pytest.raises(CorruptionError, match=f"{piece} is missing"):
+        node.backups.objects.check_piece(name, listed=[])
 
 
 def lack_history(node):
