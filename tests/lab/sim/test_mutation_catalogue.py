@@ -4,6 +4,8 @@
 """
 
 import ast
+import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -77,6 +79,12 @@ def test_with_all_safeguards_back_in_place_the_same_runs_pass() -> None:
         pass
 
     assert control(3, 0, 3, requests=500).whole_fails == 0
+
+
+def test_the_command_runs_the_test_that_a_mutant_names(processes) -> None:
+    command = [sys.executable, "-m", "tests.lab.sim.mutations", "hard-state-crc", "--control", "0"]
+
+    assert "1 of 1 mutants caught" in subprocess.check_output(command, cwd=ROOT, text=True)
 
 
 def test_every_defect_is_taken_out_or_said_to_be_out_of_reach() -> None:
