@@ -824,7 +824,7 @@ def test_7_a_leader_without_a_snapshot_asks_once_a_heartbeat_and_no_more(lab: La
         while lab.deliver("n3", "n1") is not None:
             pass
 
-    assert sent <= 12
+    assert 10 <= sent <= 12
 
 
 @pytest.mark.medium

@@ -64,7 +64,8 @@ MUTANTS: Final = (
         "S21",
         "a leader is silent towards a follower that needs a snapshot",
         (Around(Replication.probe_for, ask_only_within_the_log),),
-        first=91,
+        scenario_test="tests/raft/test_snapshots.py::"
+        "test_7_a_leader_without_a_snapshot_asks_once_a_heartbeat_and_no_more",
     ),
     Mutant(
         "offer",
