@@ -35,6 +35,7 @@ MUTANTS: Final = (
                 within=Batcher._retry,
             ),
         ),
-        first=186,
+        scenario_test="tests/client/test_batchers_pipelining.py::"
+        "test_a_refused_part_is_sent_again_only_after_the_one_before",
     ),
 )
