@@ -76,7 +76,7 @@ class BackupObjects:
             return
         for piece in _earlier_pieces(name, data):
             if piece not in listed and not self.store.has(piece):
-                raise CorruptionError(f"{piece} is missing from the backup, so {name} cannot be read")
+                raise CorruptionError(f"{name} in the backup is incomplete (its piece {piece} is missing)")
 
     def piece(self, name: str) -> bytes:
         """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if damaged or missing."""

@@ -381,7 +381,7 @@ cdef class CommandApplier(TransferRules):
         return result
 
     cdef int _list_targets(self, Row *note, Target *targets) except -1:
-        """List the legs to undo, last leg first, like `_undoing`. Return their number, or 0 if Python must decide."""
+        """List the legs to undo, last first, like `_undoing_legs`. Return their number, or 0 if Python must decide."""
         cdef Row leg, newest
         cdef int64 number
         cdef int count = 0
