@@ -42,6 +42,8 @@ def test_schemathesis_finds_no_violation(secure_cluster, tmp_path, name):
         ]
         command += ["run", f"{web.url}/openapi.json", "--checks", "all", "--header", f"Authorization: Bearer {token}"]
         command += ["--suppress-health-check", "all", *depth]
+        # With the document's relative URL, Schemathesis judges a query by what it drew, and not by what it sent.
+        command += ["--url", web.url]
         hooks = {"SCHEMATHESIS_HOOKS": str(Path(__file__).with_name("schemathesis_hooks.py"))}
         ended = subprocess.run(
             list(map(str, command)), cwd=tmp_path, env=os.environ | hooks, capture_output=True, text=True
