@@ -116,7 +116,9 @@ def _type(schema: Json) -> str:
         case {"$ref": reference}:
             return _link(reference.rpartition("/")[2])
         case {"anyOf": choices}:
-            return " or ".join(map(_type, choices))
+            # Where msgspec puts null depends on its version.
+            null_last = sorted(map(_type, choices), key=lambda name: name == "null")
+            return " or ".join(null_last)
         case {"enum": values}:
             return ", ".join(f"`{json.dumps(value)}`" for value in values)
         case {"items": dict(item)}:
