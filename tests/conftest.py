@@ -154,6 +154,12 @@ def set_timer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.fixture
+def no_interned_paths(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests of peak memory. pathlib interns names, and now and then Python copies its megabytes of those."""
+    monkeypatch.setattr("sys.intern", str)
+
+
+@pytest.fixture
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry that is under way when the deadline passes turns "it did not happen" into "unknown", and rightly so."""
     for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "WAIT_FOR_SEARCH_S"):

@@ -166,6 +166,7 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
 
 
 @pytest.mark.parametrize("is_chained", [True, False], ids=["format 2", "format 1"])
+@pytest.mark.usefixtures("no_interned_paths")
 async def test_a_million_blocks_take_at_most_twice_the_requests_and_memory_of_a_thousand(
     tmp_path: Path, is_chained: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

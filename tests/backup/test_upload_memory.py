@@ -3,10 +3,13 @@
 import hashlib
 import tracemalloc
 
+import pytest
+
 from raftpay.backup.objects import PIECE_BYTES
 from raftpay.backup.repository import open_backups
 
 
+@pytest.mark.usefixtures("no_interned_paths")
 def test_an_upload_holds_one_piece_of_a_file_at_a_time(tmp_path):
     objects = open_backups(tmp_path.as_uri(), None).objects
     parts = [bytes([number]) * 900_000 for number in range(30)]

@@ -258,6 +258,7 @@ def test_a_hold_must_go_on_with_its_rest(change, said) -> None:
 
 
 @pytest.mark.medium
+@pytest.mark.usefixtures("no_interned_paths")
 def test_checking_a_segment_does_not_copy_the_accounts_of_earlier_ones(tmp_path: Path) -> None:
     count, archive = 50_000, Archive.open(RealDisk(tmp_path), "pay-1", STORE)
     maker = HistoryMaker(Random(1))

@@ -107,6 +107,7 @@ def test_compiled_code_finds_the_same_few_and_leaves_damage_to_python(tmp_path, 
             file.pwrite(byte, 4096 * page + 4000)
 
 
+@pytest.mark.usefixtures("no_interned_paths")
 def test_a_merge_needs_the_same_memory_for_any_size(tmp_path, monkeypatch):
     monkeypatch.setattr(runs, "STEP_PAGES", 16)
     disk, peaks = RealDisk(tmp_path), []
