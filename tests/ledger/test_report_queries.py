@@ -4,6 +4,7 @@ from functools import partial
 from random import Random
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftpay.client.methods.reports import BalanceAggregator
@@ -24,6 +25,7 @@ from raftpay.ledger import (
 from raftpay.ledger.query import report_queries
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.tables import totals
+from raftpay.protocol import Operations
 from raftpay.server.queries import query_replies
 from tests.history.sealed_on_disk import OnDisk
 from tests.ledger.business_days import DAY, FIRST_DAY, NAMES, F, Pair, go_on
@@ -63,6 +65,12 @@ def test_sums_and_statements_are_those_of_the_model_whatever_is_paid_meanwhile(
         expected = [one.id for day, one in moved if (asked.date_from or day) <= day <= (asked.date_to or day)]
         assert pair.statement(asked, dice.choice((1, 3, 100)), meanwhile) == expected, asked
     assert pair.ledger.boundaries[0].number > 2
+
+
+@pytest.fixture
+def short_replies(monkeypatch):
+    monkeypatch.setattr(report_queries, "_STEP", 4)
+    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
 
 
 def opened(**version):
@@ -124,9 +132,7 @@ def test_the_work_for_an_old_sum_does_not_grow_with_the_rows_since():
     assert (pair.lines(BalancesQuery("c", at=then), work_max=8000)[0].balance, pair.parts) == (0, 1)
 
 
-def test_nor_do_the_replies_if_each_account_is_a_group(monkeypatch):
-    monkeypatch.setattr(report_queries, "_STEP", 4)
-    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
+def test_nor_do_the_replies_if_each_account_is_a_group(short_replies):
     pair = opened()
     query = BalancesQuery(depth=9, at=pair.ledger.time)
     pair.send(*(Transfer(f"t{n}", NAMES[n % 10], NAMES[n % 10 + 1], 1) for n in range(100)))
@@ -135,15 +141,13 @@ def test_nor_do_the_replies_if_each_account_is_a_group(monkeypatch):
 
 
 @pytest.mark.parametrize("later_rows", [150, 300, 2000])
-def test_a_list_visits_each_account_only_a_few_times(later_rows, monkeypatch):
+def test_a_list_visits_each_account_only_a_few_times(later_rows, short_replies, monkeypatch):
     class CountedSums(totals.GroupSums):
         def add_present(self, first, end):
             visited.extend(range(first, end))
             super().add_present(first, end)
 
     visited = []
-    monkeypatch.setattr(report_queries, "_STEP", 4)
-    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
     monkeypatch.setattr(report_queries, "new_sums", CountedSums)
     pair = Pair()
     pair.send(*(Account(f"c:{number}", "EUR") for number in range(200)))
@@ -155,9 +159,7 @@ def test_a_list_visits_each_account_only_a_few_times(later_rows, monkeypatch):
     assert len(visited) <= 2 * 200
 
 
-def test_a_list_subtracts_no_row_twice_if_an_import_of_the_first_release_is_out_of_order(monkeypatch):
-    monkeypatch.setattr(report_queries, "_STEP", 4)
-    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
+def test_a_list_subtracts_no_row_twice_if_an_import_of_the_first_release_is_out_of_order(short_replies):
     pair = opened(version=1)
     pair.send(Transfer("h", "bank", "c", 5, flags=F.PENDING, timeout_s=1))
     pair.send(Transfer("i", "fees", "c:", 7, flags=F.IMPORTED, timestamp=pair.ledger.time + 10), after=DAY)
@@ -165,6 +167,42 @@ def test_a_list_subtracts_no_row_twice_if_an_import_of_the_first_release_is_out_
     pair.send(*(Transfer(f"t{n}", NAMES[n % 10], NAMES[n % 10 + 1], 1) for n in range(40)))
 
     assert pair.lines(query) == pair.expected(query)
+
+
+def list_under_load(pair, query, rows_before_parts):
+    """Book that many rows before each later part of a list. Returns its lines, and whether it looked balances up."""
+    aggregator, has_looked_up = BalanceAggregator(query), False
+    for count in rows_before_parts:
+        reply = run_slices(query_replies.sum_part(pair.ledger, 0, replace(aggregator.request, work_max=2048)))
+        if sheet := aggregator.take(Operations.balances.reply_decoder.decode(msgpack.encode(reply))):
+            return sheet.items, has_looked_up
+        has_looked_up = reply["progress"].looks_up
+        time = pair.ledger.time + 1
+        rows = [Transfer(f"t{time}-{n}", NAMES[-1 - n % 4], NAMES[-2 - n % 4], 1) for n in range(count)]
+        if rows:
+            pair.real.apply(Command(time, [CreateTransfers(rows)]))
+    pytest.fail("the list has not ended")
+
+
+@pytest.mark.parametrize(
+    "rows_before_parts", [[12] * 20, [8] + [4] * 20], ids=["ever further behind", "always one reply behind"]
+)
+@pytest.mark.parametrize("is_past", [False, True])
+def test_a_list_ends_under_a_load_that_it_cannot_catch_up_with(short_replies, rows_before_parts, is_past):
+    pair = opened(version=1)
+    pair.send(Transfer("h", "bank", "c", 5, flags=F.PENDING, timeout_s=1))
+    pair.send(Transfer("out-of-order", "fees", "c:", 7, flags=F.IMPORTED, timestamp=pair.ledger.time + 10), after=DAY)
+    query = BalancesQuery(depth=9, at=pair.ledger.time if is_past else TIME_MAX)
+    pair.send(Transfer("later", "fees", "c:", 3))
+
+    assert list_under_load(pair, query, rows_before_parts) == (pair.expected(query), True)
+
+
+def test_a_short_burst_of_payments_makes_a_list_look_nothing_up(short_replies):
+    pair = opened()
+    query = BalancesQuery(depth=9)
+
+    assert list_under_load(pair, query, [12] + [0] * 20) == (pair.expected(query), False)
 
 
 def test_an_import_of_the_first_release_that_is_dated_before_an_expiry_counts_at_its_time():
