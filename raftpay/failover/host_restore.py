@@ -112,8 +112,8 @@ class HostRestore:
             raise ConfigError(
                 f"this ticket comes from the restore of {name}, which cannot be repeated: it would forget its votes. "
                 f"If the other nodes have a leader, start {name} with an empty directory. If they have none and the "
-                "ledger was never opened, empty all directories and begin again without --join. If it was opened, "
-                "empty nothing, because the others have payments: use `raftpay recover`"
+                "ledger was never opened, move all directories to fresh names, and begin again without --join. If it "
+                "was opened, empty nothing, because the others have payments: use `raftpay recover`"
             )
 
     def members(self, origin_id: int, index: int) -> dict[str, Member]:

@@ -191,3 +191,12 @@ def test_the_only_voter_leads_again_after_losing_an_entry_that_it_had_sent() -> 
     lab.run_s(3.0)
 
     assert voters(lab.members["n2"].engine.membership.members) == ["n1", "n2"]
+
+
+def test_a_host_whose_directory_is_not_empty_gives_out_no_ticket(file: Path, url: str) -> None:
+    first = restore(file, url, "--node", "n1")
+    again = restore(file, url, "--node", "n1")
+
+    assert f"can begin now, with --join {ticket_of(first)}" in first.stderr
+    assert "is not empty" in again.stderr
+    assert "--join" not in again.stderr
