@@ -78,6 +78,9 @@ def run_commands():
     sh(block("first-test"))
     sh(block("access add billing"))
     assert (SITE / "tls/billing.token").stat().st_mode & 0o077 == 0
+    for text in ("first", "second"):
+        sh(f"./raftpay.sh exec sh -c 'echo {text} > tls/note'")
+    assert sh("cat replaced-*/tls/note tls/note") == "first\nsecond\n"
     odd = "it's $HOME & *"
     sh("./raftpay.sh account create c EUR --certificate tls/billing.token")
     assert sh(f"echo piped | ./raftpay.sh exec sh -c 'cat; echo \"$0\"' {shlex.quote(odd)}") == f"piped\n{odd}\n"
@@ -234,9 +237,9 @@ def restore(shop, aws):
     # The other nodes get new, empty volumes by themselves. For this one the script must claim one.
     sh("kubectl -n pay scale statefulset raftpay-n3 --replicas=0")
     sh("kubectl -n pay delete pvc data-raftpay-n3-0 --ignore-not-found --wait=false")
-    said = sh(block("--node n1\n", ("--node n1\n", "--node n1 --json\n")))
-    restored = json.loads(said[said.index("{") :])
-    sh(block("TICKET", ("TICKET", restored["ticket"])))
+    sh(block("--name $node --force"))
+    restored = restore_all_nodes()
+    sh(block("./raftpay.sh access list"))
     # They ask at a terminal.
     for command in block("./raftpay.sh admit").splitlines():
         sh(f"{command} --yes")
@@ -246,6 +249,20 @@ def restore(shop, aws):
     assert volume_sizes() == ["200Gi"] * 5
     resume_relays()
     return lost
+
+
+def restore_all_nodes():
+    """Returns what they have restored."""
+    read_ticket = """
+        until ticket=$(grep -soP 'can begin now, with --join \\K.*' restore-n1.log); do
+            kill -0 $! || { cat restore-n1.log; exit 1; }
+            sleep 0.2
+        done
+    """
+    sh(block("restore_on n1", ("--from", "--json --from")) + read_ticket + block("TICKET", ("TICKET", "$ticket")))
+    logs = [(SITE / f"restore-{node}.log").read_text() for node in config().nodes]
+    assert all("Restored into" in log for log in logs), logs
+    return json.JSONDecoder().raw_decode(logs[0], logs[0].index("\n{") + 1)[0]
 
 
 def resume_relays():

@@ -46,7 +46,7 @@ def test_after_all_disks_are_lost_the_backup_is_restored_and_senders_repeat(make
     site.stop_old_cluster()
     site.bring_back_backup()
 
-    for line in lines_of("Restore the backup", URL=site.target.as_uri()):
+    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
         run(line)
     site.start_and_open()
     site.repeat_and_waive("lost")
@@ -101,7 +101,7 @@ def test_a_mistake_is_undone_and_the_good_payments_come_back(site):
     site.wait_for_receiver()
     site.stop_old_cluster()
 
-    for line in lines_of("Restore the backup", URL=site.target.as_uri()):
+    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
         run(f"{line} --before wire-17")
     site.start_and_open()
     (reconcile,) = lines_of("After undoing a mistake", URL=site.target.as_uri())

@@ -103,8 +103,25 @@ def fetch_old_data(node: str) -> str:
     return for_node(commands("scp -rp host1:n1-old"), node)
 
 
+def restore_on_the_first_host() -> str:
+    return commands("restore_on host1", ("URL", BACKUP.as_uri()))
+
+
+def restore_on_the_other_hosts(ticket: str) -> str:
+    function = restore_on_the_first_host().partition("restore_on host1")[0]
+    return function + commands("restore_on host$n", ("2 3 4 5", "3 4"), ("TICKET", ticket))
+
+
+def read_restore_log(node: str) -> str:
+    return for_node(commands("journalctl --unit raftpay-restore", (" --follow", "")), node)
+
+
+def start_restored_nodes() -> str:
+    return commands("systemctl start raftpay@n$n", ("1 2 3 4 5", "1 3 4"))
+
+
 def restore() -> str:
-    return commands("restore --from URL --identity backup.identity --dry-run", ("URL", BACKUP.as_uri()))
+    return commands("restore --from URL --identity backup.identity\n", ("URL", BACKUP.as_uri()))
 
 
 def copy_restored_data(node: str) -> str:

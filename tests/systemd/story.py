@@ -172,15 +172,45 @@ class Story:
             assert machine.sudo("systemctl list-units --no-legend --state=failed,activating 'raftpay*'") == ""
         print(f"{len(paid)} payments, {self._payer.repeats} repeated requests")
 
-    def restore(self) -> None:
+    def restore_on_all_hosts(self) -> None:
+        self._stop_the_old_cluster("old")
         for step in (guide.move_data_aside, guide.fetch_old_data):
-            for node in NODES:
-                do(step(node), self._site)
+            assert shell(step("n1"), self._site).returncode != 0, "a repeated step has overwritten the old data"
+        # The host of n4 is a new one.
+        self._machines["n4"].sudo("rm -r /var/lib/raftpay")
+        do(guide.install("n4") + guide.move_data_aside("n4"), self._folder)
+        do(guide.restore_on_the_first_host(), self._site)
+        do(
+            guide.restore_on_the_other_hosts(self._wait_for_restore("n1", r"can begin now, with --join (\S+)")),
+            self._site,
+        )
+        for node, machine in self._machines.items():
+            self._wait_for_restore(node, "(Restored into)")
+            find_keys = partial(machine.sudo, "grep -rls AGE-SECRET-KEY . /run/credentials /var/lib/raftpay || true")
+            wait_until(lambda find_keys=find_keys: not find_keys(), "the host has no decryption key")
+        do(guide.start_restored_nodes(), self._site)
+        self._open_and_reconcile("old")
+
+    def restore_on_the_operators_machine(self) -> None:
+        wait_until(lambda: shell(guide.check(), self._site).returncode == 0, "the new cluster has a backup")
+        self._stop_the_old_cluster("second")
         do(guide.restore(), self._site)
         for node in NODES:
             do(guide.copy_restored_data(node), self._site)
+        self._open_and_reconcile("second")
+
+    def _stop_the_old_cluster(self, suffix: str) -> None:
+        for step in (guide.move_data_aside, guide.fetch_old_data):
+            for node in NODES:
+                do(step(node).replace("-old", f"-{suffix}"), self._site)
+
+    def _wait_for_restore(self, node: str, pattern: str) -> str:
+        read_log = partial(do, guide.read_restore_log(node), self._site)
+        return wait_until(lambda: re.search(pattern, read_log()), f"the restore of {node} prints {pattern}")[1]
+
+    def _open_and_reconcile(self, suffix: str) -> None:
         wait_until(lambda: shell("raftpay open --yes", self._site).returncode == 0, "the restored ledger opens")
-        old = " ".join(f"--old {node}-old" for node in NODES)
+        old = " ".join(f"--old {node}-{suffix}" for node in NODES)
         do(f"raftpay reconcile {old} --apply --yes\nraftpay admit --yes", self._site)
         self._wait_until_ready(*NODES)
         assert self._payments_in_the_ledger() == self._payer.acknowledged
@@ -260,7 +290,8 @@ def main(folder: Path, cgroups: list[Path]) -> None:
         chapter()
         story.wait_for_payments()
     story.count()
-    story.restore()
+    story.restore_on_all_hosts()
+    story.restore_on_the_operators_machine()
 
 
 if __name__ == "__main__":
