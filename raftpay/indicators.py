@@ -112,6 +112,7 @@ class CatchUpInfo(Struct, frozen=True, kw_only=True):
     """The progress of a node that is behind its leader, as the node itself measures it once a second."""
 
     # `log` while it receives or applies entries. If it needs a snapshot, `fetch` and `load` come before that.
+    # `history` while the next entry needs sealed history that it is still fetching.
     step: str
     # The peer that sends the entries or files.
     source: str
@@ -132,6 +133,9 @@ class CatchUpInfo(Struct, frozen=True, kw_only=True):
         if self.step == "fetch":
             sizes = f"{self.fetched_bytes / 1e6:,.1f} MB done, {self.left_bytes / 1e6:,.1f} MB to go"
             work = f"it is fetching a snapshot from {self.source} ({sizes})"
+        elif self.step == "history":
+            sizes = f"{self.fetched_bytes / 1e6:,.1f} MB done, about {self.left_bytes / 1e6:,.1f} MB to go"
+            work = f"it is fetching history, which the next payment in its log needs ({sizes})"
         elif self.step == "load":
             work = f"it is checking and loading a snapshot from {self.source}"
         else:

@@ -20,19 +20,34 @@ def journal_notes(statuses: Sequence[NodeStatus]) -> list[str]:
 
 
 def margin_notes(voters: Collection[str], statuses: Sequence[NodeStatus]) -> list[str]:
-    """Return a note if the voters that can store a payment are a bare majority. A lone node is reported elsewhere."""
+    """Return a note if the loss of one voter would stop payments. A lone node is reported elsewhere."""
     if not any(status.leads for status in statuses):
         return []
-    able = [
-        status.name
-        for status in statuses
-        if status.name in voters and status.is_voter and status.catch_up is None and not status.is_disk_full
-    ]
-    if len(able) != len(voters) // 2 + 1 or len(voters) == len(statuses) == 1:
+    able = [status for status in statuses if status.name in voters and status.is_voter and _stores_payments(status)]
+    majority = len(voters) // 2 + 1
+    possible_leaders = [status.name for status in able if status.catch_up is None or status.catch_up.step != "history"]
+    if len(able) > majority and len(possible_leaders) == 1:
+        return [
+            f"One more failure stops payments, if it hits the only voter that waits for no history: "
+            f"{possible_leaders[0]}. Do not stop it until another node is ready."
+        ]
+    if len(able) != majority or len(voters) == len(statuses) == 1:
         return []
+    names = ", ".join(status.name for status in able)
     has_others = len(able) < max(len(voters), sum(not status.is_spare for status in statuses))
     advice = "Stop none until another node is ready" if has_others else "Add a node with `raftpay member add`"
-    return [f"One more failure stops payments, which need every one of these nodes: {', '.join(able)}. {advice}."]
+    return [f"One more failure stops payments, which need every one of these nodes: {names}. {advice}."]
+
+
+def _stores_payments(status: NodeStatus) -> bool:
+    """Return whether the node would store a payment now. It need not have applied the earlier ones for that."""
+    if status.is_disk_full:
+        return False
+    if (report := status.catch_up) is None:
+        return True
+    # Under load some entries are always on their way. Allow for a second's worth, but at most a tenth of the backlog.
+    unstored = report.left_entries - (status.commit_index - status.applied_index)
+    return report.step in ("log", "history") and unstored <= report.left_entries / max(10, report.elapsed_s)
 
 
 def zone_notes(voters: Mapping[str, str], down: Collection[str] = ()) -> list[str]:

@@ -10,6 +10,7 @@ from raftpay.indicators import CatchUpInfo
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.role import LEADER
+from raftpay.raft.rules.history_copies import HistoryCopies
 from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.raft.rules.release_gate import ReleaseGate
 
@@ -26,12 +27,20 @@ class CatchUpWatch:
     """Notices when this node is behind its leader, and reports its progress once a second until it has caught up."""
 
     def __init__(
-        self, events: RaftEventLog, state: RaftState, gate: ReleaseGate, snapshots: Snapshotter | None
+        self,
+        events: RaftEventLog,
+        state: RaftState,
+        gate: ReleaseGate,
+        snapshots: Snapshotter | None,
+        history: HistoryCopies,
     ) -> None:
         self._events = events
         self._state = state
         self._gate = gate
         self._fetcher = None if snapshots is None else snapshots.fetcher
+        self._history = history
+        # The applied index when the next entry was last seen to wait for history.
+        self._held_at_index: int | None = None
         # To measure lag, note the leader's commit index and the time. Both are renewed once that index is applied here.
         self._goal_index = 0
         self._goal_s = 0.0
@@ -60,6 +69,8 @@ class CatchUpWatch:
             return
         if state.leader is None or commit_index is None:
             return
+        if self._history.is_holding_up_log:
+            self._held_at_index = state.applied_index
         now_s = state.now()
         is_late = now_s - self._goal_s > _BEHIND_S
         # Entries that only wait for the synchronous backup are not applied on any other node either.
@@ -112,9 +123,17 @@ class CatchUpWatch:
             fetched_bytes=0 if fetcher is None else fetcher.fetched_bytes - self._fetched_before_bytes,
         )
         if fetcher is None or fetcher.offer is None:
-            return position
+            return self._with_history(position)
         step = "load" if fetcher.is_reading else "fetch"
         return replace(position, step=step, source=fetcher.source, left_bytes=fetcher.left_bytes)
+
+    def _with_history(self, position: CatchUpInfo) -> CatchUpInfo:
+        """If the next entry waits for history, report that. It stops waiting for a moment after each segment."""
+        history = self._history
+        if not history.is_partial or self._held_at_index != self._state.applied_index:
+            return position
+        fetched_bytes = position.fetched_bytes + history.fetched_bytes
+        return replace(position, step="history", fetched_bytes=fetched_bytes, left_bytes=history.left_bytes)
 
 
 def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpInfo:
@@ -124,10 +143,6 @@ def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpI
     # No counter moves while a snapshot is loaded, so assume that the node gains then. One report of "load" is not
     # enough, because a fetch that keeps failing passes through that step at each retry.
     is_still_loading = report.step == "load" and earlier[-1].step == "load"
-    oldest = earlier[0]
-    is_gaining = (
-        report.left_entries < oldest.left_entries or report.fetched_bytes > oldest.fetched_bytes or is_still_loading
-    )
     step_start = report
     for earlier_report in reversed(earlier):
         if earlier_report.step != report.step:
@@ -142,4 +157,6 @@ def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpI
     left_s = None
     if done > 0 and left > 0:
         left_s = left * (report.elapsed_s - step_start.elapsed_s) / done
-    return replace(report, is_gaining=is_gaining, left_s=left_s)
+    oldest = earlier[0]
+    is_gaining = report.left_entries < oldest.left_entries or report.fetched_bytes > oldest.fetched_bytes
+    return replace(report, is_gaining=is_gaining or done > 0 or is_still_loading, left_s=left_s)

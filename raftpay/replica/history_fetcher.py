@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from raftpay.backoff import backoff_s
@@ -25,6 +26,7 @@ from raftpay.protocol.status import HistoryInfo
 from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.messages import FileDamaged
 from raftpay.raft.node import RaftNode
+from raftpay.replica.fetch_meter import FetchMeter
 from raftpay.storage.background import BackgroundWorker, pause
 from raftpay.storage.snapshots import StateFile
 
@@ -58,10 +60,11 @@ class HistorySource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class PeerSource:
-    """Fetches files from the member called `name`."""
+    """Fetches files from the member called `name`. `on_chunk` gets the size of each part that arrives."""
 
     files: FileTransfers
     name: str
+    on_chunk: Callable[[int], None] = lambda _size_bytes: None
 
     async def fetch(self, file: StateFile) -> bytes:
         ended: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
@@ -69,6 +72,7 @@ class PeerSource:
 
         def take(chunk: bytes, offset: int) -> None:
             data[offset:] = chunk
+            self.on_chunk(len(chunk))
 
         # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
         size_max = 4 * file.size_bytes + (1 << 20)
@@ -128,6 +132,7 @@ class HistoryFetcher:
         self._problem = ""
         self._logged_s = float("-inf")
         self._source = ""
+        self._meter = FetchMeter()
         self._is_stopped = False
         raft.history.is_partial = archive.is_partial
         raft.history.needed_index = raft.snapshot_index
@@ -174,7 +179,10 @@ class HistoryFetcher:
 
     def look(self) -> None:
         """Start the downloads that are not running, if the archive is partial. This is called every second."""
-        self._raft.history.is_partial = self._archive.is_partial
+        history = self._raft.history
+        history.is_partial = self._archive.is_partial
+        history.fetched_bytes = self._meter.fetched_bytes
+        history.left_bytes = self._meter.left_bytes(len(self._archive.sealed.missing))
         if self._archive.is_partial and not self._is_stopped:
             for place in range(_DOWNLOADS + (next(self._urgent(), None) is not None)):
                 if place not in self._tasks or self._tasks[place].done():
@@ -258,11 +266,14 @@ class HistoryFetcher:
         failures = 0
         try:
             while (number := next(self._urgent(), None) if is_urgent else self._next_in_order()) is not None:
+                size_bytes = sum(file.size_bytes for file in self._archive.sealed.headers[number].files)
+                self._meter.begin(number, size_bytes)
                 self._in_progress.add(number)
                 try:
                     is_fetched = await self._fetch(number, is_urgent=is_urgent)
                 finally:
                     self._in_progress.discard(number)
+                self._meter.end(number, size_bytes if is_fetched else 0)
                 self._wake()
                 if is_fetched:
                     failures = 0
@@ -280,13 +291,18 @@ class HistoryFetcher:
 
     # ---- fetching
 
-    def _ranked_sources(self) -> list[HistorySource]:
+    def _count_chunk(self, number: int, size_bytes: int) -> None:
+        # A segment that keeps failing is no progress.
+        if number in self._in_progress and number not in self._setbacks:
+            self._meter.add(number, size_bytes)
+
+    def _ranked_sources(self, number: int) -> list[HistorySource]:
         """Return all sources, with those first that have not failed. Followers are asked before the leader."""
         raft = self._raft
         names = sorted(
             raft.files.connected(), key=lambda name: (raft.history.is_known_partial(name), name == raft.leader)
         )
-        sources = [*(PeerSource(raft.files, name) for name in names), *self.sources]
+        sources = [*(PeerSource(raft.files, name, partial(self._count_chunk, number)) for name in names), *self.sources]
         return sorted(sources, key=lambda source: self._failed_s.get(source.name, float("-inf")))
 
     async def _fetch(self, number: int, *, is_urgent: bool) -> bool:
@@ -298,7 +314,7 @@ class HistoryFetcher:
             error = await self._fill(number, {}, is_urgent=is_urgent)
             if not isinstance(error, CorruptionError):
                 return await self._settle(error)
-        for source in self._ranked_sources():
+        for source in self._ranked_sources(number):
             try:
                 contents = {file.name: await source.fetch(file) for file in files}
             except StorageError as failure:

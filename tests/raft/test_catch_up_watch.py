@@ -55,3 +55,23 @@ def test_a_node_that_waits_for_the_synchronous_backup_like_all_others_is_not_beh
     follower = lab.members["n2"].engine
     assert follower.applied_index < follower.leader_commit_index
     assert follower.catch_up.report is None
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "words"),
+    [(10**6, "600.0 MB to go). This step needs about 10 min more"), (0, "makes no progress")],
+)
+def test_a_node_whose_next_entry_needs_history_is_judged_by_what_arrives(lab, bytes_per_s, words):
+    lab.elect("n1")
+    follower = lab.members["n2"].engine
+    history = follower.membership.history
+    follower.applier.is_paused = history.is_partial = history.is_holding_up_log = True
+    history.left_bytes = 600 * 10**6
+    for second in range(5):
+        assert lab.propose(b"random id")
+        history.fetched_bytes += bytes_per_s
+        # The entry is tried again after each segment.
+        history.is_holding_up_log = second != 4
+        lab.run_s(1)
+
+    assert words in follower.catch_up.report.progress

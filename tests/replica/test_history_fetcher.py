@@ -93,6 +93,20 @@ def test_the_next_entry_waits_for_its_history_and_a_request_is_refused_at_once(n
     assert (ended, fetcher.applying_waits.is_over, fetcher.read_refusal()) == (["request", "entry"], True, "")
 
 
+@pytest.mark.parametrize(("copy", "share_done"), [("intact", 1), ("wrong", 0)])
+def test_only_history_that_is_kept_counts_as_progress(node, partial, copy, share_done):
+    node.objects.clear()
+    node.raft.files.copies = [copy]
+    size_bytes = sum(file.size_bytes for file in node.archive.files)
+
+    partial.fetcher.look()
+    node.run_s(1)
+    partial.fetcher.look()
+
+    history = node.raft.history
+    assert (history.fetched_bytes, history.left_bytes) == (share_done * size_bytes, (1 - share_done) * size_bytes)
+
+
 def test_files_that_are_on_disk_already_need_no_source(node, partial):
     node.objects.clear()
     partial.disk.put_files({file.name: node.disk.files()[file.name] for file in node.archive.files})
