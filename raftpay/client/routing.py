@@ -156,17 +156,26 @@ class Router:
         """Return the address that a request should try next, or None if all addresses are in `tried`."""
         if wants_leader and self.leader is not None and self.leader not in tried:
             return self.leader
-        untried = [address for address in self.addresses if address not in tried]
-        near = [] if wants_leader else [address for address in untried if address in self.near]
-        regular = [address for address in untried if address not in self._last_resort]
-        serving = [address for address in regular if address in self._serving]
-        # Take the best group that has a node left, and from it the next node in round-robin order.
-        best = near or serving or regular or untried
+        best = self._best_untried(tried, wants_leader=wants_leader)
         for _ in self.addresses:
             self._turn = (self._turn + 1) % len(self.addresses)
             if self.addresses[self._turn] in best:
                 return self.addresses[self._turn]
         return None
+
+    def next_turns(self) -> list[str]:
+        """Return the addresses among which the requests that any node may answer take turns, from the next one on."""
+        best = self._best_untried(tried=(), wants_leader=False)
+        rotated = self.addresses[self._turn + 1 :] + self.addresses[: self._turn + 1]
+        return [address for address in rotated if address in best]
+
+    def _best_untried(self, tried: Container[str], *, wants_leader: bool) -> list[str]:
+        """Return the best group of addresses that has one left."""
+        untried = [address for address in self.addresses if address not in tried]
+        near = [] if wants_leader else [address for address in untried if address in self.near]
+        regular = [address for address in untried if address not in self._last_resort]
+        serving = [address for address in regular if address in self._serving]
+        return near or serving or regular or untried
 
     def is_pinned_follower(self, address: str) -> bool:
         """Return whether this node is not the leader, and a request in progress may be sent only to this node."""

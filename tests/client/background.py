@@ -1,6 +1,7 @@
 """A scripted node for tests of the blocking client."""
 
 import asyncio
+import os
 import ssl
 import threading
 from collections.abc import Callable, Iterator
@@ -77,3 +78,7 @@ def client_threads() -> list[threading.Thread]:
 
 def transfer(id_: str) -> Transfer:
     return Transfer(id_, "a", "b", 100)
+
+
+def loan_of(client):
+    return client._runners[os.getpid()].lender.loan

@@ -1,0 +1,101 @@
+"""Lookups that any node may answer are direct too, and go to the same nodes as on the event loop."""
+
+import contextlib
+import os
+
+import pytest
+
+from raftpay import Client
+from raftpay.client import MemberInfo, MemberList
+from raftpay.client.blocking import lender, loan, runner
+from raftpay.client.connections.batchers import LOOKUP_BATCHERS_MAX
+from tests.client.background import LIMIT_S, background, transfer
+from tests.client.peer import hang_up_before, refuse
+from tests.waiting import wait_until
+
+
+@pytest.fixture
+def nodes(set_timer):
+    """Three nodes. The first is in the zone "a", and the others are in "b"."""
+    set_timer(loan, "SUSPICION_S", LIMIT_S)
+    with contextlib.ExitStack() as stack:
+        nodes = [stack.enter_context(background()).node for _ in range(3)]
+        members = [
+            MemberInfo(node.address, "peer:1", node.address, is_voter=True, connected=True, match_index=1, zone=zone)
+            for node, zone in zip(nodes, "abb", strict=True)
+        ]
+        replies = {"members": MemberList(1, "", members), "lookup_accounts": [None], "create_transfers": (1, b"\0")}
+        for node in nodes:
+            node.usual = lambda arrival: arrival.answer_with(replies[arrival.method])
+        yield nodes
+
+
+def is_lending(client):
+    return next(client._runners[os.getpid()].lender.loans_in_turn) is not None
+
+
+def look_up(client, times, **how):
+    for _ in range(times):
+        assert client.lookup_accounts(["a"], **how) == [None]
+
+
+@contextlib.contextmanager
+def direct_reader(nodes, read="local", zone=""):
+    with Client([node.address for node in nodes], read=read, zone=zone) as client:
+        assert client.create_transfer(transfer("first"))
+        assert client.create_transfer(transfer("second"))
+        wait_until(lambda: look_up(client, lender.LOOKUPS_IN_A_ROW_MIN) or is_lending(client))
+        for node in nodes:
+            node.arrivals.clear()
+        yield client
+
+
+@pytest.mark.parametrize(("read", "zone", "counts"), [("local", "", [2, 2, 2]), (5, "b", [0, 3, 3])])
+def test_direct_lookups_take_turns_among_the_nearest_nodes(nodes, monkeypatch, read, zone, counts):
+    with direct_reader(nodes, read, zone) as client:
+        monkeypatch.delattr(runner.LoopRunner, "run")
+
+        look_up(client, 6)
+
+        assert [len(node.arrivals) for node in nodes] == counts
+        assert nodes[1].arrivals[0].params == [["a"], read]
+
+
+def test_payments_between_such_lookups_become_direct_and_go_to_one_node(nodes, monkeypatch):
+    with direct_reader(nodes) as client:
+        for number in range(10):
+            if number == 7:
+                monkeypatch.delattr(runner.LoopRunner, "run")
+            assert client.create_transfer(transfer(f"t{number}"))
+            look_up(client, 1)
+
+        assert sorted(len(node.batches()) for node in nodes) == [0, 0, 10]
+
+
+@pytest.mark.parametrize("fate", [hang_up_before, refuse("unavailable")])
+def test_a_failed_direct_lookup_goes_to_another_node(nodes, fate):
+    with direct_reader(nodes) as client:
+        nodes[0].usual = fate
+
+        look_up(client, 3)
+
+        assert nodes[0].arrivals
+
+
+def test_a_failed_direct_lookup_is_retried_although_no_batcher_is_left_for_it(nodes):
+    with direct_reader(nodes[:1]) as client:
+        for age_s in range(1, LOOKUP_BATCHERS_MAX + 1):
+            look_up(client, 1, read=age_s, address=nodes[0].address)
+        look_up(client, lender.LOOKUPS_IN_A_ROW_MIN)
+        assert is_lending(client)
+        nodes[0].script.append(hang_up_before)
+
+        look_up(client, 1, read=99)
+
+
+def test_lookups_that_alternate_with_calls_on_the_loop_cause_no_loans(nodes):
+    with direct_reader(nodes) as client:
+        client.members()
+        look_up(client, 1)
+
+        assert not is_lending(client)
