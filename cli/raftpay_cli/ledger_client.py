@@ -103,22 +103,22 @@ def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]
     }
 
 
-def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:
+def outcome_json(event_id: str, outcome: Outcome[Result], sentence: str) -> dict[str, Any]:
     """Convert an outcome to JSON. Besides the result, it names any earlier refusal of the id, and any failed leg."""
     reason = None if outcome.reason is None else outcome.reason.wire_name
     value = {**result_json(event_id, outcome.result, outcome.timestamp), "reason": reason}
-    value["sentence"] = outcome.sentence
+    value["sentence"] = sentence
     if isinstance(outcome, TransactionOutcome):
         value |= {"leg": outcome.leg, "condition": outcome.condition}
     return value
 
 
-def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
+def report_outcome(event_id: str, outcome: Outcome[Result], sentence: str) -> int:
     """Print a refusal, with the failed leg or condition and any earlier refusal of the id. Return the exit code."""
     if isinstance(outcome, TransactionOutcome):
         parts = {"leg": outcome.leg, "condition": outcome.condition}
         event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)
-    code = report_refusal(event_id, outcome.result, outcome.sentence)
+    code = report_refusal(event_id, outcome.result, sentence)
     if outcome.reason is not None:
         say(f"The first attempt was refused with {outcome.reason.wire_name}. {outcome.reason.cause}.")
     return code

@@ -18,7 +18,7 @@ from raftpay.ledger import TransferRecord
 from raftpay.ledger.flags import BALANCING, LINKED, VOID
 from raftpay.reconcile.comparison import REPEATED_TOO_LATE, TransferFate, TransferFinding
 
-_UNNAMED: Final = "It may be what the restore was meant to undo: see --mistake and --no-mistake"
+_IF_OWED: Final = "only if it is still owed, bring it back with --apply and --include"
 _REPEATED: Final = "This mistake was sent again after the restore: reverse it, and stop its sender"
 
 
@@ -81,7 +81,7 @@ class MistakeFilter:
         if then is None:
             return found
         if not self.is_named:
-            return _withhold(found, _UNNAMED)
+            return _withhold(found, "It may be what the restore was meant to undo", "see --mistake and --no-mistake")
         named = self._is_named(then)
         cause = then.id if named else self._cause(then)
         self._chain = cause if then.flags & LINKED else ""
@@ -91,7 +91,7 @@ class MistakeFilter:
         if found.fate is not TransferFate.NOTHING or named:
             self._follow(then, cause)
         if not named:
-            return _withhold(found, f"It may have depended on the mistake {cause}: pay it anew only if it is owed")
+            return _withhold(found, f"It may have depended on the mistake {cause}", _IF_OWED)
         if found.fate is TransferFate.AGAIN or found.why == REPEATED_TOO_LATE:
             return replace(found, fate=TransferFate.OTHERWISE, why=_REPEATED)
         return (
@@ -125,7 +125,7 @@ class MistakeFilter:
             self._drained.setdefault(drained, cause)
 
 
-def _withhold(found: TransferFinding, why: str) -> TransferFinding:
+def _withhold(found: TransferFinding, suspicion: str, advice: str) -> TransferFinding:
     if found.fate not in (TransferFate.LOST, TransferFate.DECIDE):
         return found
-    return replace(found, fate=TransferFate.DECIDE, why=why, is_withheld=True)
+    return replace(found, fate=TransferFate.DECIDE, why=f"{suspicion}: {advice}", suspicion=suspicion, is_withheld=True)

@@ -328,7 +328,10 @@ class ReportFiles:
         for leg in legs:
             if leg.fate is TransferFate.DECIDE:
                 self._decide(
-                    f"A leg of {event.id}. {leg.why}", [] if leg.is_withheld else words, leg.record.id, leg.record
+                    f"A leg of {event.id}. {leg.explanation}",
+                    [] if leg.is_withheld else words,
+                    leg.record.id,
+                    leg.record,
                 )
                 words = []
             else:
@@ -345,7 +348,7 @@ class ReportFiles:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
         elif found.fate is TransferFate.DECIDE:
             words = _command(record) if _has_command(found) else []
-            self._decide(found.why, words, record.id, record)
+            self._decide(found.explanation, words, record.id, record)
         elif found.fate is TransferFate.OTHERWISE:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
 

@@ -242,6 +242,7 @@ def test_a_story_tells_why_a_payment_was_declined(web):
     web.pay("declined", "bank", "nobody", 1)
 
     assert web.get("/v1/transfers/declined/story")["declined"]["result"] == "credit_account_not_found"
+    assert "only if it is still owed" in web.get("/v1/transfers/declined/story")["declined"]["sentence"]
     assert [one["id"] for one in web.get("/v1/transfers/fee/story")["items"]] == ["fee"]
     assert web("GET", "/v1/transfers/never/story").status == 404
     told = raftpay("transfer", "show", "declined").stderr

@@ -1,0 +1,63 @@
+"""Whatever keeps a lost payment from coming back, the operator also learns that it may have been paid since."""
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from raftpay.ledger import TIME_MAX, Transfer
+from raftpay.reconcile.comparison import compare_transfers
+from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.paying_again import retry_ids
+from tests.reconcile.parted_ledgers import OTHER, applied, chain, parted, send
+from tests.tables import table
+
+DEPOSIT = Transfer("deposit", "bank", "ann", 900)
+ORDER = Transfer("order", "ann", "ben", 300)
+TWIN = replace(ORDER, id="twin")
+FUNDS = Transfer("other-funds", "dan", "ann", 300)
+FIRST_RETRY, SECOND_RETRY = (replace(ORDER, id=id_) for id_ in retry_ids(ORDER.id)[:2])
+PAID_SINCE = "The same amount was paid between the same accounts since"
+
+
+@table(
+    "since",
+    {
+        "nobody has paid it": [ORDER],
+        "its sender has used a new id": [ORDER, FUNDS, TWIN],
+        "the second retry of its file has paid it": [ORDER, FIRST_RETRY, FUNDS, SECOND_RETRY],
+    },
+)
+def test_a_lost_order_whose_id_was_refused_since_is_paid_once_by_the_advice(since):
+    old, new = parted([DEPOSIT, ORDER], since)
+
+    _, plan = applied(old, new)
+    (left,) = plan.left
+    if PAID_SINCE not in left.why and SECOND_RETRY.id not in left.why:
+        send(new, replace(ORDER, id="by-hand"))
+
+    assert new.lookup_accounts(["ben"])[0].balance == ORDER.amount
+
+
+def test_the_plan_names_both_a_mistake_and_an_equal_payment():
+    old, new = parted([DEPOSIT, ORDER], [FUNDS, TWIN])
+
+    _, plan = applied(old, new, mistake_filter=partial(MistakeFilter, [DEPOSIT.id]))
+
+    assert f"It may have depended on the mistake deposit. {PAID_SINCE}" in plan.left[0].why
+
+
+@table(
+    ("lost", "mistake", "reason"),
+    {
+        "a payment that a mistake had funded": (ORDER, DEPOSIT.id, "depended on the mistake"),
+        "a payment in a chain": (chain(ORDER, OTHER), "another", "only its sender can send again"),
+    },
+)
+def test_the_report_names_an_equal_payment_beside_any_other_reason(lost, mistake, reason):
+    old, new = parted([DEPOSIT, lost], [FUNDS, TWIN])
+
+    findings = compare_transfers(old, new, certain_until=TIME_MAX, now_ns=new.time)
+    _, order, *_ = map(MistakeFilter([mistake]).revise, findings)
+
+    assert reason in order.explanation
+    assert PAID_SINCE in order.explanation
