@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.admin.discovery import ClusterSurvey
+from raftpay.admin.forked_peers import forked_peers
 from raftpay.analytics.sql import DAMAGE_ADVICE
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError
 from raftpay.history.chain import DERIVED_FOLDER, FOLDER, Manifest, is_catalog, segments_in
@@ -133,6 +134,8 @@ def known_history(
     """
     cluster_id, _ = read_identity(path)
     check_complete(RealDisk(path), path, READER_ADVICE)
+    # After a fork no leader can say what was acknowledged, and an entry left out would make this side look stray.
+    reads_all = committed_index is None and bool(forked_peers(path, cluster_id))
     for _ in range(_TRIES_MAX):
         made = replay(
             path,
@@ -140,7 +143,7 @@ def known_history(
             ParquetStore(),
             sizes,
             last_index=committed_index,
-            released_index=released_index,
+            released_index=None if reads_all else released_index,
             is_thorough=False,
         )
         if not made.problems:

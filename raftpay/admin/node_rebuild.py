@@ -15,15 +15,13 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.admin.discovery import ClusterSurvey, survey_cluster
+from raftpay.admin.forked_peers import forked_peers
 from raftpay.config import ClusterConfig
-from raftpay.errors import DataDirectoryError, LocalClusterError, StorageError
+from raftpay.errors import DataDirectoryError, LocalClusterError
 from raftpay.history.missing import is_partial
-from raftpay.raft.log import saved_watermarks
 from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
-from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.marker_files import forget_history_key
-from raftpay.storage.overlay import OverlayDisk
 
 _PAUSE_S: Final = 0.1
 # These errors mean that the directory cannot be renamed: it is a mount point, or its parent is not writable.
@@ -61,11 +59,7 @@ def put_aside(
 
 
 def _check_not_forked(path: Path, cluster_id: str, name: str) -> None:
-    try:
-        watermarks = saved_watermarks(HardStateFile.open(OverlayDisk(path), cluster_id))
-    except StorageError:
-        return  # Such damage is the usual reason for a rebuild.
-    if forked := [peer for peer, known in sorted(watermarks.items()) if known.fork_index]:
+    if forked := forked_peers(path, cluster_id):
         raise LocalClusterError(
             f"{name} has another log than {', '.join(forked)}, and may have the only copy of some payments. Nothing "
             'was put aside: see "The log has forked" in the runbook'
@@ -115,7 +109,7 @@ def _move_contents(path: Path, stamp: str) -> Path:
 
 def _unused(aside: Path) -> Path:
     if aside.exists():
-        raise DataDirectoryError(f"{aside} exists; run this again in a second, or move it away")
+        raise DataDirectoryError(f"{aside} exists; run this again in a second")
     return aside
 
 
