@@ -174,7 +174,7 @@ class EngineStoppedError(RaftError):
 
 
 class EntryFailedError(EngineStoppedError):
-    """Applying a committed entry raised an exception, which is a bug. `cause` is its type and where it was raised."""
+    """Applying a committed entry raised an exception. `cause` is its type and where it was raised."""
 
     def __init__(self, index: int, payload: bytes, error: Exception) -> None:
         self.index = index
@@ -186,10 +186,16 @@ class EntryFailedError(EngineStoppedError):
             line = trace.tb_lineno
             trace = trace.tb_next
             self.cause = f"{type(error).__name__} in {code.co_name} ({code.co_filename.rpartition('/')[2]}:{line})"
+        if isinstance(error, MemoryError):
+            advice = "Nothing is damaged or lost: give this process more memory, and start it again"
+        else:
+            advice = (
+                "If every node fails there, keep their data directories: `raftpay recover plan`, `restore` and "
+                f"`reconcile` stop before it with --to-index {index - 1}"
+            )
         super().__init__(
             f"entry {index} could not be applied: {str(error) or 'an exception without a message'}, {self.cause}. "
-            "If every node fails there, keep their data directories: `raftpay recover plan`, `restore` and `reconcile` "
-            f"stop before it with --to-index {index - 1}"
+            f"{advice}"
         )
 
 

@@ -39,6 +39,8 @@ def read_drill_history(folder: Path) -> dict[Path, PastDrill]:
     for path in folder.glob(f"*/{JSON_NAME}"):
         try:
             found[path] = msgspec.json.decode(path.read_bytes(), type=PastDrill)
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        except OSError as error:
+            raise ConfigError(f"{path} cannot be read: {error.strerror}. Check its owner with `ls -l`") from error
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise ConfigError(f"{path} is not the report of a drill: {error}. Move it away") from error
     return dict(sorted(found.items(), key=lambda one: one[1].began_at))

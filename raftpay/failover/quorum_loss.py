@@ -54,6 +54,10 @@ from raftpay.storage.snapshots import SnapshotStore
 # The new nodes report these options as their restore point, so that `raftpay reconcile` knows what the old disks lack.
 ROLLED_BACK: Final = "--rolled-back"
 BACKUP_IGNORED: Final = "--ignore-backup"
+_UNREADABLE_ADVICE: Final = (
+    "If this is a copy, check that it is whole, because it may have payments that the others lack. Keep this directory "
+    "as it is, and try without it only if it stays unreadable"
+)
 _PARTIAL_ADVICE: Final = (
     "Name a backup that has it with --from. Or start the surviving nodes: without a leader they still fetch history "
     "from each other. Stop them once `raftpay status` shows that this one has it all, and plan again"
@@ -193,7 +197,7 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
     except CorruptionError as error:
         # The usual advice to rebuild the node is removed, because there may be no peers left to rebuild it from.
         found = error.found
-        raise CorruptionError(f"{path}: {found}. Keep this directory as it is, and try without it") from error
+        raise CorruptionError(f"{path}: {found}. {_UNREADABLE_ADVICE}") from error
 
 
 def _describe(path: Path, log: RaftLog) -> Survivor:
@@ -359,6 +363,11 @@ def make_plan(
     found = survey_disks([path.resolve() for path in paths])
     if found.has_majority and (to_index is None or to_index == found.best.last_index):
         for failed in filter(None, (try_read_failure(OverlayDisk(path)) for path in paths)):
+            if failed.is_out_of_memory:
+                raise Rejected(
+                    f"these disks are a majority, and nothing is lost: entry {failed.index} failed only for lack of "
+                    "memory. Give the nodes more, and start them with these disks"
+                )
             raise Rejected(
                 f"these disks are a majority, but {failed}. If no node can apply it, plan again with "
                 f"--to-index {failed.index - 1}"

@@ -57,8 +57,13 @@ class FailedEntry(Struct, frozen=True):
     release: str
 
     @property
+    def is_out_of_memory(self) -> bool:
+        # The class of NumPy's error is named _ArrayMemoryError.
+        return self.cause.partition(" ")[0].endswith("MemoryError")
+
+    @property
     def will_fail_again(self) -> bool:
-        return self.release == raftpay.__version__ and not self.cause.startswith("MemoryError")
+        return self.release == raftpay.__version__ and not self.is_out_of_memory
 
     def __str__(self) -> str:
         return f"entry {self.index} raised {self.cause}; the last one before it is {self.index - 1}"

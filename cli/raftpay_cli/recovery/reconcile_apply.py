@@ -144,8 +144,9 @@ def _record(
         )
     if loss.is_open and is_reconciled and not compared.is_complete:
         lines.append(
-            "The loss stays open, because this data may not cover all of it. If there is no other, let the senders "
-            f"repeat their payments, and then run `raftpay reconcile --waive {loss.bootstrap_id:x} --reason TEXT`."
+            "The loss stays open, because this data may not cover all of it. If there is no other disk or backup, "
+            "let the senders repeat their payments, except any mistake that a restore has undone. Then run "
+            f"`raftpay reconcile --waive {loss.bootstrap_id:x} --reason TEXT`."
         )
     return loss.state, lines
 

@@ -1,18 +1,23 @@
 """Implements `raftpay reconcile --waive`, which gives up on a data loss that cannot be fully reconciled."""
 
-from raftpay.errors import ConfigError, Rejected
+from collections.abc import Iterator, Sequence
+
+from raftpay.backup.repository import open_backups
+from raftpay.errors import ConfigError, Rejected, StorageError
+from raftpay.protocol import LossInfo
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_time, is_confirmed, say
 from raftpay_cli.settings import CliSettings
 
 
-def waive(settings: CliSettings, bootstrap_id: int, reason: str, *, yes: bool) -> int:
+def waive(settings: CliSettings, bootstrap_id: int, reason: str, backup_urls: Sequence[str], *, yes: bool) -> int:
     with open_client(settings) as client:
         # Ask the leader, because a follower may not know yet that the ledger is open or the loss is closed.
         if not client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open` first. Nothing was changed")
-        losses = client.status(address=client.status().leader_address).losses
+        status = client.status(address=client.status().leader_address)
+        losses = status.losses
         loss = next((one for one in losses if one.bootstrap_id == bootstrap_id), None)
         if loss is None:
             known = ", ".join(f"{one.bootstrap_id:x} ({one.state})" for one in losses) or "none"
@@ -21,8 +26,11 @@ def waive(settings: CliSettings, bootstrap_id: int, reason: str, *, yes: bool) -
         if not loss.is_closed:
             say(
                 f"Payments acknowledged after {format_time(loss.time)} may be missing. After this, raftpay no longer "
-                "reminds you of them, and senders cannot repeat them without spending refused ids."
+                "reminds you of them, senders cannot repeat them without spending refused ids, and the old cluster's "
+                "backup can expire."
             )
+            for warning in _backup_warnings(backup_urls, status.cluster_id, loss):
+                say(warning)
             if not yes and not is_confirmed("Waive this loss?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
@@ -31,3 +39,20 @@ def waive(settings: CliSettings, bootstrap_id: int, reason: str, *, yes: bool) -
     value = {"bootstrap_id": bootstrap_id, "state": loss.state if loss.is_closed else "waived"}
     emit(value, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.DONE_BEFORE if loss.is_closed else ExitCode.OK
+
+
+def _backup_warnings(urls: Sequence[str], cluster_id: str, loss: LossInfo) -> Iterator[str]:
+    """Name each backup that may have some of the lost payments."""
+    for url in dict.fromkeys(urls):
+        try:
+            history = open_backups(url, None).history(cluster_id, loss.bootstrap_id, is_whole=False)
+        except Rejected:
+            continue  # This target was set up after the loss.
+        except (ConfigError, StorageError) as error:
+            yield f"The backup at {url} may have some of them, and could not be read: {error}"
+            continue
+        if history.last_index > loss.index:
+            yield (
+                "The backup has log entries that the recovery left out. Unless you have reconciled with it, do not "
+                f"waive yet: `raftpay reconcile --old {url}` lists their payments, and changes nothing."
+            )

@@ -216,8 +216,9 @@ def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
         case BackupReach.FURTHER:
             return (
                 f"The backup at {check.target} may have payments that these disks lack: {check.found}. Stop all old "
-                f"nodes, and restore it instead: `{restore}`, with --identity if it is encrypted. Only if that fails, "
-                "apply the plan with --ignore-backup."
+                f"nodes, and restore it instead: `{restore}`, with --identity if it is encrypted. If that fails, "
+                "check the key file and your access with `raftpay backup list`, which only reads. Only if the backup "
+                "itself is damaged, apply the plan with --ignore-backup."
             )
         case BackupReach.REPLACED:
             return (
@@ -338,7 +339,8 @@ def _describe_loss(made: RecoveryPlan) -> str:
     else:
         lost = (
             "These disks have no payment that is known to be committed. Any payment that was acknowledged may be "
-            "missing: its sender must send it again, under the same id."
+            "missing: `raftpay reconcile` brings it back from other old disks. Without those, its sender must repeat "
+            "it under the same id, as docs/recover/restore.md describes."
         )
     if not made.doubtful:
         return lost
