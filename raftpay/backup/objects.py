@@ -10,7 +10,7 @@ import re
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
-from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
+from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys, OtherKeyError
 from raftpay.backup.stores.store import ObjectStore, get_expected
 from raftpay.errors import CorruptionError
 
@@ -24,6 +24,16 @@ _HEX: Final = 2 * _HASH_BYTES
 # the header of their encryption (age) or compression (zstd).
 _MARK: Final = b"raftpay2"
 _PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
+_WRONG_KEY: Final = (
+    "Most likely the key file belongs to other backups, as after a change of keys. Keep every object and every key "
+    "file. Try each backup.identity with `raftpay backup list --from URL --identity FILE`, which only reads"
+)
+_TWO_KEYS: Final = (
+    "Other objects do fit this key, so this target seems to have objects of two keys. Keep every object and every key "
+    "file. `raftpay backup list --from URL --identity FILE` only reads, and shows what each backup.identity fits. If "
+    "the cluster runs, back it up to a new, empty target now. If you never had another key, check the store, and who "
+    "can write to it"
+)
 
 
 class BackupObjects:
@@ -32,6 +42,8 @@ class BackupObjects:
     def __init__(self, store: ObjectStore, keys: BackupKeys) -> None:
         self.store = store
         self.keys = keys
+        # True once a record has shown that the keys belong to this store.
+        self._has_verified = False
 
     def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:
         """Store a file under `name`, which must end with the file's SHA-256 in hex.
@@ -62,8 +74,8 @@ class BackupObjects:
     def _file(self, name: str) -> Iterator[bytes]:
         data = self.piece(name)
         for piece in _earlier_pieces(name, data):
-            yield self.keys.unpack(piece, self.piece(piece))
-        yield self.keys.unpack(name, data[_packed_at(data) :])
+            yield self.unpack(piece, self.piece(piece))
+        yield self.unpack(name, data[_packed_at(data) :])
 
     def check_piece(self, name: str, listed: Container[str]) -> None:
         """Raise CorruptionError if a piece is damaged, or if it is a file's last piece and names one that is missing.
@@ -99,8 +111,23 @@ class BackupObjects:
         """Return a record's content. Raises CorruptionError if it is damaged, missing, or signed with another key."""
         found = self._get(name)
         (data,) = _checked([found[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
-        self.keys.check(name, found[:SIGNATURE_BYTES])
+        try:
+            self.keys.check(name, found[:SIGNATURE_BYTES])
+        except OtherKeyError as error:
+            raise self.key_error(error.found) from error
+        self._has_verified = True
         return data
+
+    def unpack(self, name: str, data: bytes) -> bytes:
+        """Decrypt and decompress an object's data. Raises like `BackupKeys.unpack`."""
+        try:
+            return self.keys.unpack(name, data)
+        except OtherKeyError as error:
+            raise self.key_error(error.found) from error
+
+    def key_error(self, found: str) -> OtherKeyError:
+        """Return the error for an object of another key, with the advice that fits what has been read so far."""
+        return OtherKeyError(found, advice=_TWO_KEYS if self._has_verified else _WRONG_KEY)
 
     def _get(self, name: str) -> bytes:
         data = get_expected(self.store, name)

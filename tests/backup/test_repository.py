@@ -164,7 +164,7 @@ def test_only_who_has_the_key_file_can_add_to_the_backups(
     """Everything else fits: the state is right, and its objects are where they belong."""
     take_backup(path, BackupRepository(backups.store), lambda: AppliedState(BOOTSTRAP_ID, LAST, digests[LAST]))
 
-    with pytest.raises(CorruptionError, match="was not signed by this cluster's nodes"):
+    with pytest.raises(CorruptionError, match="was not signed with this key, but written without a key file"):
         backups.history(CLUSTER).recipe(LAST)
     assert len(saved_states(BackupRepository(backups.store))) == 1
 

@@ -24,6 +24,7 @@ LEASE_HOLDER = {"leads": True, "lease_s": 30}
 @pytest.fixture(autouse=True)
 def complete_backup(node):
     """The target has a state of entry 3, and the log up to entry 4."""
+    node.backups.bind_key()
     node.backups.mark_ends(CLUSTER, OWN)
     node.ship(1, node.pay(2))
     node.put_state(OWN, index=3)

@@ -122,3 +122,32 @@ def test_a_damaged_note_is_ignored(tmp_path, content):
     (tmp_path / "failed-entry").write_bytes(content)
 
     assert try_read_failure(RealDisk(tmp_path)) is None
+
+
+async def test_too_little_memory_on_all_nodes_needs_no_rollback(run_cluster, monkeypatch, tmp_path):
+    apply = Ledger.apply
+
+    def run_out_of_memory(self, *given, **more):
+        results = apply(self, *given, **more)
+        if any(self.lookup_transfers(["unlucky"])):
+            raise MemoryError
+        return results
+
+    async with run_cluster() as cluster:
+        with monkeypatch.context() as small_hosts:
+            small_hosts.setattr(Ledger, "apply", run_out_of_memory)
+            leader = await cluster.leader()
+            await strike(cluster)
+            while cluster.nodes:
+                await cluster.nodes.popitem()[1].close()
+        disks = [str(node.data) for node in cluster.config.nodes.values()]
+        planned = raftpay("recover", "plan", *disks, "--out", str(tmp_path / "plan.json"))
+        for advice in (planned.stderr, str(leader.raft.failure.result())):
+            assert "memory" in advice
+            assert "--to-index" not in advice
+
+        for name in cluster.config.nodes:
+            await cluster.start(name)
+        ledger = (await cluster.leader()).replica.ledger
+
+        assert ledger.lookup_accounts(["b"])[0].balance == 8

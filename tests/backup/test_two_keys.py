@@ -1,0 +1,100 @@
+"""An object that does not fit the key at hand may be sound, so no command advises giving anything up for it."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.keys import make_key_files
+from raftpay.backup.repository import KEY, open_backups, open_to_write
+from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.config import render_local
+from raftpay.errors import ConfigError
+from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.local.ports import free_pairs
+from raftpay_cli.exits import ExitCode
+from tests.reconcile.commands import SIZES, raftpay
+from tests.replica.data_directory import CLUSTER, LAST, node
+
+DESTRUCTIVE = re.compile("remove|delete|--to-index", re.IGNORECASE)
+
+
+class Target:
+    """A backup target in the working directory, beside the keys `old` and `new`."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        Path("target").mkdir()
+        self.url = Path("target").resolve().as_uri()
+        Path("cluster.toml").write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+        for key in ("old", "new"):
+            make_key_files(CLUSTER, Path(f"{key}.key"), Path(f"{key}.identity"))
+
+    def back_up(self, key, index, open_target=open_to_write):
+        with surviving_ledger(survey_disks([self.directory]), SIZES, to_index=index) as state:
+            applied = AppliedState(state.bootstrap_id, index, state.replica.ledger.state_digest())
+        take_backup(self.directory, open_target(self.url, Path(f"{key}.key")), lambda: applied)
+
+    def run(self, command, key):
+        return raftpay(*command.split(), "--from", self.url, "--identity", f"{key}.identity")
+
+    def says(self, command, key):
+        return " ".join(self.run(command, key).output.split())
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    return node(tmp_path_factory.mktemp("node") / "n1", sizes=SIZES)
+
+
+@pytest.fixture
+def target(directory, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    made = Target(directory)
+    made.back_up("old", LAST - 1)
+    return made
+
+
+@pytest.mark.parametrize("command", ["restore", "backup verify", "recover plan {directory}"])
+def test_the_advice_for_a_wrong_identity_leads_to_the_right_one(target, command):
+    advice = target.says(command.format(directory=target.directory), "new")
+    assert not DESTRUCTIVE.search(advice)
+
+    probe = re.search(r"Try each backup.identity with `raftpay (.+?) --from URL --identity FILE`", advice)[1]
+    (fitting,) = [key for key in ("new", "old") if "not signed" not in target.says(probe, key)]
+
+    assert target.run("restore", fitting).exit_code == ExitCode.OK
+
+
+@pytest.mark.parametrize("is_note_lost", [False, True])
+def test_a_second_key_is_sent_to_another_target(target, is_note_lost):
+    if is_note_lost:
+        Path("target", KEY).unlink()
+
+    with pytest.raises(ConfigError, match="needs a new, empty target") as refusal:
+        target.back_up("new", LAST)
+    target.back_up("old", LAST)
+
+    assert not DESTRUCTIVE.search(str(refusal.value))
+    assert target.run("restore", "old").exit_code == ExitCode.OK
+
+
+def test_damaged_states_do_not_pass_for_those_of_another_key(target):
+    Path("target", KEY).unlink()
+    (state,) = Path("target/states").glob("v.*")
+    state.write_bytes(bytes(200))
+
+    target.back_up("old", LAST)
+
+    assert target.run("restore", "old").exit_code == ExitCode.OK
+
+
+@pytest.mark.parametrize("key", ["old", "new"])
+@pytest.mark.parametrize("command", ["restore", "backup verify"])
+def test_a_target_with_two_keys_is_called_that(target, command, key):
+    target.back_up("new", LAST, open_target=open_backups)
+
+    advice = target.says(command, key)
+
+    assert "objects of two keys. Keep every object" in advice
+    assert not DESTRUCTIVE.search(advice)
