@@ -24,7 +24,7 @@ Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Mi
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
 Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
 # This integer type is declared as a float so that it accepts 7.0, which JSON Schema counts as an integer.
-Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
+Whole = Annotated[float, Meta(multiple_of=1)]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
 # A currency filter accepts "", because generated API clients send that default value explicitly.
@@ -59,7 +59,7 @@ IsFinal = Annotated[
     Meta(description="Whether it goes by value date and ends in a closed period. Null after the first page."),
 ]
 Notice = Annotated[str, Meta(description="Why the figures are final or not, for people. It may be empty.")]
-Cursor = Annotated[str, Meta(description="The `next` of the previous page.")]
+Cursor = Annotated[str, Meta(description="The `next` of the previous page. Send the same other parameters with it.")]
 Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
 
 AccountFlagName = Literal["debits_must_not_exceed_credits", "credits_must_not_exceed_debits", "closed", "linked"]

@@ -81,7 +81,8 @@ async def _reply(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) 
 async def put_transaction(call: ApiCall, body: NewTransaction) -> TransactionView:
     """Make several transfers, all or none.
 
-    The legs may be in different currencies. A refusal names the leg or condition in `field`.
+    The legs may be in different currencies. A refusal names the leg or condition in `field`. Unless every leg has
+    its own id, the transaction's id may have at most 60 characters.
     """
     legs = [transfer_of(leg.fields()) for leg in body.legs]
     conditions = [
@@ -109,7 +110,10 @@ async def reverse_transaction(call: ApiCall, key: str, body: Reversal) -> Transa
 
 @route("POST", "/v1/transactions/{id}/post", creates=True)
 async def post_transaction(call: ApiCall, key: str, body: Capture) -> TransactionView:
-    """Capture the open holds of a transaction, all or none.
+    """Capture those holds of a transaction that are still open.
+
+    **Holds that have expired or were voided are left out**, and the others are still captured, together. To capture
+    all or none, make a transaction that has a `post_pending` leg with the `target_id` of each hold.
 
     A token that is limited to some accounts captures only the legs that it can see.
     """

@@ -50,6 +50,7 @@ _ALL_TIME: Final = Period()
 TransferJson = Annotated[bytes, Documented(TransferView)]
 TransferPageJson = Annotated[PageOf[Raw], Documented(PageOf[TransferView])]
 Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
+TargetId = Annotated[Id, Meta(description="The hold to post, adjust or void, or the transfer to reverse.")]
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
 
 
@@ -136,12 +137,14 @@ class AnyTransferBody(_Details, frozen=True):
     amount: Amount | UnsetType = UNSET
     currency: Checked | UnsetType = UNSET
     flags: tuple[TransferFlagName, ...] = ()
-    target_id: Id | UnsetType = UNSET
+    target_id: TargetId | UnsetType = UNSET
     timeout_s: Timeout = 0
 
 
 class OpenHolds(PageParams, frozen=True):
-    account: Annotated[Id, Meta(description="Only those that debit or credit it.")] | UnsetType = UNSET
+    account: Annotated[Id, Meta(description="Only those that debit or credit it. It may not be empty.")] | UnsetType = (
+        UNSET
+    )
 
 
 class PeriodParams(PageParams, frozen=True, rename={"since": "from", "until": "to"}):
