@@ -24,7 +24,6 @@ LEASE_HOLDER = {"leads": True, "lease_s": 30}
 @pytest.fixture(autouse=True)
 def complete_backup(node):
     """The target has a state of entry 3, and the log up to entry 4."""
-    node.backups.bind_key()
     node.backups.mark_ends(CLUSTER, OWN)
     node.ship(1, node.pay(2))
     node.put_state(OWN, index=3)
@@ -64,6 +63,7 @@ def test_a_node_that_starts_beside_a_complete_backup_finds_its_end_and_asks_no_m
     },
 )
 def test_the_node_that_ships_needs_one_request_for_a_block(node, options, change, listings):
+    node.backups.bind_key()
     shipper = start(node, **options)
     node.result_of(shipper.wait_covered(4))
     node.run_s(1)
@@ -88,6 +88,7 @@ def test_the_node_that_ships_needs_one_request_for_a_block(node, options, change
     },
 )
 def test_how_often_a_node_checks_that_another_ships(node, options, change, listings):
+    node.backups.bind_key()
     shipper = start(node, **options)
     node.result_of(shipper.wait_covered(4))
     requests = count_requests(node, "put", "pages")
