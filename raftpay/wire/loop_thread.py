@@ -33,6 +33,15 @@ def patched_by() -> Literal["gevent", "eventlet", ""]:
     return ""
 
 
+def is_in_hub() -> bool:
+    """Return whether this is the scheduler greenlet, which cannot yield. A signal handler may run there."""
+    library = patched_by()
+    if not library:
+        return False
+    hub = sys.modules["gevent"].get_hub() if library == "gevent" else sys.modules["eventlet.hubs"].get_hub().greenlet
+    return sys.modules["greenlet"].getcurrent() is hub
+
+
 def _original(name: str) -> Any:
     if patched_by() == "gevent":
         return sys.modules["gevent.monkey"].get_original("_thread", name)
