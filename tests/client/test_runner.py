@@ -293,19 +293,24 @@ def test_celery_workers_use_the_client_of_their_parent(tmp_path: Path) -> None:
     assert sorted(peer.node.created) == ["at-import", *IDS]
 
 
-@pytest.mark.parametrize("has_threads", [False, True])
-def test_no_thread_stays_in_the_master_of_a_uwsgi(processes, has_threads) -> None:
+@pytest.mark.parametrize(
+    ("master_pid", "worker_id", "has_threads", "thread_count"),
+    [("os.getpid()", 0, False, 1), ("os.getpid()", 0, True, 1), (0, 0, True, 1), (0, 1, True, 2)],
+)
+def test_no_thread_stays_in_a_uwsgi_that_will_fork(processes, master_pid, worker_id, has_threads, thread_count) -> None:
     # The installed uWSGI is too new to run without threads, so a module stands in for it.
     program = f"""
 import os, sys, threading, types
-sys.modules["uwsgi"] = types.SimpleNamespace(masterpid=os.getpid, has_threads={has_threads})
+sys.modules["uwsgi"] = types.SimpleNamespace(
+    masterpid=lambda: {master_pid}, worker_id=lambda: {worker_id}, has_threads={has_threads}
+)
 {APPLICATION}
 print(pay("second"), threading.active_count())
 """
     with background() as peer:
         printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"NODE": peer.node.address})
 
-    assert printed.split() == [b"created", b"1"]
+    assert printed.split() == [b"created", b"%d" % thread_count]
 
 
 def test_a_program_that_never_closes_its_async_client_ends_quietly(processes) -> None:
