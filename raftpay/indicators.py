@@ -96,6 +96,9 @@ class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
         bool | None, IndicatorInfo("flag", "Whether this node is behind its leader, and gains on it")
     ] = None
     is_fetching_history: Annotated[bool, IndicatorInfo("flag", "Whether this node is fetching sealed history")] = False
+    certificate_lifetime_s: Annotated[
+        float | None, IndicatorInfo("seconds", "Lifetime of the certificate or CA that must be renewed first")
+    ] = None
 
 
 class Samples(Struct, frozen=True):

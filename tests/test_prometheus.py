@@ -12,7 +12,6 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
-from raftpay.gateway.certificate import Validity
 from raftpay.gateway.metrics import RequestCounts, certificate_lines
 from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
@@ -20,6 +19,7 @@ from raftpay.local.ports import free_ports
 from raftpay.local.sickness import Sickness
 from raftpay.relay.relay import _METRICS as RELAY_METRICS
 from raftpay.server.watch.monitoring import status_metrics
+from raftpay.wire.tls_expiry import Expiry
 from tests.conftest import QUICK
 from tests.health.fake_indicators import Story
 from tests.health.reported_conditions import REPORTED
@@ -202,7 +202,7 @@ def port_of(cluster: LocalCluster, name: str) -> int:
 def test_rules_and_board_name_only_metrics_that_exist_and_prometheus_accepts_the_queries(cluster, query) -> None:
     _, text = get(port_of(cluster, "n1"), "/metrics")
     text += "".join(RequestCounts().lines(reaches_ledger=True))
-    text += "".join(certificate_lines(Validity(0, 1)))
+    text += "".join(certificate_lines(Expiry(1, 1)))
     exported = set(re.findall(r"^(?:# TYPE )?(raftpay_\w+)", text, re.MULTILINE))
     exported |= {f"raftpay_relay_{name}" for name in RELAY_METRICS}
     expressions = [*QUERIES, *(rule["expr"] for rule in RULES.values())]

@@ -1,29 +1,18 @@
 """The certificate with which a gateway serves HTTPS, and its renewal."""
 
-import contextlib
 import logging
 import ssl
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from cryptography import x509
-
 from raftpay.errors import ConfigError
 from raftpay.times import utc_text
-from raftpay.wire.tls import TlsContext, handshake_in_memory
+from raftpay.wire.tls import TlsContext, own_chain
+from raftpay.wire.tls_expiry import Expiry, chain_expiry
 from raftpay.wire.tls_watch import CertificateWatch
 
 _log: Final = logging.getLogger("raftpay.gateway")
-
-
-@dataclass(frozen=True, slots=True)
-class Validity:
-    """The Unix times between which a certificate is valid."""
-
-    begins_s: int
-    expires_s: int
 
 
 class HttpsCertificate:
@@ -35,20 +24,22 @@ class HttpsCertificate:
         self.watch: Final = CertificateWatch([certificate, key])
         # Every connection begins with this context, so all workers accept each other's session tickets.
         self.context: Final = self._load()
-        self.validity = _try_validity(self.context)
+        self.expiry = _try_expiry(own_chain(self.context))
 
     def try_reload(self) -> bool:
         """Use the files' present content for new connections. If it is unusable, log why and keep the old."""
         try:
             renewed = self._load()
-            validity = _try_validity(renewed)
-            self._check_current(validity)
+            # The dates come from a handshake, because the file may have changed again since it was loaded.
+            chain = own_chain(renewed)
+            if chain:
+                self._check_current(chain[0])
         except ConfigError as error:
             _log.error("the old certificate stays in use: %s", error)
             return False
         # OpenSSL calls the SNI callback in every handshake, even without a server name.
         self.context.sni_callback = lambda connection, _name, _context: setattr(connection, "context", renewed)
-        self.validity = validity
+        self.expiry = _try_expiry(chain)
         _log.info("certificate reloaded")
         return True
 
@@ -63,24 +54,19 @@ class HttpsCertificate:
             ) from error
         return context
 
-    def _check_current(self, validity: Validity | None) -> None:
-        if validity is not None and not validity.begins_s <= time.time() < validity.expires_s:
+    def _check_current(self, own: Expiry) -> None:
+        """Check only the certificate's own dates, because callers may know another path to a CA."""
+        begins_s = own.expires_s - own.lifetime_s
+        if not begins_s <= time.time() < own.expires_s:
             raise ConfigError(
-                f"{self._certificate} is valid from {utc_text(validity.begins_s * 10**9)} to "
-                f"{utc_text(validity.expires_s * 10**9)} UTC, expected one that is valid now. Renew it, or correct "
+                f"{self._certificate} is valid from {utc_text(begins_s * 10**9)} to "
+                f"{utc_text(own.expires_s * 10**9)} UTC, expected one that is valid now. Renew it, or correct "
                 "this machine's clock"
             )
 
 
-def _try_validity(context: TlsContext) -> Validity | None:
-    """Read the dates from a handshake, because the file may have changed again since it was loaded."""
-    caller = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
-    caller.check_hostname = False
-    caller.verify_mode = ssl.CERT_NONE
-    # OpenSSL serves some certificates that `cryptography` does not read, and callers may accept those.
-    with contextlib.suppress(ssl.SSLError, ValueError, x509.InvalidVersion):
-        der = handshake_in_memory(context, caller).getpeercert(binary_form=True)
-        shown = x509.load_der_x509_certificate(der or b"")
-        return Validity(int(shown.not_valid_before_utc.timestamp()), int(shown.not_valid_after_utc.timestamp()))
+def _try_expiry(chain: list[Expiry]) -> Expiry | None:
+    if chain:
+        return chain_expiry(chain)
     _log.warning("the certificate's dates cannot be read, so /metrics does not report its expiry")
     return None

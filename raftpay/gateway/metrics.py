@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from itertools import accumulate, product
 from typing import Final
 
-from raftpay.gateway.certificate import Validity
 from raftpay.gateway.problems import KINDS
+from raftpay.wire.tls_expiry import Expiry
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _REQUESTS: Final = "raftpay_gateway_requests_total"
@@ -74,8 +74,8 @@ class RequestCounts:
             yield f'{_DURATION}_sum{{kind="{group}"}} {total[group, "sum"]}\n'
 
 
-def certificate_lines(validity: Validity) -> Iterator[str]:
-    yield f"# HELP {_LEFT} Until the HTTPS certificate in use expires\n# TYPE {_LEFT} gauge\n"
-    yield f"{_LEFT} {validity.expires_s - time.time():.0f}\n"
-    yield f"# HELP {_LIFETIME} For how long that certificate was issued\n# TYPE {_LIFETIME} gauge\n"
-    yield f"{_LIFETIME} {validity.expires_s - validity.begins_s}\n"
+def certificate_lines(expiry: Expiry) -> Iterator[str]:
+    yield f"# HELP {_LEFT} Until the HTTPS certificate in use, or a CA in its file, expires\n# TYPE {_LEFT} gauge\n"
+    yield f"{_LEFT} {expiry.expires_s - time.time():.0f}\n"
+    yield f"# HELP {_LIFETIME} Lifetime of the one of them that must be renewed first\n# TYPE {_LIFETIME} gauge\n"
+    yield f"{_LIFETIME} {expiry.lifetime_s}\n"

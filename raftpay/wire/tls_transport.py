@@ -18,6 +18,7 @@ from raftpay.errors import TlsError
 from raftpay.wire.limits import unauthenticated_max
 from raftpay.wire.tcp_info import ESTABLISHED, tcp_info
 from raftpay.wire.tls import TlsContext, explain
+from raftpay.wire.tls_expiry import Expiry, chain_expiry, peer_chain
 
 logger = logging.getLogger("raftpay.wire")
 
@@ -98,6 +99,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._tls: ssl.SSLObject
         # The other side's certificate. It is saved because `getpeercert` can fail later, during a TLS key update.
         self._certificate: dict[str, Any] | None = None
+        # When that certificate ends. Only an accepted connection has this.
+        self._expiry: Expiry | None = None
         self._below: asyncio.Transport | None = None
         # On an outgoing connection, the bytes received after our side of the handshake finished. The first whole record
         # among them shows whether the server accepted our certificate.
@@ -191,6 +194,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 if self._certificate and ssl.cert_time_to_seconds(str(self._certificate["notAfter"])) < time.time():
                     self.give_up("its certificate has expired")
                     return
+                if self._certificate and not self._is_dialled:
+                    self._expiry = chain_expiry(peer_chain(self._tls))
             if self._is_dialled and self._verdict is None:
                 self._verdict = b""
                 return
@@ -319,6 +324,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if name == "peercert":
             # The result is {} if the other side showed no certificate. Only a connection without TLS gives None.
             return self._certificate
+        if name == "peer_expiry":
+            return self._expiry
         if name == "sslcontext":
             return self._context
         return default if self._below is None else self._below.get_extra_info(name, default)

@@ -25,6 +25,7 @@ from tests.server.cluster import backup_to
 from tests.server.restores import restored, running, target
 from tests.timers import also_with_real_timers
 from tests.waiting import until
+from tests.wire.sample_certificates import redate
 
 __all__ = ["target"]
 pytestmark = pytest.mark.long
@@ -106,7 +107,8 @@ async def test_a_standby_with_its_own_cas_and_an_old_certificate_are_reported_un
             await comes_to(standby)
 
         for days, conditions in (5, ["client_certificate_expiring"]), (365, []):
-            certificates.make_client_certificate("test", tls, "ann", days=days)
+            certificates.make_client_certificate("test", tls, "ann")
+            redate(tls / "client-ann.crt", tls / "clients-ca.key", left_days=days)
             async with AsyncClient(first.config.client_addresses, certificate=tls / "client-ann.crt") as client:
                 for address in first.config.client_addresses:
                     await client.status(address=address)

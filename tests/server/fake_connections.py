@@ -4,6 +4,7 @@ import asyncio
 
 from raftpay.server.rpc.callers import LOCAL, Caller, known_client
 from raftpay.wire.rpc import RpcDecoder, RpcResponse
+from raftpay.wire.tls_expiry import Expiry
 
 GREEDY, MODEST = known_client("greedy", "payer"), known_client("modest", "payer")
 
@@ -81,7 +82,7 @@ def connect(rpc_server, caller):
 
 
 def certificate_of(*names):
-    return {"subjectAltName": [("DNS", name) for name in names], "notAfter": "Jan  1 00:00:00 2099 GMT"}
+    return {"subjectAltName": [("DNS", name) for name in names]}
 
 
 class Listener:
@@ -106,7 +107,7 @@ class Socket(Line):
 
     def __init__(self, connection, certificate=None):
         super().__init__()
-        self._extra = {"peercert": certificate, "peername": ("127.0.0.1", 9)}
+        self._extra = {"peercert": certificate, "peer_expiry": Expiry(0, 0), "peername": ("127.0.0.1", 9)}
         self.connection = connection
         self.state = "open"
         self.written = []

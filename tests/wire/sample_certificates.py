@@ -1,8 +1,11 @@
 """The certificates that the tests of TLS share."""
 
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from raftpay.admin import certificates
 
@@ -18,3 +21,21 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
         certificates.make_client_certificate("pay", place, "alice")
     certificates.make_client_certificate("pay", folder, "late", days=-1)
     return folder
+
+
+def redate(path: Path, signer: Path, *, left_days: float, age_days: float = 365) -> None:
+    """Sign a file's first certificate again, as if time had passed. A CA gets room for an intermediate."""
+    old, *issuers = x509.load_pem_x509_certificates(path.read_bytes())
+    issuer = x509.load_pem_x509_certificate(signer.with_suffix(".crt").read_bytes())
+    now = datetime.now(UTC)
+    dates = now - timedelta(days=age_days), now + timedelta(days=left_days)
+    builder = x509.CertificateBuilder(issuer.subject, old.subject, old.public_key(), old.serial_number, *dates)
+    for extension in old.extensions:
+        value = extension.value
+        if isinstance(value, x509.BasicConstraints):
+            value = x509.BasicConstraints(ca=value.ca, path_length=None)
+        elif isinstance(value, x509.AuthorityKeyIdentifier):
+            value = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key())
+        builder = builder.add_extension(value, extension.critical)
+    new = builder.sign(serialization.load_pem_private_key(signer.read_bytes(), None), hashes.SHA256())
+    path.write_bytes(b"".join(one.public_bytes(serialization.Encoding.PEM) for one in (new, *issuers)))

@@ -307,7 +307,7 @@ def test_a_node_goes_on_with_its_certificates_until_new_ones_work(made: Path, tm
     folder = tmp_path / "tls"
     shutil.copytree(made, folder)
     node = NodeTls("pay", "n1", folder / "node-n1.crt")
-    before, expired = node.accepting_peers, node.expires_s
+    before, expired = node.accepting_peers, node.expiry.expires_s
 
     certificates.make_node_certificate("pay", folder, "n1", days=-1)
     with pytest.raises(ConfigError, match=r"node-n1.crt: the other nodes would refuse .*: certificate has expired"):
@@ -323,7 +323,7 @@ def test_a_node_goes_on_with_its_certificates_until_new_ones_work(made: Path, tm
     certificates.make_node_certificate("pay", folder, "n1", days=20)
     node.reload()
     assert node.accepting_peers is not before
-    assert node.expires_s < expired
+    assert node.expiry.expires_s < expired
 
 
 def test_a_key_that_cannot_be_read_is_named(made: Path, tmp_path: Path) -> None:

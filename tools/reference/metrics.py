@@ -7,11 +7,11 @@ from msgspec.structs import fields
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftpay.gateway.certificate import Validity
 from raftpay.gateway.metrics import RequestCounts, certificate_lines
 from raftpay.protocol import NodeStatus
 from raftpay.relay.relay import metric_lines
 from raftpay.server.watch.monitoring import Metrics
+from raftpay.wire.tls_expiry import Expiry
 from tools.reference.markdown import table
 
 Row = tuple[str, str, str, str]
@@ -40,7 +40,7 @@ def _blank_status() -> NodeStatus:
 
 
 def _gateway_rows() -> list[Row]:
-    lines = [*RequestCounts().lines(reaches_ledger=True), *certificate_lines(Validity(begins_s=0, expires_s=0))]
+    lines = [*RequestCounts().lines(reaches_ledger=True), *certificate_lines(Expiry(expires_s=0, lifetime_s=0))]
     return [_row(family, family.samples[0].labels.keys() - {"le"}) for family in _families(lines)]
 
 

@@ -219,6 +219,7 @@ class Sampler:
             damage_found=new.damage_found - old.damage_found,
             damaged=len(status.scrub.damaged),
             certificate_left_s=None if expires_s is None else expires_s - time.time(),
+            certificate_lifetime_s=status.certificate_lifetime_s,
             peers=self._take_peers(status, old, new),
             is_catching_up=bool(status.catch_up and status.catch_up.is_gaining),
             is_fetching_history=status.history is not None and not status.history.problem,

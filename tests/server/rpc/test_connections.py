@@ -11,6 +11,7 @@ from raftpay.server.rpc import rpc_server
 from raftpay.server.rpc.callers import LOCAL, NODE, UNAUTHENTICATED, known_client
 from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, IDLE_S, LOG_IN_BYTES_MAX, LOG_IN_TIMEOUT_S
 from raftpay.wire.rpc import encode_request, encode_response
+from raftpay.wire.tls_expiry import ClientCertificates
 from tests.lone_node import node
 from tests.server.fake_connections import MODEST, Listener, Socket, certificate_of
 from tests.tables import nothing, table
@@ -34,7 +35,6 @@ class Server(rpc_server.RpcServer):
         self.access = {}
         self.revoked = {}
         self.charged = []
-        self.expiries = {}
         priority = SimpleNamespace(delay_s=lambda *_: self.delay_s, charge=lambda *cost: self.charged.append(cost))
         super().__init__(
             LimitsConfig(**limits),
@@ -43,9 +43,7 @@ class Server(rpc_server.RpcServer):
             lambda caller: self.revoked.get(caller, ""),
             priority,
         )
-        tls = SimpleNamespace(
-            accepting_tokens="tokens", accepting_clients="certificates", note_client=self.expiries.__setitem__
-        )
+        tls = SimpleNamespace(accepting_tokens="tokens", accepting_clients="certificates", clients=ClientCertificates())
         node.result_of(self.start("127.0.0.1:1", tls))
 
     def dial(self, *pieces, certificate=None):
@@ -84,7 +82,8 @@ def test_the_certificate_says_who_calls(node, certificate, caller, expiries):
 
     socket = server.dial(REQUEST, certificate=certificate)
 
-    assert ([call.caller for call in server.calls], list(server.expiries)) == ([caller], expiries)
+    assert [call.caller for call in server.calls] == [caller]
+    assert [name for _, name in server.tls.clients.expiring(1, only_connected=True)] == expiries
     assert (socket.connection in server.connections) == (caller is not UNAUTHENTICATED)
 
 
