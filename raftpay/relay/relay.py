@@ -39,7 +39,17 @@ def _lag_s(follower: EndpointFollower) -> float:
     return max(0.0, round(time.time() - since / 1e9, 3)) if since else 0.0
 
 
-_METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float]]]] = {
+def _certificate_left_s(follower: EndpointFollower) -> float | None:
+    expiry = follower.certificate_expiry
+    return None if expiry is None else round(expiry.expires_s - time.time())
+
+
+def _certificate_lifetime_s(follower: EndpointFollower) -> float | None:
+    expiry = follower.certificate_expiry
+    return None if expiry is None else expiry.lifetime_s
+
+
+_METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float | None]]]] = {
     "sending": ("1 if this relay has the endpoint's lease.", lambda one: one.position.is_held),
     "lag_seconds": ("The age of the oldest event that is not confirmed.", _lag_s),
     "failing": (
@@ -48,6 +58,8 @@ _METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float]]]] = {
     ),
     "events_total": ("Events that the endpoint has confirmed.", lambda one: one.delivery.confirmed),
     "failures_total": ("Attempts that have failed.", lambda one: one.delivery.failures),
+    "certificate_left_seconds": ("Until the endpoint's certificate_file, or its CA, expires.", _certificate_left_s),
+    "certificate_lifetime_seconds": ("Lifetime of the one that must be renewed first.", _certificate_lifetime_s),
 }
 
 
@@ -55,7 +67,9 @@ def metric_lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
     for short, (meaning, measure) in _METRICS.items():
         name = f"raftpay_relay_{short}"
         yield f"# HELP {name} {meaning}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
-        yield from (f'{name}{{endpoint="{one.name}"}} {float(measure(one))}\n' for one in followers)
+        for follower in followers:
+            if (value := measure(follower)) is not None:
+                yield f'{name}{{endpoint="{follower.name}"}} {float(value)}\n'
 
 
 @contextlib.asynccontextmanager
@@ -147,7 +161,9 @@ class Relay:
             for name, endpoint in self._endpoints.by_name.items():
                 sender = sender_of(self._endpoints, name, self._folder)
                 position = EndpointPosition(positions / name, target=endpoint.target, holder=holder)
-                self.followers.append(EndpointFollower(self._source, endpoint, sender, position))
+                follower = EndpointFollower(self._source, endpoint, sender, position)
+                follower.certificate_expiry = endpoint.certificate_expiry(self._folder)
+                self.followers.append(follower)
             self._source.check_real(is_copy=(await retry_until_answered(self._source.client.status)).epoch.is_copy)
             try:
                 async with asyncio.TaskGroup() as tasks:
@@ -180,5 +196,6 @@ class Relay:
         except ConfigError as error:
             log_line(_log, logging.ERROR, "not reloaded; the old secrets and certificates stay", why=error)
             return False
+        follower.certificate_expiry = self._endpoints.by_name[follower.name].certificate_expiry(self._folder)
         log_line(_log, logging.INFO, "secrets and certificates reloaded", endpoint=follower.name)
         return True

@@ -128,6 +128,46 @@ async def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(t
             ]
 
 
+async def test_a_running_relay_goes_on_with_the_new_token_in_its_file(tmp_path):
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        admin, file = ledger.admin, tmp_path / "pay/tls/relay.token"
+        file.write_text(await admin.add_access("old", Role.READER, extra=["relay"]))
+        async with (
+            AsyncClient(admin._addresses, certificate=file) as client,
+            relaying(client, tmp_path / "relay", shop.table()),
+        ):
+            await shop.wait("funds")
+            file.write_text(await admin.add_access("new", Role.READER, extra=["relay"]))
+            await admin.remove_access("old")
+            await pay(admin, "t1")
+            await shop.wait("t1")
+
+        assert shop.ids == ["funds", "t1"]
+        assert [one.owner for one in await listed(ledger)] == ["new"]
+
+
+async def test_a_relay_that_begins_anew_names_its_backlog_and_the_position_at_which_it_can_go_on(tmp_path, caplog):
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        async with await reader(ledger, "old") as old, await reader(ledger, "new") as new:
+            await pay(ledger.admin, "t1")
+            async with relaying(old, tmp_path / "first", shop.table()):
+                await shop.wait("t1")
+            assert "beginning anew, although" not in caplog.text
+            event_count = len(shop.taken)
+            async with relaying(new, tmp_path / "second", shop.table()):
+                await until(lambda: len(shop.taken) == 2 * event_count)
+            (fields,) = (record.raftpay_fields for record in caplog.records if "anew, although" in record.message)
+            assert fields["backlog"] == event_count
+
+            await ledger.admin.remove_access("old")
+            await ledger.admin._ask(Operations.steer_relay, SteerRelayRequest("forget", "shop"))
+            await pay(ledger.admin, "t2")
+            async with relaying(new, tmp_path / "third", shop.table(after=fields["earlier"])):
+                await shop.wait("t2")
+
+        assert shop.ids == ["funds", "t1", "funds", "t1", "t2"]
+
+
 async def test_a_new_folder_goes_on_and_warns_of_the_earlier_events(tmp_path, caplog):
     async with with_shop(tmp_path) as ledger, Receiver() as shop:
         for id_ in ("t1", "t2"):
