@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+from collections import Counter
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -21,7 +22,7 @@ from raftpay_cli.root import root
 from tests import waiting
 from tests.manual import ROOT
 
-PAGES = (ROOT / "docs/runbook.md", ROOT / "docs/recover/restore.md")
+PAGES = [ROOT / f"docs/{name}.md" for name in ("runbook", "recover/restore", "operate/access", "operate/secrets")]
 RAFTPAY = (sys.executable, "-m", "raftpay_cli")
 DEADLINE_S = 120
 # A busy machine must not cause elections, and directories must be quick to copy.
@@ -96,7 +97,14 @@ class Receiver(HTTPServer):
         super().__init__(("127.0.0.1", 0), _Webhook)
         self.secret = ""
         self.stored = {}
+        self.arrivals = Counter()
+        # A context, if it speaks HTTPS.
+        self.tls = None
         threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def get_request(self):
+        connection, address = super().get_request()
+        return self.tls.wrap_socket(connection, server_side=True) if self.tls else connection, address
 
     def undo_after(self, sequence):
         self.stored = {cursor: one for cursor, one in self.stored.items() if one.sequence <= sequence}
@@ -112,6 +120,7 @@ class _Webhook(BaseHTTPRequestHandler):
         for event in webhooks.verify(body, dict(self.headers), self.server.secret):
             if event.kind == "ledger.rewound" and event.cursor not in self.server.stored:
                 self.server.undo_after(event.sequence)
+            self.server.arrivals[event.cursor] += 1
             self.server.stored.setdefault(event.cursor, event)
         self.send_response(204)
         self.end_headers()
@@ -196,6 +205,11 @@ class Site:
         for name in names:
             self.processes[name].kill()
             self.processes.pop(name).wait()
+
+    def stop(self, name):
+        self.processes[name].terminate()
+        self.processes[name].wait(DEADLINE_S)
+        del self.processes[name]
 
     def restart_in_turn(self):
         for name in self.names:

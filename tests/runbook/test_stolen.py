@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftpay_cli.exits import ExitCode
-from tests.runbook.deployment import attempt, lines_of, run, wait_until
+from tests.runbook.backup_keys import begin_key_change, is_verified, make_backup_keys, move_to_new_backup
+from tests.runbook.deployment import attempt, lines_of, run, wait_for_status, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -60,22 +61,23 @@ def test_a_compromised_node_is_locked_out_and_replaced_while_payments_go_on(site
     site.check_books()
 
 
-def test_a_stolen_backup_key_opens_nothing_of_the_new_backup(site):
-    target = site.target = site.folder / "second-target"
-    target.mkdir()
-    run("raftpay transfer bank ann 1.00")
-    *making_keys, verify = lines_of("A backup key is stolen", URL=target.as_uri())
+def test_the_steps_for_a_backup_key_can_be_begun_again_and_no_target_gets_two_keys(site):
+    targets = [site.target, site.folder / "second-target", site.folder / "third-target"]
+    for target in targets[1:]:
+        target.mkdir()
 
-    for line in making_keys:
-        run(line)
-    site.edit("first-target", target.name)
-    for name in ("n1", "n2", "n3"):
-        shutil.copy("backup.key", site.folder / name)
-        site.kill(name)
-        site.start(name)
-        run(f"raftpay node ready --name {name}")
-        run("raftpay transfer bank ann 1.00")
+    follower, *_ = begin_key_change(site, targets[1].as_uri())
+    # The operator pastes the commands again, and at first overlooks that new keys need a new target.
+    make_backup_keys()
+    move_to_new_backup(site, follower)
+    wait_for_status("cannot_back_up")
+    site.pay("meanwhile")
+    _, *others = begin_key_change(site, targets[2].as_uri())
+    for name in others:
+        move_to_new_backup(site, name)
 
-    wait_until(lambda: attempt(verify).exit_code == ExitCode.OK, "the new backup is verified")
-    assert attempt(verify.replace("backup.identity", "old-keys/backup.identity")).exit_code != ExitCode.OK
+    identities = sorted(Path().rglob("backup.identity"), key=lambda path: path.stat().st_mtime_ns)
+    opened = [[target for target in targets if is_verified(target.as_uri(), identity)] for identity in identities]
+    assert opened == [[targets[0]], [targets[1]], [], [targets[2]]]
+    site.target = targets[2]
     site.check_books()
