@@ -34,6 +34,7 @@ from raftpay.protocol import ScrubInfo
 from raftpay.raft.io.file_transfer import entry_name, write_chunk
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.node import RaftNode
+from raftpay.replica.start_damage import StartDamage
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import temporary_name
 from raftpay.storage.background import BackgroundWorker, Steps, pause
@@ -409,6 +410,7 @@ class Scrubber:
         # The checks that `check_soon` has started and that have not ended, by file name.
         self._checks: dict[str, asyncio.Task[None]] = {}
         self.report = ScrubInfo()
+        self.start_damage = StartDamage(parts.snapshots, self.report)
 
     @property
     def table_files(self) -> Container[str]:
@@ -423,7 +425,7 @@ class Scrubber:
     def damaged(self) -> list[str]:
         """Return the name and the reason of each damaged file that is not repaired yet."""
         self._settle()
-        return [f"{name}: {pending.why}" for name, pending in self._left.items()]
+        return self.start_damage.damaged + [f"{name}: {pending.why}" for name, pending in self._left.items()]
 
     def start(self) -> None:
         """Start scrubbing in the background, unless the configured rate is 0."""

@@ -61,11 +61,14 @@ class StartRepair:
         repairs = list[list[str]]()
         while True:
             try:
-                return StoredReplica.open(self.disk, self.options)
+                stored = StoredReplica.open(self.disk, self.options)
             except CorruptionError as error:
                 if (repaired := await self.repair(error)) in repairs:
                     raise  # The disk does not keep what is written to it.
                 repairs.append(repaired)
+            else:
+                stored.repaired.update(*repairs)
+                return stored
 
     async def repair(self, error: CorruptionError) -> list[str]:
         """Repair something after `StoredReplica.open` has raised `error`, and name it.

@@ -82,6 +82,8 @@ async def test_two_starting_nodes_give_each_other_the_file_that_the_other_has_da
 
         client = await cluster.client(await cluster.leader())
         assert not any(await results_of(client, Transfer("last", "alice", "a37", 1)))
+        report = cluster.nodes["n1"].replica.scrubber.report
+        assert (report.found, report.repaired) == (1, 1)
 
 
 async def test_a_node_that_is_stopped_while_it_waits_for_a_file_advises_no_recovery(run_cluster: RunCluster) -> None:

@@ -127,7 +127,8 @@ class Sampler:
         self.on_sample: list[Callable[[Sample], None]] = []
         self._machine = host_stats.machine_id()
         self._epoch_s = time.time() - time.monotonic()
-        self._totals = self._read_totals(service.reporter.status())
+        # The first sample includes the damage that the start has found.
+        self._totals = self._read_totals(service.reporter.status())._replace(damage_found=0)
         self._usage = _ResourceUsage()
         # When the running fsync that measures an idle disk began, or None if none is running.
         self._probing_s: float | None = None

@@ -1,0 +1,62 @@
+"""Reports the damage that a start has found, and replaces the snapshots that it had to pass over.
+
+The scrubber would never meet those, because it reads only the snapshots in use.
+"""
+
+import logging
+import re
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from raftpay.log import log_line
+from raftpay.protocol import ScrubInfo
+from raftpay.raft.io.snapshots import Snapshotter
+
+logger = logging.getLogger("raftpay.node")
+
+# A file with any other name belongs to somebody else.
+_SNAPSHOT_NAME: Final = re.compile(r"/([0-9]{20})-[0-9]{20}\.snap$")
+
+
+class _LostSnapshot(NamedTuple):
+    name: str
+    last_index: int
+    reason: str
+
+
+class StartDamage:
+    """Counts the damage of one start in the scrubber's `report`, and follows it until it is repaired."""
+
+    def __init__(self, snapshots: Snapshotter, report: ScrubInfo) -> None:
+        self._snapshots = snapshots
+        self._report = report
+        self._lost: list[_LostSnapshot] = []
+        # The index of the snapshot from which the node has started.
+        self._started_index = 0
+
+    def record(self, repaired: Collection[str]) -> None:
+        """Count the files that were `repaired` before the start, and the snapshots that it could not use."""
+        self._started_index = self._snapshots.index
+        for name, reason in self._snapshots.store.damaged:
+            if match := _SNAPSHOT_NAME.search(name):
+                self._lost.append(_LostSnapshot(name, int(match[1]), reason))
+                log_line(logger, logging.ERROR, "damaged at the start, taking another snapshot", error=reason)
+        self._report.found += len(repaired) + len(self._lost)
+        self._report.repaired += len(repaired)
+
+    @property
+    def damaged(self) -> list[str]:
+        return [f"{lost.reason}; a new snapshot will replace it" for lost in self._lost]
+
+    def tick(self, applied_index: int) -> None:
+        """Have a snapshot taken once the node is as far as the lost ones were. An earlier one would not remove them."""
+        if not self._lost:
+            return
+        lost_index = max(lost.last_index for lost in self._lost)
+        if self._snapshots.index >= lost_index and self._snapshots.index > self._started_index:
+            for lost in self._lost:
+                log_line(logger, logging.WARNING, "damaged snapshot replaced", file=lost.name)
+            self._report.repaired += len(self._lost)
+            self._lost = []
+        elif applied_index >= lost_index and not (self._snapshots.is_wanted or self._snapshots.is_writing):
+            self._snapshots.request("a snapshot was damaged at the start")
