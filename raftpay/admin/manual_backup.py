@@ -84,6 +84,6 @@ def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, ce
         if digest is not None and status is not None:
             _check_is_no_copy(status)
             is_unopened = not status.epoch.is_open and not status.epoch.is_ended
-            return AppliedState(status.founding_id, digest.index, digest.digest, peers, is_unopened)
+            return AppliedState(status.founding_id, digest.index, digest.digest, peers, is_unopened, status.ledger_time)
         problem = "it stopped answering"
     raise NotCommitted(f"{node.name} ({node.address}): {problem}. No backup was made")

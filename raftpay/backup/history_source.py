@@ -77,11 +77,13 @@ class MissingHistory:
         wanted = {_object_name(file): file for file in files}
         for url in self.urls:
             try:
-                listed = {f"{HISTORY}/{name}": size for name, size in list_paged(self._objects(url).store, HISTORY)}
+                objects = self._objects(url)
+                listed = {f"{HISTORY}/{name}": size for name, size in list_paged(objects.store, HISTORY)}
+                incomplete = incomplete_files(objects, wanted, listed, is_thorough=True)
             except (ConfigError, StorageError):
                 continue
-            if not incomplete_files(wanted, listed):
-                _content(self._objects(url), min(files, key=lambda file: file.size_bytes))  # This tests the key.
+            if not incomplete:
+                _content(objects, min(files, key=lambda file: file.size_bytes))  # This tests the key.
                 return url
         return None
 

@@ -44,6 +44,8 @@ class BackupObjects:
         self.keys = keys
         # True once a record has shown that the keys belong to this store.
         self._has_verified = False
+        # The other pieces of each large file whose last piece was written or checked. They follow from its content.
+        self.known_pieces: dict[str, list[str]] = {}
 
     def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:
         """Store a file under `name`, which must end with the file's SHA-256 in hex.
@@ -65,7 +67,20 @@ class BackupObjects:
                 earlier += digest.digest()
                 del rest[:PIECE_BYTES]
         count = len(earlier) // _HASH_BYTES
-        self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(memoryview(rest))))
+        listing = count.to_bytes(_COUNT_BYTES) + earlier
+        self.store.put_new(name, _wrapped(listing + self.keys.pack(memoryview(rest))))
+        self._remember_pieces(name, listing)
+
+    def read_piece_list(self, name: str) -> None:
+        """Download a file's last piece, and add the others to `known_pieces`. Raises CorruptionError."""
+        try:
+            self._remember_pieces(name, self.piece(name))
+        except CorruptionError as error:
+            raise CorruptionError(f"{error}. Move {name} out of the target, and back up again") from error
+
+    def _remember_pieces(self, name: str, last_piece: bytes) -> None:
+        if pieces := list(_earlier_pieces(name, last_piece)):
+            self.known_pieces[name] = pieces
 
     def file(self, name: str) -> Iterator[bytes]:
         """Yield a stored file in parts. Raises CorruptionError, possibly at the end, if it is damaged or missing."""
@@ -89,6 +104,7 @@ class BackupObjects:
         for piece in _earlier_pieces(name, data):
             if piece not in listed and not self.store.has(piece):
                 raise CorruptionError(f"{name} in the backup is incomplete (its piece {piece} is missing)")
+        self._remember_pieces(name, data)
 
     def piece(self, name: str) -> bytes:
         """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if damaged or missing."""

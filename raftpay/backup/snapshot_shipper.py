@@ -195,7 +195,7 @@ class SnapshotShipper:
             cluster_id=target.cluster_id,
             founding_id=raft.bootstrap_id,
             node=self._name,
-            taken_ns=target.environment.clock_ns(),
+            taken_ns=target.time_ns(),
             index=index,
             digest=digest,
             snapshot=None if snapshot is None else SnapshotObject(start, snapshot.term, snapshot.digest.hex()),
@@ -224,7 +224,10 @@ class SnapshotShipper:
         cluster = self._target.cluster_id, self._replica.raft.bootstrap_id
         usage_record, tables = register_tables(backups, *cluster, snapshot)
         files = snapshot_files(disk, *cluster, snapshot, tables)
-        put_files(disk, backups, files)
+        # A new snapshot must not wait for a download of all large files. `_read_some` gets to each of them in turn.
+        put_files(disk, backups, files, is_thorough=False)
+        for name in self._files.keys() - files.keys():
+            backups.objects.known_pieces.pop(name, None)
         return usage_record, files
 
     async def _digest(self) -> str:
@@ -275,7 +278,7 @@ class SnapshotShipper:
         backups = self._target.open()
         pieces = stored_pieces(backups, self._files) if self._files else {}
         records = [name for name in self._records(state) if not backups.store.has(name)]
-        return pieces, incomplete_files(self._files, pieces) + records
+        return pieces, incomplete_files(backups.objects, self._files, pieces, is_thorough=False) + records
 
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """Download and verify the next few objects. Return the name of the first damaged one, or "".
@@ -296,12 +299,15 @@ class SnapshotShipper:
             except CorruptionError as damage:
                 if name in pieces:
                     if self._is_unfetched(self._files[PIECE.sub("", name)].name):
-                        self.damage = f"{damage}. This node has no copy yet. Put it back from a copy of the backup"
+                        self.damage = (
+                            f"{damage}. This node has no copy yet. Put the damaged or missing object back from a copy "
+                            "of the backup"
+                        )
                         raise StorageError(self.damage) from damage
                     try:
                         backups.store.remove(name)
                     except StorageError as error:
-                        self.damage = f"{damage}. Remove it, and this node ships it again: {error}"
+                        self.damage = f"{damage}. Move {name} out of the target, and this node ships it again: {error}"
                         raise StorageError(self.damage) from error
                 return name
             self._read_back, self._read_excess_bytes = name, self._read_excess_bytes + sizes[name]

@@ -71,7 +71,9 @@ class TableObjects:
             try:
                 self._store.remove(record)
             except StorageError as error:
-                raise StorageError(f"{record} is damaged. Remove it, and it is stored again: {error}") from error
+                raise StorageError(
+                    f"{record} is damaged. Move it out of the target, and it is stored again: {error}"
+                ) from error
         records = [] if newest is None else self._records(newest)
         known = {_digest_in(name): name for record in records for name in self._try_named_in(record) or ()}
         chosen = {digest: known.get(digest) or self._path(f"{snapshot.index:020d}-{digest}") for digest in digests}

@@ -4,6 +4,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from statistics import median_low
 from typing import Final
 
@@ -29,7 +30,7 @@ _ROUND_TRIPS_KEPT: Final = 3
 class BackupTarget:
     """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    Only the attributes, the properties, `new_worker` and `put` may be used on the event loop. The other
+    Only the attributes, the properties, `new_worker`, `time_ns` and `put` may be used on the event loop. The other
     methods block on the store, and raise the same errors as `open_backups`.
     """
 
@@ -68,9 +69,14 @@ class BackupTarget:
         is_member = raft.is_voter or raft.is_spare
         return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.successor != 0)
 
+    def time_ns(self) -> int:
+        """Return the date for a new object. Like that of payments, it is the majority's time, if that is known."""
+        return self.replica.raft.agreed_ns or self.environment.clock_ns()
+
     def open(self) -> BackupRepository:
         if self._backups is None:
-            self._backups = open_backups(self.config.target, self.config.key, self.environment)
+            environment = replace(self.environment, clock_ns=self.time_ns)
+            self._backups = open_backups(self.config.target, self.config.key, environment)
         if (identity := self._backups.store.identity()) != self._identity:
             self._accept(self._backups, identity)
         return self._backups

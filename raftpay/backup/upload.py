@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.backup.catalog import gaps, link_at, links_agree, list_paged, sort_blocks
-from raftpay.backup.objects import PIECE, piece_count
+from raftpay.backup.objects import PIECE, BackupObjects, piece_count
 from raftpay.backup.repository import HISTORY, BackupRepository, SavedState, SnapshotObject, object_name
+from raftpay.backup.stores.threads import parallel_map
 from raftpay.backup.table_objects import sizes_near
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, Rejected, StorageError
 from raftpay.history.chain import number_in
@@ -47,6 +48,8 @@ class AppliedState:
     # cluster that nobody has opened yet.
     peers: Mapping[str, str] = field(default_factory=dict)
     is_unopened: bool = False
+    # The backup is not dated before this, even if the clock of this machine is behind.
+    ledger_time: int = 0
 
 
 def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], AppliedState]) -> SavedState:
@@ -85,7 +88,7 @@ def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> S
         cluster_id=cluster_id,
         founding_id=applied.bootstrap_id,
         node=node,
-        taken_ns=time.time_ns(),
+        taken_ns=max(time.time_ns(), applied.ledger_time),
         index=applied.index,
         digest=applied.digest,
         snapshot=snapshot,
@@ -167,19 +170,36 @@ def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> 
     return {name: size for name, size in found.items() if PIECE.sub("", name) in files}
 
 
-def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
-    """Return the object names of the files for which `pieces` does not contain every piece."""
+def incomplete_files(
+    objects: BackupObjects, files: Mapping[str, StateFile], pieces: Mapping[str, int], *, is_thorough: bool
+) -> list[str]:
+    """Return the object names of the files for which `pieces` does not contain every piece.
+
+    A count can include the stray pieces of a failed upload, so a large file is compared with the list in its last
+    piece. Only `is_thorough` downloads the lists that `objects` does not know yet, and may raise CorruptionError.
+    """
+    if is_thorough:
+        large = [name for name, file in files.items() if name in pieces and piece_count(file.size_bytes) > 1]
+        parallel_map(objects.read_piece_list, [name for name in large if name not in objects.known_pieces])
     counts = Counter(PIECE.sub("", name) for name in pieces)
-    return [name for name, file in files.items() if name not in pieces or counts[name] < piece_count(file.size_bytes)]
+
+    def is_complete(name: str) -> bool:
+        needed = [name, *objects.known_pieces.get(name, ())]
+        return counts[name] >= piece_count(files[name].size_bytes) and all(piece in pieces for piece in needed)
+
+    return [name for name in files if not is_complete(name)]
 
 
-def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile]) -> None:
+def put_files(
+    disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile], *, is_thorough: bool = True
+) -> None:
     """Upload the files that are missing or incomplete in the backup. Raises DamagedFileError and StorageError.
 
     Raises HistoryMissingError if the backup lacks a file that this node has not fetched yet. The segments that it has
-    are uploaded first, so that the backup becomes complete soon after the node does.
+    are uploaded first, so that the backup becomes complete soon after the node does. `is_thorough` is as for
+    `incomplete_files`.
     """
-    names = incomplete_files(files, stored_pieces(backups, files))
+    names = incomplete_files(backups.objects, files, stored_pieces(backups, files), is_thorough=is_thorough)
     may_lack_segments = is_partial(disk)
     segments = [name for name in names if may_lack_segments and is_segment_file(files[name].name)]
     absent = {name: files[name].name for name in segments if not disk.exists(files[name].name)}

@@ -11,6 +11,8 @@ from raftpay.backup.keys import BackupKeys, NoIdentityError, make_key_files
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.marker_files import read_history_key, save_history_source
 from raftpay.storage.snapshots import StateFile
+from tests.backup.saving import object_of
+from tests.backup.shipping import stored
 from tests.lone_node import CLUSTER, URL, node
 from tests.tables import expecting, table
 
@@ -107,6 +109,21 @@ def test_a_command_relies_only_on_a_backup_that_it_can_read(node, environment, i
         assert missing.try_find_all([FILE]) == found
     with expecting(found or StorageError("is missing")):
         assert missing.read(FILE) == CONTENT
+
+
+def test_a_command_does_not_rely_on_a_backup_in_which_a_stray_piece_hides_a_lost_one(
+    node, environment, identity, monkeypatch
+):
+    monkeypatch.setattr("raftpay.backup.objects.PIECE_BYTES", 100)
+    content = bytes(range(250))
+    large = StateFile("archive/two", len(content), hashlib.sha256(content).digest())
+    name = object_of(large)
+    node.backups.objects.put_file(name, [content], large.name)
+    assert MissingHistory(node.disk, [URL], identity).try_find_all([FILE, large]) == URL
+
+    node.objects[f"{name}.{'0' * 64}"] = node.objects.pop(stored(node, name)[1])
+
+    assert MissingHistory(node.disk, [URL], identity).try_find_all([FILE, large]) is None
 
 
 def test_a_node_keeps_the_key_only_until_its_history_is_complete(node, environment, identity):

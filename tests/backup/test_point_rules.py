@@ -7,7 +7,7 @@ import pytest
 
 from raftpay.backup import points
 from raftpay.backup.catalog import SnapshotObject
-from raftpay.backup.points import index_at, rebuild_before
+from raftpay.backup.points import index_at, newest_time, rebuild_before
 from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.errors import CorruptionError, FormatVersionError, Rejected
 from raftpay.history.archive import Archive
@@ -207,3 +207,12 @@ def test_a_search_ends_if_two_nodes_have_saved_a_snapshot_of_one_entry_and_neith
     node.ship(4, node.pay())
     with pytest.raises(CorruptionError, match="is missing from the backup"):
         before("t4")
+
+
+def test_the_restorable_times_reach_the_last_payment_although_its_upload_is_dated_earlier(node):
+    node.pay()
+    save(node)
+    index = commit(node, transfers("after-the-clock-was-set-back"), after_ns=3600 * 10**9)
+    node.ship(index, index)
+
+    assert newest_time(node.backups, history(node)) == node.ledger.time > history(node).last_ns

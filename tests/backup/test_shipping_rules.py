@@ -4,6 +4,7 @@ test_log_shipper.py and test_snapshot_shipper.py have whole clusters.
 """
 
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
@@ -544,6 +545,29 @@ def test_a_piece_that_only_a_listing_lacks_is_no_reason_to_remove_its_file(node,
         node.backups.objects.check_piece(name, listed=[])
 
 
+@pytest.mark.usefixtures("small_pieces")
+def test_a_node_misses_a_piece_that_it_has_shipped_without_reading_anything_back(node, shipper, monkeypatch):
+    monkeypatch.setattr("raftpay.backup.snapshot_shipper._READ_BACK_OBJECTS", 0)
+    name, piece, *_ = stored(node, f"history/{node.archive.files[0].digest.hex()}")
+    node.objects[f"{name}.{'0' * 64}"] = node.objects.pop(piece)
+
+    node.run_s(11)
+
+    assert_restorable(node, shipper)
+
+
+@pytest.mark.parametrize("offset_s", [-3600, 3600])
+def test_a_backup_has_the_clusters_time_whatever_the_clock_of_its_shipper_says(node, offset_s):
+    node.environment = replace(node.environment, clock_ns=lambda: node.clock_ns() + offset_s * 10**9)
+    start(node)
+    node.pay()
+    node.run_s(2)
+
+    history = node.backups.history(CLUSTER, OWN)
+    for time_ns in (history.states[-1].taken_ns, history.blocks[-1].time_ns):
+        assert abs(time_ns - node.ledger.time) < 3 * 10**9
+
+
 def lack_history(node):
     run_steps(mark_partial(node.disk, node.archive.files))
     for file in node.archive.files:
@@ -554,7 +578,7 @@ def lack_history(node):
     "change, advice",
     {
         "the node has not fetched it yet": (lack_history, "This node has no copy yet"),
-        "the node may not delete": (lambda node: node.before.update(delete=unavailable), "Remove it"),
+        "the node may not delete": (lambda node: node.before.update(delete=unavailable), "out of the target"),
     },
 )
 def test_a_damaged_object_that_cannot_be_replaced_stays_and_is_reported(node, shipper, change, advice):

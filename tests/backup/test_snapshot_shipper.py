@@ -133,6 +133,6 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             # The target also has summaries that later ones have replaced, and nobody checks those.
             needed = shipper.shipping._snapshot_shipper._files
             rot(next(file for file in files("history/*") if f"history/{file.name}" in needed))
-            await until(lambda: "Remove it, and this node ships it again" in problem())
+            await until(lambda: "out of the target, and this node ships it again" in problem())
 
     run_scenario(scenario)

@@ -140,7 +140,7 @@ def test_the_backup_of_another_cluster_is_never_the_default(node):
 
 @table(
     "index, refusal",
-    {"its own": (1, StorageError("is damaged. Remove it")), "that of the snapshot before": (2, None)},
+    {"its own": (1, StorageError("is damaged. Move it out")), "that of the snapshot before": (2, None)},
 )
 def test_a_node_that_may_not_delete_relies_on_no_damaged_list_of_table_files(node, index, refusal):
     tables = node.target.open().tables(CLUSTER, OWN)

@@ -1,5 +1,6 @@
 """What `raftpay backup now` takes from a running node's directory, and when a folder is accepted as the target."""
 
+import time
 from dataclasses import replace
 
 import pytest
@@ -15,7 +16,6 @@ from raftpay.config import BackupConfig
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, Rejected, StorageError
 from raftpay.history.missing import mark_partial
 from raftpay.storage.atomic_files import run_steps
-from raftpay.storage.snapshots import StateFile
 from tests.backup.saving import fill_segment, object_of
 from tests.backup.shipping import stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, command, node
@@ -199,7 +199,34 @@ def test_a_segment_that_vanishes_during_an_upload_is_not_taken_for_one_that_will
     assert not isinstance(raised.value, HistoryMissingError)
 
 
-def test_a_piece_that_a_failed_upload_has_left_does_not_make_up_for_the_last_one():
-    files = {"history/a": StateFile("archive/a", objects.PIECE_BYTES + 1, b"")}
-    first, stray = (f"history/a.{digit * 64}" for digit in "12")
-    assert upload.incomplete_files(files, {first: 1, stray: 1}) == ["history/a"]
+@pytest.fixture
+def pieces(node, snapshot, monkeypatch):
+    """The last piece and then the others of a stored file, beside which a failed upload has left one more."""
+    monkeypatch.setattr(objects, "PIECE_BYTES", 1000)
+    upload.put_snapshot(node.disk, BackupRepository(node.backups.store), CLUSTER, OWN, snapshot)
+    names = stored(node, object_of(node.archive.files[0]))
+    node.objects[f"{names[0]}.{'0' * 64}"] = node.objects[names[1]]
+    return names
+
+
+@pytest.mark.parametrize("place", [0, 1], ids=["the last", "an earlier one"])
+def test_a_piece_that_a_failed_upload_has_left_does_not_make_up_for_another(node, snapshot, pieces, place):
+    del node.objects[pieces[place]]
+
+    upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+
+    assert b"".join(node.backups.objects.file(pieces[0])) == node.disk.files()[node.archive.files[0].name]
+
+
+def test_no_backup_builds_on_a_file_whose_list_of_pieces_is_damaged(node, snapshot, pieces):
+    node.objects[pieces[0]] += b"rot"
+
+    with pytest.raises(CorruptionError, match=f"Move {pieces[0]} out of the target"):
+        upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+
+
+def test_a_backup_is_never_dated_before_its_last_payment(node, tmp_path):
+    node.copy_to(tmp_path / "n1")
+    applied = AppliedState(OWN, node.raft.applied_index, "", ledger_time=time.time_ns() + 3600 * 10**9)
+
+    assert take_backup(tmp_path / "n1", node.backups, lambda: applied).taken_ns == applied.ledger_time
