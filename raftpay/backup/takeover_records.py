@@ -85,8 +85,8 @@ class SuccessorRecord:
         if found != with_checksum(name):
             raise CorruptionError(
                 f"{self.folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
-                "ledger. Use that cluster or its backup (`raftpay backup list`). Remove the object only if all nodes "
-                "of both clusters are permanently stopped"
+                "ledger. Use that cluster or its backup (`raftpay backup list`). Move the object out of the target "
+                "only if all nodes of both clusters are permanently stopped"
             )
         return int(name, 16)
 

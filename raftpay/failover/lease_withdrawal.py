@@ -43,8 +43,8 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
             forget_leased_target(replica.disk, url)
 
     what = (
-        "cannot withdraw the lease from an earlier target. If it is permanently gone, remove "
-        f"{LEASED_TARGETS_NAME} from the data"
+        "cannot withdraw the lease from an earlier target. Check its mount or credentials with `raftpay backup "
+        f"list`. If it is permanently gone, move {LEASED_TARGETS_NAME} out of the data directory"
     )
     worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
     return worker

@@ -108,9 +108,10 @@ class Takeover:
             line, found = await self._worker.run(self._read)
         except StorageError as error:
             raise NotCommitted(
-                f"only the backup target shows whether another cluster has this ledger open: {error}. If the target is "
-                "lost, stop all nodes of the old cluster and of its standby permanently, or there will be two ledgers. "
-                "Then write a new target into the cluster file, and restart these nodes"
+                f"only the backup target shows whether another cluster has this ledger open: {error}. It may only be "
+                "unmounted or out of reach: try `raftpay backup list` on a node's host. If the target is lost, stop "
+                "all nodes of the old cluster and of its standby permanently, or there will be two ledgers. Then write "
+                "a new target into the cluster file, and restart these nodes"
             ) from error
         if found.time != self._seen[0]:
             self._seen = found.time, self._now_s()

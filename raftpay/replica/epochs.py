@@ -171,7 +171,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
     except (ValueError, RecursionError) as error:
         raise CorruptionError(
             f"a log entry that changes the epoch cannot be decoded ({error}); the node stops rather than skip it. "
-            "Rebuild it from a healthy node"
+            "If the other nodes run, `raftpay node rebuild` moves its data aside, and it is refilled from them"
         ) from error
     return (change.after, change.command) if change.before.is_same(epoch) else (epoch, None)
 

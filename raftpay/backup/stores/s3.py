@@ -57,7 +57,7 @@ _TIMED_OUT: Final = "The store did not answer in time. If it is only slow, allow
 _ADVICE: Final = {
     "builder error": "If the endpoint is http://, use https://, or set AWS_ALLOW_HTTP=true if you trust the network",
     "/latest/api/token": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: this machine has no credentials of its own",
-    "Encountered object with invalid path": "Remove that object, or move it out of the target",
+    "Encountered object with invalid path": "That object is not one of raftpay's. Move it out of the target",
     "ETag Header missing": NOT_S3,
     "Got invalid ": NOT_S3,
     "InvalidCertificate": "Its certificate was refused. Check its names and dates, or name its CA with SSL_CERT_FILE",
