@@ -93,7 +93,7 @@ def test_random_ids_need_all_history_and_then_no_key_is_left(tmp_path: Path, mon
     config, restored, fetched = backup.restore()
 
     assert (len(fetched), restored.missing_segments) == (SEGMENTS, 0)
-    assert ["ids are random" in line for line in backup.said] == [True]
+    assert ["Random ids need all" in line for line in backup.said] == [True]
     assert not is_partial(disk := RealDisk(config.node("n1").data))
     assert not has_history_source(disk)
 
