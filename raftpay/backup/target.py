@@ -43,6 +43,7 @@ class BackupTarget:
         self._backups: BackupRepository | None = None
         self._may_write = False
         self._identity = ""
+        self._clock_correction_ns = 0
         self._noting = threading.Lock()
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
         self.payment_calls = CallTimes()
@@ -73,9 +74,13 @@ class BackupTarget:
         """Return the date for a new object. Like that of payments, it is the majority's time, if that is known."""
         return self.replica.raft.agreed_ns or self.environment.clock_ns()
 
+    def _corrected_clock_ns(self) -> int:
+        """Return `time_ns` in a thread, which must not read the clock of the event loop."""
+        return self.environment.clock_ns() + self._clock_correction_ns
+
     def open(self) -> BackupRepository:
         if self._backups is None:
-            environment = replace(self.environment, clock_ns=self.time_ns)
+            environment = replace(self.environment, clock_ns=self._corrected_clock_ns)
             self._backups = open_backups(self.config.target, self.config.key, environment)
         if (identity := self._backups.store.identity()) != self._identity:
             self._accept(self._backups, identity)
@@ -122,6 +127,7 @@ class BackupTarget:
         # A synchronous backup (`is_tail`) stores entries before they are applied, so no ledger digests exist for them.
         samples = [] if is_tail else [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)
+        self._clock_correction_ns = self.time_ns() - self.environment.clock_ns()
         return lambda: self.open_to_write().put_entries(
             self.cluster_id, bootstrap_id, entries, samples, before, is_tail=is_tail
         )
