@@ -89,7 +89,9 @@ class BackupTarget:
     def open_to_write(self) -> BackupRepository:
         backups = self.open()
         if not self._may_write:
-            open_to_write(self.config.target, self.config.key, self.environment)
+            checked = open_to_write(self.config.target, self.config.key, self.environment)
+            # The key file may have changed since `open` read it, and only the key that was checked may write.
+            backups.objects.keys = checked.objects.keys
             self._may_write = True
         backups.mark_ends(self.cluster_id, self.replica.raft.bootstrap_id)
         return backups

@@ -6,11 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR, UNKNOWN_LINK, SnapshotObject, link_after
-from raftpay.backup.keys import BackupKeys
-from raftpay.backup.repository import KEY
+from raftpay.backup.keys import BackupKeys, make_key_files
+from raftpay.backup.repository import KEY, open_to_write
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.backup.stores.store import part_name, parts_written_by
 from raftpay.backup.takeover_records import Promises, SuccessorRecord, successor_chain, with_checksum
+from raftpay.config import BackupConfig
 from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.storage.journal import Entry
@@ -38,6 +39,20 @@ def test_a_node_tests_and_marks_the_target_once(node):
     node.target.check_writable()
     node.target.open_to_write()
     assert not requests
+
+
+def test_a_node_whose_key_file_is_corrected_writes_with_the_corrected_key(node, tmp_path):
+    for name in ("old", "new"):
+        make_key_files(CLUSTER, tmp_path / f"{name}.key", tmp_path / f"{name}.identity")
+    open_to_write(URL, tmp_path / "new.key", node.environment)
+    node.backup_config = BackupConfig(URL, key=tmp_path / "old.key")
+    with pytest.raises(ConfigError, match="encrypted for"):
+        node.target.open_to_write()
+
+    (tmp_path / "new.key").replace(tmp_path / "old.key")
+
+    written = node.target.open_to_write().objects.keys.pack(b"entries")
+    assert BackupKeys.load(tmp_path / "new.identity").unpack("block", written) == b"entries"
 
 
 def test_a_store_that_replaces_objects_gets_no_backup(node):
