@@ -18,7 +18,7 @@ from typing import Final
 
 from raftpay.backup.catalog import list_paged
 from raftpay.backup.environment import BackupEnvironment
-from raftpay.backup.keys import BackupKeys, NoIdentityError
+from raftpay.backup.keys import BackupKeys, NoIdentityError, OtherKeyError
 from raftpay.backup.objects import BackupObjects
 from raftpay.backup.repository import HISTORY
 from raftpay.backup.stores.store import open_store
@@ -161,6 +161,11 @@ class BackupSource:
         objects = self._objects = self._objects or self._open()
         try:
             return _content(objects, file)
+        except OtherKeyError as error:
+            raise StorageError(
+                f"{error.found}. Find the backup.identity with which `raftpay backup list` works, and copy it into "
+                f"this node's data directory, as {HISTORY_KEY_NAME}"
+            ) from error
         except CorruptionError as error:
             raise StorageError(f"{error}. {_DAMAGE_ADVICE.format(name=file.name)}") from error
         except NoIdentityError as error:

@@ -71,6 +71,19 @@ def test_a_node_reads_one_backup_and_notices_a_correction(
     assert node.result_of(source.fetch(FILE)) == CONTENT
 
 
+def test_a_node_with_the_wrong_key_asks_for_the_right_one_and_for_no_change_to_the_backup(
+    node, environment, identity, tmp_path
+):
+    make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
+    source = BackupSource(node, environment, URL, tmp_path / "identity")
+
+    with pytest.raises(StorageError, match=r"another identity.*as history\.identity$"):
+        node.result_of(source.fetch(FILE))
+
+    save_history_source(node.disk, URL, identity.read_bytes())
+    assert node.result_of(source.fetch(FILE)) == CONTENT
+
+
 def test_a_slow_download_makes_way_for_a_peer_and_ends_at_a_later_attempt(node, environment, identity):
     node.before["get history/"] = lambda: node.delay_request(30)
     source = BackupSource(node, environment, URL, identity)

@@ -230,7 +230,7 @@ def test_a_ledger_that_differs_from_the_nodes_is_not_restored(
 
     # As the message says.
     backups.add(replace(saved_states(backups)[0], index=LAST - 1, digest=digests[LAST - 1], link=UNKNOWN_LINK))
-    (target / backups.history(CLUSTER).states[-1].name).unlink()
+    (target / backups.history(CLUSTER).states[-1].name).rename(tmp_path / "wrong-state")
     history = backups.history(CLUSTER)
     assert restore(backups, history.recipe(history.end), cluster(tmp_path), 0, sizes=SIZES).index == LAST
 

@@ -19,8 +19,9 @@ from raftpay.failover.quorum_loss import make_plan
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.configurations import Member, decode_members, encode_members, voters
-from raftpay.raft.log import RaftLog
+from raftpay.raft.log import NO_OP, RaftLog
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
+from raftpay.storage.journal import Entry
 from raftpay.storage.overlay import OverlayDisk
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -200,3 +201,14 @@ def test_a_host_whose_directory_is_not_empty_gives_out_no_ticket(file: Path, url
     assert f"can begin now, with --join {ticket_of(first)}" in first.stderr
     assert "is not empty" in again.stderr
     assert "--join" not in again.stderr
+
+
+def test_a_backup_that_is_still_being_copied_is_waited_for(file: Path, url: str, tmp_path: Path) -> None:
+    copy = shutil.copytree(url.removeprefix("file://"), tmp_path / "copy")
+    backups = BackupRepository(FolderStore(copy))
+    backups.put_entries(CLUSTER, 7, [Entry(LAST + 2, 9, NO_OP)])
+    assert "is still being copied, wait" in restore(file, copy.as_uri(), "--node", "n1").stderr
+
+    backups.put_entries(CLUSTER, 7, [Entry(LAST + 1, 9, NO_OP)])
+
+    assert json.loads(restore(file, copy.as_uri(), "--node", "n1").stdout)["index"] == LAST + 2
