@@ -10,6 +10,7 @@ import time
 import pytest
 
 from raftpay import Account, AsyncClient, Transfer
+from raftpay.admin.certificates import make_client_certificate
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import ConfigError, CursorLost, Rejected
@@ -17,7 +18,7 @@ from raftpay.log import LineFormatter
 from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import ClusterLease, RelayProgress, RelayReply, RelayReport
 from raftpay.relay.position import EndpointPosition, sending_time_s
-from raftpay.relay.relay import Relay
+from raftpay.relay.relay import Relay, metric_lines
 from raftpay_cli.root import run
 from tests.backup.states import saved_states
 from tests.relay.receivers import Receiver, configured, ids_of, pay, relaying, until
@@ -128,22 +129,43 @@ async def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(t
             ]
 
 
-async def test_a_running_relay_goes_on_with_the_new_token_in_its_file(tmp_path):
+async def test_two_running_relays_go_on_with_the_new_token_in_their_file(tmp_path):
     async with with_shop(tmp_path) as ledger, Receiver() as shop:
         admin, file = ledger.admin, tmp_path / "pay/tls/relay.token"
         file.write_text(await admin.add_access("old", Role.READER, extra=["relay"]))
         async with (
-            AsyncClient(admin._addresses, certificate=file) as client,
-            relaying(client, tmp_path / "relay", shop.table()),
+            AsyncClient(admin._addresses, certificate=file) as first,
+            AsyncClient(admin._addresses, certificate=file) as second,
+            relaying(first, tmp_path / "first", shop.table()) as one,
+            relaying(second, tmp_path / "second", shop.table()) as other,
         ):
-            await shop.wait("funds")
+            positions = [relay.followers[0].position for relay in (one, other)]
+            end = await admin.changes_page("end")
+            await until(lambda: all(position.progress.cursor == end.cursor for position in positions))
+
             file.write_text(await admin.add_access("new", Role.READER, extra=["relay"]))
             await admin.remove_access("old")
+            await until(lambda: all(position.reply.record.owner == "new" for position in positions))
             await pay(admin, "t1")
             await shop.wait("t1")
 
+            assert sum(position.is_mine for position in positions) == 1
         assert shop.ids == ["funds", "t1"]
-        assert [one.owner for one in await listed(ledger)] == ["new"]
+
+
+async def test_the_metrics_follow_an_endpoints_certificate_through_a_renewal(tmp_path):
+    def days_left(relay):
+        found = re.findall(r'certificate_left_seconds{endpoint="(.*)"} (.*)', "".join(metric_lines(relay.followers)))
+        return {name: round(float(seconds) / 86_400) for name, seconds in found}
+
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        certificate, key = make_client_certificate("pay", tmp_path / "pay/tls", "relay", days=5)
+        text = shop.table(f'certificate_file = "{certificate}"\nkey_file = "{key}"') + shop.table(name="plain")
+        async with relaying(ledger.admin, tmp_path / "relay", text) as relay:
+            assert days_left(relay) == {"webhook.shop": 5}
+            make_client_certificate("pay", certificate.parent, "relay")
+            relay.reload()
+            assert days_left(relay) == {"webhook.shop": 365}
 
 
 async def test_a_relay_that_begins_anew_names_its_backlog_and_the_position_at_which_it_can_go_on(tmp_path, caplog):
