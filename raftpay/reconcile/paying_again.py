@@ -13,6 +13,8 @@ from raftpay.ledger import Transfer, TransferRecord
 from raftpay.ledger.flags import EXPIRY, VOID
 from raftpay.payments.ids import next_id
 from raftpay.payments.submitter import hold_status, is_same_payment
+from raftpay.protocol import NodeStatus
+from raftpay.protocol.ledger_state import LedgerState, state_of
 
 # A line that was retried more often than this gets the advice for a payment about which nothing is known.
 _RETRIES_MAX: Final = 100
@@ -46,6 +48,15 @@ def last_retry(records: Iterable[TransferRecord | None]) -> TransferRecord | Non
     """Return the latest of the transfers with the ids of `retry_ids`. There are several if holds were renewed."""
     made = [record for record in records if record is not None]
     return made[-1] if made else None
+
+
+def has_open_loss(status: NodeStatus) -> bool | None:
+    """Return whether a recovery may have lost payments that are not back yet, or None if this node cannot tell."""
+    state = state_of(status)
+    # A loss is recorded only when the restored ledger is opened.
+    if state is LedgerState.UNOPENED or any(loss.is_open for loss in status.losses):
+        return True
+    return False if state is LedgerState.LIVE else None
 
 
 def twin_doubt(refused: Transfer, others: Iterable[TransferRecord]) -> str | None:

@@ -1,11 +1,13 @@
 """Relays and nodes in one process: positions, leases and losses."""
 
 import asyncio
+import errno
 import json
 import logging
 import re
 import shutil
 import time
+from pathlib import Path
 
 import pytest
 
@@ -452,3 +454,21 @@ async def test_the_lease_of_a_relay_ends_while_its_machine_is_paused(run_cluster
         steps_ns.append(60 * 10**9)
 
         assert (position.is_held, position.is_due) == (False, True)
+
+
+def test_a_state_file_that_cannot_be_opened_is_kept_and_with_it_an_edit_of_the_cursor(tmp_path, monkeypatch):
+    def deny(_):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    path = tmp_path / "webhook.shop"
+    saved = EndpointPosition(path, target="ab", holder="host/1")
+    saved.progress.cursor = "start"
+    asyncio.run(saved.save())
+    path.write_text("end")
+
+    with monkeypatch.context() as another_user:
+        another_user.setattr(Path, "read_bytes", deny)
+        with pytest.raises(ConfigError, match="Keep it, and check with `ls -l`"):
+            EndpointPosition(path, target="ab", holder="host/1")
+
+    assert EndpointPosition(path, target="ab", holder="host/1").is_edited

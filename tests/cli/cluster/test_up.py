@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -19,6 +20,7 @@ from raftpay_cli.exits import ExitCode
 from tests.cli.cluster import up_process
 from tests.cli.cluster.up_process import END_S, prepare, raftpay, run_up
 from tests.conftest import QUICK
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("processes")
 
@@ -303,3 +305,36 @@ def test_a_folder_named_like_the_package_does_not_keep_nodes_from_starting() -> 
         cluster.wait_ready()
 
         assert cluster.wait_leader() in cluster.names
+
+
+@pytest.mark.long
+def test_the_wrong_side_of_a_fork_keeps_its_data_under_up() -> None:
+    def run(line):
+        done = raftpay("--deadline=25", *line.split())
+        assert done.returncode == ExitCode.OK, done.stderr
+        return done
+
+    prepare()
+    with run_up("--found") as up:
+        up.wait_ready()
+        run("member lead n1")
+        run("local kill n3 n2")
+        shutil.copytree("raftpay-data/n2", "copy")
+        run("local start n2")
+        run("account create only-on-n1 EUR")
+        run("node ready --name n1")
+        run("local kill n2 n1")
+        shutil.rmtree("raftpay-data/n2")
+        Path("copy").rename("raftpay-data/n2")
+        run("local start n2 n3")
+        run("account create later EUR")
+        run("local start n1")
+        wait_until(lambda: "log_forked" in raftpay("status").stdout)
+        assert "wipe" not in raftpay("status").stdout
+
+        run("local kill n1")
+        run(run("node rebuild --name n1 --force").stderr.partition("Start it now: raftpay ")[2])
+        run("account create after-the-fork EUR")
+
+    (kept,) = Path("raftpay-data").glob("n1.aside-*")
+    assert "only-on-n1" in raftpay("sql", "--data", str(kept), "SELECT id FROM accounts").stdout
