@@ -148,11 +148,11 @@ def test_promtool_accepts_the_rules_and_each_fires_for_its_symptom_only(tmp_path
 
 
 def test_the_alerts_are_those_of_the_table_and_each_links_to_its_line() -> None:
-    page = "docs/reference/conditions.md"
+    pages = ("docs/reference/conditions.md", "docs/runbook.md")
     links = {rule["annotations"]["runbook_url"].partition("}}")[2] for rule in RULES.values()}
 
     assert ALERTS.read_text() == conditions.alerts(), "run `make reference`"
-    assert links <= {f"{page}#{anchor}" for anchor in anchors(ROOT / page)}
+    assert links <= {f"{page}#{anchor}" for page in pages for anchor in anchors(ROOT / page)}
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,8 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.observations import ClusterMoment
 
 _FIRST_START: Final = (
-    "If this cluster has never run, start each node with `raftpay node run --name NAME`, and then run `raftpay found`."
+    "If this cluster has never run, start each node with `sudo systemctl start raftpay@NAME` or `raftpay node run "
+    "--name NAME`, and then run `raftpay found`."
 )
 _OLD_COPIES: Final = (
     'If data directories are older copies, keep them all, and see "Volumes came back from snapshots" in the runbook.'

@@ -76,7 +76,7 @@ def test_the_sides_of_a_fork_are_merged_for_the_receiver_too(make_site, has_back
         wait_until(lambda: "later-1" in site.receiver.ids, "the receiver has the later payments")
     site.start("n1")
 
-    assert wait_for_status("log_forked", "payments_refused", "change nothing").count("rebuild") == 1
+    assert "rebuild" not in wait_for_status("log_forked", "payments_refused", "change nothing")
     assert attempt("raftpay --deadline 2 transfer show earlier-1").exit_code == ExitCode.NOT_COMMITTED
     site.kill("n1")
     assert "may have the only copy" in said(f"raftpay node rebuild --name n1 --config {site.folder}/n1/cluster.toml")
@@ -120,8 +120,17 @@ def put_back_own_disk(site, name):
 
 
 def latest_transfers(directory):
-    (query,) = lines_of("The log has forked", DIR=directory)
+    query, *_ = lines_of("The log has forked", DIR=directory)
     return run(query)
+
+
+def compared_rows(directory):
+    rows = set()
+    for query in lines_of("The log has forked", DIR=directory):
+        done = succeed(f"{query} --format csv")
+        assert "left out" not in done.stderr
+        rows.update(done.stdout.splitlines())
+    return rows
 
 
 def drop_stray_copy(site, name):
@@ -136,7 +145,7 @@ def test_a_stray_copy_costs_one_command(make_site, has_backup):
     put_back_own_disk(site, "n2")
     site.start(*site.names)
     site.start_relay()
-    assert "different payments" not in wait_for_status("log_forked", "payments_refused", "node rebuild")
+    assert "different payments" not in wait_for_status("log_forked", "payments_refused", "Compare the sides")
     assert attempt("raftpay status").exit_code == ExitCode.NODE_FAILED
     assert "real" in latest_transfers(site.data("n1"))
     assert "real" not in latest_transfers(site.data("n3"))
@@ -172,6 +181,42 @@ def test_nothing_is_lost_if_the_real_side_is_the_minority(make_site, is_rebuilt,
 
     site.check_books()
     assert "trial" not in site.receiver.ids
+
+
+@pytest.mark.parametrize("is_synchronous", [False, True])
+def test_a_side_without_payments_of_its_own_is_no_stray_copy(make_site, is_synchronous):
+    site = make_site(has_backup=is_synchronous)
+    site.edit("[backup]\n", "[backup]\nlease_s = 10\nsynchronous = true\n")
+    site.found()
+    run("raftpay account create thief EUR")
+    run("raftpay member lead n1")
+    site.kill("n3", "relay")
+    snapshot(site, "n2")
+    run("raftpay account freeze thief")
+    run("raftpay account create newcomer EUR")
+    run("raftpay access remove app")
+    assert "debit_account_frozen" in said("raftpay transfer thief ann 1.00 --id loot")
+    site.kill("n1", "n2")
+    roll_back(site, "n2")
+    site.start("n2", "n3")
+    if is_synchronous:
+        wait_for_status("older copies or clones")
+    else:
+        site.pay("after")
+    site.start("n1")
+    wait_for_status("n1 has another log than")
+
+    own = " ".join(compared_rows(site.data("n1")) - compared_rows(site.data("n2")))
+    for acknowledged in ("freeze thief", "newcomer", "remove_access app", "loot"):
+        assert acknowledged in own
+    site.stop_old_cluster()
+    site.start_relay()
+    recover(site)
+    site.repeat_and_waive()
+
+    assert "debit_account_frozen" in said("raftpay transfer thief ann 1.00 --id more-loot")
+    run("raftpay account show newcomer")
+    site.check_books()
 
 
 def test_payments_that_only_the_backup_has_come_back(site):

@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftpay.health.conditions import CONDITIONS, HealthCondition
+from raftpay.health.conditions import CONDITIONS, RUNBOOK, HealthCondition
 
 ALERTS = Path(__file__).resolve().parents[2] / "deploy/alerts.yaml"
 HEAD = """\
@@ -32,6 +32,11 @@ def severity(row: HealthCondition) -> str:
     return "critical" if row.is_critical else "warning"
 
 
+def way_out(name: str) -> str:
+    anchor = CONDITIONS[name].runbook_anchor
+    return f"docs/reference/conditions.md#{name}" if anchor is None else f"{RUNBOOK}#{anchor}"
+
+
 def alerts() -> str:
     text = HEAD
     for name, row in CONDITIONS.items():
@@ -45,7 +50,7 @@ def alerts() -> str:
         labels: {{severity: {severity(row)}}}
         annotations:
           summary: {json.dumps(summary)}
-          runbook_url: "{{{{ $externalLabels.raftpay_docs }}}}docs/reference/conditions.md#{name}"
+          runbook_url: "{{{{ $externalLabels.raftpay_docs }}}}{way_out(name)}"
 """
     return text
 
@@ -62,4 +67,6 @@ def blocks() -> Iterator[str]:
         yield f"## {name}"
         yield " ".join(filter(None, [f"{titles[name]}.", row.when, row.effect]))
         yield f"**What to do:** {row.advice.format(node='NAME')}"
+        if row.runbook_anchor is not None:
+            yield f"The runbook has [the steps](../runbook.md#{row.runbook_anchor})."
         yield f"Alert `Raftpay{row.alert.name}`, after {row.alert.wait}, from {metrics}. Cause: `{row.cause}`."

@@ -1,0 +1,230 @@
+"""Ways to stop the payments of three real nodes. Each function takes a `Stage`, and leaves its cluster stopped."""
+
+import errno
+import shutil
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.config import BackupConfig
+from raftpay.ledger import Ledger, Transfer
+from raftpay.raft.rules.elections import Elections
+from raftpay.server.watch import host_stats
+from raftpay.storage.disk import RealDisk
+from tests.failover.fencing import begun, close_all, is_paid
+from tests.server import rotting_files
+from tests.server.cluster import Cluster
+from tests.server.restores import restored
+from tests.server.sealed_history import sealed
+from tests.waiting import until
+
+DAY_NS = 86_400 * 10**9
+
+
+@dataclass
+class Stage:
+    """A cluster that has yet to start, and a folder for its backup."""
+
+    cluster: Cluster
+    target: Path
+    monkeypatch: pytest.MonkeyPatch
+
+    async def start(self):
+        await self.cluster.start()
+        leader = await self.cluster.leader()
+        await (await self.cluster.client(leader)).create_accounts("alice", "bob")
+        return leader
+
+    async def start_with_backup(self, **settings):
+        self.cluster.config = replace(self.cluster.config, backup=BackupConfig(self.target.as_uri(), **settings))
+        await self.cluster.start()
+        leader = await self.cluster.leader()
+        await until(lambda: leader.service.lifecycle.state == "live")
+        await begun(self.cluster, self.target)
+        return leader
+
+    async def pay(self, id_):
+        assert await is_paid(await self.cluster.client(await self.cluster.leader()), id_)
+
+    async def send_payment(self, leader, id_):
+        (await self.cluster.client(leader)).send_transfers(Transfer(id_, "alice", "bob", 1))
+
+    async def stop_followers(self):
+        followers = await self.cluster.followers()
+        for follower in followers:
+            await self.cluster.close_node(follower)
+        return [follower.name for follower in followers]
+
+    def data(self, name):
+        return self.cluster.config.nodes[name].data
+
+    def copy_disks(self, *names):
+        for name in names:
+            shutil.copytree(self.data(name), f"{self.data(name)}.old")
+
+    def roll_back_disks(self, *names):
+        for name in names:
+            shutil.rmtree(self.data(name))
+            Path(f"{self.data(name)}.old").rename(self.data(name))
+
+    def unmount_target(self):
+        self.target.rename(self.target.with_name("unmounted"))
+
+    def successor_record(self, leader):
+        return SuccessorRecord(FolderStore(self.target), "test", leader.raft.bootstrap_id)
+
+
+async def stop_most_nodes(stage):
+    await stage.start()
+    await stage.stop_followers()
+
+
+async def prevent_elections(stage):
+    await stage.start()
+    await close_all(stage.cluster)
+    stage.monkeypatch.setattr(Elections, "_may_campaign", lambda _: False)
+    await stage.cluster.start()
+
+
+async def make_volumes_read_only(stage):
+    def refuse(**_):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    await prevent_elections(stage)
+    stage.monkeypatch.setattr(host_stats.tempfile, "TemporaryFile", refuse)
+
+
+async def roll_back_most_disks(stage):
+    await stage.start()
+    await close_all(stage.cluster)
+    stage.copy_disks("n1", "n2", "n3")
+    await stage.cluster.start()
+    await stage.pay("later")
+    await until(lambda: all(node.replica.ledger.transfer_count for node in stage.cluster.nodes.values()))
+    leader = await stage.cluster.leader()
+    followers = await stage.stop_followers()
+    await until(lambda: not leader.raft.is_ready)
+    stage.roll_back_disks(*followers)
+    await stage.cluster.start(*followers)
+
+
+async def let_two_ledgers_differ(stage):
+    leader = await stage.start()
+    wrong, away = await stage.cluster.followers()
+    await stage.cluster.close_node(away)
+    await until(lambda: wrong.replica.ledger.account_count == 2)
+    wrong.replica.ledger._tables.accounts.debits_posted[0] ^= 1 << 40
+    client = await stage.cluster.client(leader)
+    while leader.raft.is_ready:
+        await is_paid(client, f"t{leader.replica.ledger.transfer_count}")
+
+
+async def fill_the_disks(stage):
+    await stage.start()
+    stage.monkeypatch.setattr(RealDisk, "free_bytes", lambda _: 0)
+    for node in stage.cluster.nodes.values():
+        node.replica.journal._allocator.is_full = True
+
+
+async def restart_without_the_target(stage):
+    await stage.start_with_backup()
+    await close_all(stage.cluster)
+    stage.unmount_target()
+    await stage.cluster.start()
+
+
+async def outlast_the_lease(stage):
+    await stage.start_with_backup(lease_s=3)
+    stage.unmount_target()
+
+
+async def unmount_a_synchronous_target(stage):
+    leader = await stage.start_with_backup(lease_s=120, synchronous=True)
+    stage.unmount_target()
+    await stage.send_payment(leader, "held")
+
+
+async def drop_a_synchronous_backup_from_the_file(stage):
+    await stage.start_with_backup(lease_s=120, synchronous=True)
+    await close_all(stage.cluster)
+    stage.cluster.config = replace(stage.cluster.config, backup=None)
+    await stage.cluster.start()
+
+
+async def set_the_clocks_apart(stage):
+    await stage.start()
+    await close_all(stage.cluster)
+    for days, name in enumerate(stage.cluster.config.nodes):
+        await stage.cluster.start(name, clock_ns=lambda days=days: time.time_ns() + days * DAY_NS)
+
+
+async def delete_a_sealed_file_everywhere(stage):
+    await rotting_files.begin(stage.cluster, watches_files=True)
+    await until(sealed(stage.cluster, 4))
+    for node in stage.cluster.nodes.values():
+        (node.node_config.data / node.replica.archive.files[0].name).unlink()
+
+
+async def roll_back_behind_the_backup(stage):
+    await stage.start_with_backup()
+    await close_all(stage.cluster)
+    stage.copy_disks("n1", "n2", "n3")
+    await stage.cluster.start()
+    await stage.pay("backed-up")
+    leader = await stage.cluster.leader()
+    await leader.fence.wait_until_backed_up(leader.raft.applied_index)
+    await close_all(stage.cluster)
+    stage.roll_back_disks("n1", "n2", "n3")
+    await stage.cluster.start()
+
+
+async def fork_the_log(stage):
+    await stage.start()
+    await close_all(stage.cluster)
+    stage.copy_disks("n2")
+    await stage.cluster.start("n1", "n2")
+    await stage.pay("on-one-side")
+    await until(lambda: stage.cluster.nodes["n1"].replica.ledger.transfer_count)
+    await close_all(stage.cluster)
+    stage.roll_back_disks("n2")
+    await stage.cluster.start("n2", "n3")
+    await stage.pay("on-the-other")
+    await stage.cluster.start("n1")
+
+
+async def fail_an_entry(stage):
+    def planted_bug(*_, **__):
+        raise KeyError
+
+    leader = await stage.start()
+    stage.monkeypatch.setattr(Ledger, "apply", planted_bug)
+    await stage.send_payment(leader, "unlucky")
+    await until(leader.raft.failure.done)
+    await stage.cluster.close_node(leader)
+    await stage.cluster.start(leader.name)
+
+
+async def name_a_successor(stage):
+    stage.successor_record(await stage.start_with_backup()).claim(0xABC)
+
+
+async def damage_the_successors_name(stage):
+    record = stage.successor_record(await stage.start_with_backup())
+    FolderStore(stage.target).put_new(f"{record.folder}/heir", b"rot")
+
+
+async def restore_the_backup(stage):
+    await stage.start_with_backup()
+    await stage.cluster.close()
+    stage.cluster = restored(stage.target, stage.target.with_name("restored"))
+    await stage.cluster.start()
+
+
+async def restore_and_open(stage):
+    await restore_the_backup(stage)
+    client = await stage.cluster.client(await stage.cluster.leader())
+    await client.call("open_books")
