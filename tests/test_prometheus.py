@@ -81,7 +81,12 @@ BEHIND = {"raftpay_backup_behind_seconds{instance='a'}": "90x20", "raftpay_backu
 SLOWER = {"raftpay_commit_seconds": "0.002x12 0.2x8"}
 SERVED = {"raftpay_gateway_requests_total{code='ok'}": "0+100x20"}
 NINETY_DAYS = {"raftpay_gateway_certificate_lifetime_seconds": f"{90 * 86_400}x20"}
+ONE_DAY = {f"raftpay_{process}certificate_lifetime_seconds": "86400x20" for process in ("", "relay_")}
 SCRAPED = [
+    ("CertificateExpiring", ONE_DAY | {"raftpay_certificate_left_seconds": "20000x20"}),
+    ("", ONE_DAY | {"raftpay_certificate_left_seconds": "30000x20"}),
+    ("RelayCertificateExpiring", ONE_DAY | {"raftpay_relay_certificate_left_seconds": "20000x20"}),
+    ("", ONE_DAY | {"raftpay_relay_certificate_left_seconds": "30000x20"}),
     ("GatewayCertificateExpiring", NINETY_DAYS | {"raftpay_gateway_certificate_left_seconds": f"{20 * 86_400}x20"}),
     ("", NINETY_DAYS | {"raftpay_gateway_certificate_left_seconds": f"{29 * 86_400}x20"}),
     ("GatewayFailing", {"up{job='raftpay-gateway'}": "0x20"}),
