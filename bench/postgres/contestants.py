@@ -93,6 +93,7 @@ class Deployment:
     """Three raftpay nodes with a history, a gateway and two Python clients, all with the code in `source`.
 
     With `has_tls`, every connection uses TLS, and all requests come with a token that is limited to the accounts "w:".
+    The Python clients run without compiled code, because applications install them that way.
     """
 
     def __init__(
@@ -129,15 +130,19 @@ class Deployment:
         assert self.gateway.stdout is not None
         self.url = (self.gateway.stdout.readline() or sys.exit("the gateway has not started")).split()[1]
 
-    def _start(self, *arguments: object) -> "subprocess.Popen[str]":
-        environment = self._environment | {"BENCH_TOKEN": self.token}
+    def _start(self, *arguments: object, **variables: str) -> "subprocess.Popen[str]":
+        environment = self._environment | {"BENCH_TOKEN": self.token} | variables
         return self._stack.enter_context(running([sys.executable, *arguments], env=environment, **_PIPES))
 
     def _start_client(self) -> PythonClient:
-        return PythonClient(self._start(_HERE / "python_client.py", self._config_path, json.dumps(self.sizes)))
+        return PythonClient(
+            self._start(_HERE / "python_client.py", self._config_path, json.dumps(self.sizes), RAFTPAY_PURE="1")
+        )
 
     def start_workers(self) -> PythonClient:
-        return PythonClient(self._start(_HERE / "workers.py", self.sizes["accounts"], self._config_path))
+        return PythonClient(
+            self._start(_HERE / "workers.py", self.sizes["accounts"], self._config_path, RAFTPAY_PURE="1")
+        )
 
     def index_files(self) -> Iterator[Path]:
         return self.folder.glob("*/index/*")
