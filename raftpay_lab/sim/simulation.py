@@ -217,6 +217,8 @@ class Simulation:
         run = self.plan
         sockets = self.sockets
         self.workload.split_lists(run.seed, sockets, self.trace)
+        if self.cluster.world.settings.commit.commands_in_flight_max == 1:
+            self.workload.add_workers(run.seed, sockets, self.trace)
         self.workload.add_applications(run.seed, sockets, self.trace)
         if run.may_use_cards:
             self.workload.add_cards(run.seed)

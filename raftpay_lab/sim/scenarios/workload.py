@@ -38,6 +38,12 @@ BATCHES: Final = (2, 4, 40)
 SPLITTING: Final = 0.12
 PART_EVENTS: Final = 4
 LIST_PARTS: Final = 8
+# This fraction of the runs that can gather writes have worker processes. All of them make a few payments in a row, with
+# a pause between two such bursts.
+WITH_WORKERS: Final = 0.4
+WORKERS: Final = 12
+BURST_PAYMENTS: Final = 4
+BURST_EVERY_S: Final = 3.0
 # Payers pace themselves as if only this fraction of the remaining time were usable, because faults cause outages.
 HURRY: Final = 0.4
 
@@ -117,7 +123,25 @@ class Workload:
         )
         far.split_lists(1)
         self._programs.append(far)
-        self._payers.append(Payer(far, _Lists(self, self._single)))
+        self._payers.append(Payer(far, _Lists(self, self._single, length=LIST_PARTS)))
+
+    def add_workers(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
+        """In some runs, add processes with one payer each, for whose next payments a leader waits (group_commit.py)."""
+        rng = random.Random(f"workers {seed}")
+        if rng.random() >= WITH_WORKERS:
+            return
+        nodes = self._programs[0].nodes
+        for number in range(WORKERS):
+            worker = ClientProcess(
+                f"127.0.0.2:{100 + number}",
+                nodes,
+                rng,
+                sockets=sockets,
+                client_history=self.client_history,
+                trace=trace,
+            )
+            self._programs.append(worker)
+            self._payers.append(Payer(worker, _Bursts(self, self._single)))
 
     def add_applications(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In some runs, add application requests and a client that follows the change events."""
@@ -281,7 +305,8 @@ class _Lists:
     These lists do not count towards the workload's `requests`. `draw` makes one transfer.
     """
 
-    def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:
+    def __init__(self, workload: Workload, draw: Callable[[], Transfer], *, length: int) -> None:
+        self._length = length
         self._workload = workload
         self._draw = draw
 
@@ -289,7 +314,7 @@ class _Lists:
         if self._workload.left <= 0 or self._workload.is_closed:
             return None
         self._workload.busy += 1
-        return ClientOperation([self._draw() for _ in range(LIST_PARTS)])
+        return ClientOperation([self._draw() for _ in range(self._length)])
 
     def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
         self._workload.busy -= 1
@@ -299,3 +324,17 @@ class _Lists:
 
     def note_loss(self, program: ClientProcess) -> None:
         self._workload.note_loss(program)
+
+
+class _Bursts(_Lists):
+    """Supplies a worker with single transfers, in bursts that begin at the same times for all workers."""
+
+    def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:
+        super().__init__(workload, draw, length=1)
+        self._beat_count = 0
+
+    def next_beat_s(self) -> float:
+        now_s = self._workload.schedule.now_s
+        is_within_burst = self._beat_count % BURST_PAYMENTS > 0
+        self._beat_count += 1
+        return now_s if is_within_burst else (now_s // BURST_EVERY_S + 1) * BURST_EVERY_S

@@ -13,6 +13,7 @@ from dataclasses import replace
 import pytest
 
 from raftpay.errors import NotLeaderError
+from raftpay.server.writes.group_commit import Gathering
 from raftpay_lab.sim.checks.scrub_checks import NEVER
 from raftpay_lab.sim.faults.fault_plan import AT_THE_END_S, SWARM_KINDS_MAX, Fault, draw_fault_plan
 from raftpay_lab.sim.faults.injector import KINDS
@@ -48,6 +49,20 @@ def test_fresh_seeds_keep_their_promises(place: int) -> None:
     print(plan.command())  # noqa: T201  pytest shows it with a failure
 
     assert explain(plan) == ""
+
+
+def test_ordinary_seeds_make_a_leader_gather_writes(monkeypatch) -> None:
+    waits = []
+    begin = Gathering._begin
+    monkeypatch.setattr(Gathering, "_begin", lambda *arguments: waits.append(begin(*arguments)))
+
+    # The search begins where it ends soonest.
+    for seed in range(FIRST_SEED + 17, FIRST_SEED + 77):
+        assert explain(SimPlan(seed, spares=True)) == ""
+        if waits:
+            break
+
+    assert waits
 
 
 def test_nothing_is_refused_or_lost_without_faults() -> None:
