@@ -86,7 +86,7 @@ def dates_in(text: str) -> frozenset[date]:
     return frozenset(dates)
 
 
-_RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(:sketch)?").fullmatch
+_RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(?:(:sketch)|:copy:[0-9]+)?").fullmatch
 _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
 
 
@@ -150,10 +150,15 @@ class RecentFiles:
                 sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
                 self.files[run.family] = RecentFile(run, sketch)
 
+    async def add_copied(self, run: FileRun, sketch: Sketch) -> None:
+        """Add a file of any age that has the current file's lines, and so its `sketch`, whichever of them it sent."""
+        versions = await self.versions(run)
+        self.files[run.family] = RecentFile(versions[-1], sketch)
+
     async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
         """Read the records about files that were written to the ledger since the last call.
 
-        Return the runs that began or ended, and a map from each new sketch's digest to the pieces of its text.
+        Return the runs that began, ended or were copied, and the pieces of each new sketch's text by its digest.
         """
         begun = dict[tuple[str, int], FileRun]()
         ended = set[tuple[str, int]]()
@@ -463,8 +468,9 @@ class OverlapSearch:
         The references must be equal too, unless `differs` is set.
         """
         query = _MATCH.format("" if differs else "AND reference = ?3")
-        async for number, payment, key, _ in self._open_lines():
-            is_open = key in self._shared and payment.id not in overlap.paid
+        # Every line is looked up: a run that a later release resumed may have paid a line that its sketch lacks.
+        async for number, payment, _, _ in self._open_lines():
+            is_open = payment.id not in overlap.paid
             if is_open and (row := base.execute(query, _values(payment)[: 2 if differs else 3]).fetchone()):
                 now = payment.reference if differs else None
                 base.execute("UPDATE payment SET line = ?, differs = ? WHERE rowid = ?", (number, now, row[0]))

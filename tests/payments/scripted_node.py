@@ -25,6 +25,7 @@ from raftpay.ledger import (
     CreateTransfers,
     Ledger,
     Transfer,
+    TransferQuery,
 )
 from raftpay.ledger.slices import run_slices
 from raftpay.payments.register import FILES
@@ -34,7 +35,7 @@ from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error,
 WAIT_S = 20.0
 
 # What is in each request by which `pay` writes or reads its notes.
-_NOTES = (FILES.encode(), b"file:", b"run:", b"done:", b"like:")
+_NOTES = (b":sketch:", FILES.encode(), b"file:", b"run:", b"done:", b"like:")
 # And in those by which it looks for payments of release a4edf80.
 _DERIVED = re.compile(rb"-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-")
 _LOOKUP = msgspec.msgpack.Decoder(tuple[list[str], str])
@@ -194,6 +195,7 @@ class ScriptedNode:
     def _fate(self, request: RpcRequest) -> Fate:
         params = bytes(request.params)
         is_search = request.method == "lookup_transfers" and _DERIVED.search(params)
+        is_search = is_search or request.method == "query_transfers"
         if not self.are_notes_scripted and (is_search or any(word in params for word in _NOTES)):
             return Fate.ANSWER
         self._note(requests=1)
@@ -208,7 +210,7 @@ class ScriptedNode:
         if fate in (Fate.UNAVAILABLE, Fate.UNKNOWN, Fate.INVALID, Fate.RESTORED):
             writer.write(encode_error(request.message_id, fate.name.lower(), "as the script says"))
             return
-        is_query = request.method.startswith(("lookup", "account_transfers"))
+        is_query = request.method.startswith(("lookup", "account_transfers", "query_transfers"))
         if fate in (Fate.DROP_BEFORE, Fate.LATE):
             if fate is Fate.LATE and not is_query:
                 self._late.append(request)
@@ -234,6 +236,9 @@ class ScriptedNode:
         if request.method == "account_transfers":
             query, _ = msgspec.msgpack.decode(request.params, type=tuple[AccountQuery, str])
             return self.ledger.account_transfers(query)
+        if request.method == "query_transfers":
+            search, _ = msgspec.msgpack.decode(request.params, type=tuple[TransferQuery, str])
+            return self.ledger.query_transfers(search)
         ids, _ = _LOOKUP.decode(request.params)
         return self.ledger.lookup_accounts(ids) if "accounts" in request.method else self.ledger.lookup_transfers(ids)
 

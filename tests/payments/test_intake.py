@@ -30,15 +30,11 @@ from raftpay.payments.versions import EarlierPayments
 from raftpay.protocol import Operations
 from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_violation
 from raftpay.server.writes.requests import check_create_transfers
-from tests.payments import back_office
 from tests.payments.back_office import DAY_NS, HEADER, Office
 from tests.payments.dialects import workbook
 from tests.payments.scripted_node import Fate
 
 SALARIES = HEADER + "firm,ann,1000,EUR,salary\nfirm,bob,1000,EUR,salary\n"
-
-
-office = back_office.office
 
 
 def test_the_same_salaries_next_month_are_paid_when_somebody_says_so(office: Office) -> None:

@@ -3,12 +3,9 @@
 import pytest
 
 from raftpay.ledger import CreateTransfers, Transfer
-from tests.payments import back_office
-from tests.payments.back_office import HEADER, bills, paid, pay
+from tests.payments.back_office import DAY_NS, HEADER, bills, paid, pay
 from tests.payments.scripted_node import Fate
 from tests.releases.table import Release, unpack
-
-office = back_office.office
 
 
 @pytest.mark.long
@@ -30,6 +27,32 @@ def test_a_week_that_two_releases_pay_in_turns_is_paid_once(office, tmp_path, co
     assert office.pay(None, *office.answer()) == 1
     pay_as_then("tuesday", "week")
     assert paid(office) == [1, 2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", ["cbb8d40", "d9bd1bd"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param("credit_account,amount\nann,5.00\nbob,open\n", id="a malformed line"),
+        pytest.param("credit_account,amount,reference\nann,5.00,A\nsuma,5.00,B\nbob,5.00,C\n", id="a dropped payment"),
+        pytest.param("debit_account,amount\nfirm,5.00\nfirm,2.00\n,9.00\n", id="a paid total"),
+        pytest.param("credit_account,amount,reference\n" + "ann,5.00,A\nsuma,5.00,B\n" * 9, id="many disputed rows"),
+    ],
+)
+def test_a_copy_of_a_file_that_an_older_release_read_otherwise_is_not_paid_again(office, tmp_path, commit, text):
+    flags = ["--skip-malformed", "--set=currency=EUR", "--set=debit_account=firm"]
+    if "credit_account" not in text:
+        flags.append("--set=credit_account=ann")
+    (tmp_path / "june.csv").write_text(text)
+    command = f"--address {office.node.address} pay june.csv {' '.join(flags)}"
+    unpack(Release(commit), tmp_path / "old").run(tmp_path, ["commands", [command]])
+    before = paid(office)
+    office.node.ahead_ns = 30 * DAY_NS
+
+    assert office.pay(text.replace("\n", "\r\n"), *flags) == 2
+    assert "shares payments with june.csv" in office.said
+    assert paid(office) == before != []
 
 
 def test_ids_that_were_paid_with_their_quotes_and_without_are_both_known(office):

@@ -10,13 +10,10 @@ from raftpay.payments import PayOptions, pay_file
 from raftpay.payments.fingerprints import Sketch
 from raftpay.payments.overlap import OverlapSearch
 from raftpay.payments.register import FileRegister
-from tests.payments import back_office
 from tests.payments.back_office import DAY_NS, HEADER, bills, paid, pay
 from tests.payments.scripted_node import Fate
 
 pytestmark = pytest.mark.medium
-
-office = back_office.office
 
 
 def interrupt(office, name, lines):

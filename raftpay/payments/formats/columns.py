@@ -161,11 +161,6 @@ class ColumnMapping:
         return bool(self.places) and set(self.missing) <= {"debit_account", "currency"}
 
     @property
-    def has_fixed_accounts(self) -> bool:
-        """Whether --set gives both accounts and no column has the payee, so that even a row of totals could be paid."""
-        return {"debit_account", "credit_account"} <= self.values.keys() and "credit_account" not in self.places
-
-    @property
     def is_stripe(self) -> bool:
         """Whether the payee's column has Stripe's name. Stripe writes amounts in minor units."""
         place = self.places.get("credit_account")

@@ -93,7 +93,6 @@ UNSEEN = {
         "line 4: amount is a",
     ),
     "continued on another sheet": (workbook([CELLS], [["a", "b", 1, "EUR"]]), "--sheet"),
-    "a subtotal": (HEADER + "a,c,5,EUR,\na,b,1,EUR,\na,b,2,EUR,\na,b,3,EUR,b Total\nTotal,,8,,\n", "called a total"),
     "a tenth of a cent": (HEADER + "a,b,50.101000000000001,EUR,\n", "EUR has at most 2"),
     "a cent in billions": (HEADER + "a,b,9000000000.00,EUR,\nTotal,,9000000000.01,,\n", "the total is"),
 }

@@ -1,0 +1,3 @@
+from tests.payments import back_office
+
+office = back_office.office

@@ -1,0 +1,133 @@
+"""No payment is left out and no total is paid, unless the user is told that line's number."""
+
+import random
+import re
+
+import pytest
+
+from raftpay.errors import ConfigError
+from raftpay.payments import Layout, PayOptions
+from raftpay.payments.formats import source_of
+from raftpay.payments.intake import copy_of, form_of
+from tests.payments.back_office import HEADER
+from tests.payments.file_reader import rejections
+from tests.payments.formats.awkward_tables import GIVEN, AwkwardTable, Kind
+from tests.payments.formats.table_reader import payments
+
+
+def check_reading(table, path):
+    """Assert that the file is read truthfully. Return whether all its payments are sent, or its total is wrong."""
+    options = PayOptions(path, layout=Layout(set=table.settings))
+    with copy_of(options) as copy:
+        try:
+            source = source_of(copy, options)
+        except ConfigError as error:
+            refusal = str(error)
+            assert any(f"line {line}: the total is" in refusal for line in table.lines(Kind.WRONG_TOTAL)), refusal
+            return True
+        (batch,) = source.batches(form_of(options))
+    sent = {line: payment.amount for line, payment in zip(batch.lines, batch.events, strict=True)}
+    named = {rejection.line for rejection in rejections([batch])}
+    shown = {int(line) for line in re.findall(r"line ([0-9]+) \(", " ".join(source.understood))}
+
+    assert sent.items() <= table.lines(Kind.PAYMENT).items()
+    assert table.lines(Kind.PAYMENT, Kind.CREDIT_NOTE, Kind.WRONG_TOTAL).keys() <= sent.keys() | named
+    assert table.lines(Kind.TOTAL).keys() <= shown | named
+    return sent == table.lines(Kind.PAYMENT)
+
+
+@pytest.mark.parametrize(
+    ("save", "seeds"),
+    [
+        pytest.param(AwkwardTable.with_decimal_points, range(10)),
+        pytest.param(AwkwardTable.with_decimal_points, range(10, 300), marks=pytest.mark.medium),
+        pytest.param(AwkwardTable.with_decimal_commas, range(500, 900), marks=pytest.mark.medium),
+        pytest.param(AwkwardTable.as_workbook, range(900, 908), marks=pytest.mark.medium),
+        pytest.param(AwkwardTable.as_workbook, range(908, 960), marks=pytest.mark.long),
+        pytest.param(AwkwardTable.with_decimal_commas, range(1000, 4000), marks=pytest.mark.long),
+    ],
+)
+def test_each_row_of_an_awkward_table_is_read_rightly_or_named(tmp_path, save, seeds):
+    path = tmp_path / "table"
+    without_needless_question = 0
+    for seed in seeds:
+        table = AwkwardTable(random.Random(seed))
+        path.write_bytes(save(table))
+        without_needless_question += check_reading(table, path)
+
+    assert without_needless_question >= 0.8 * len(seeds)
+
+
+def euros(rows):
+    """Return what a table pays. Its rows are separated by " / ", and --set gives what its header lacks."""
+    settings = {name: value for name, value in GIVEN.items() if name not in rows}
+    return [cents // 100 for _, _, cents, _, _ in payments(rows.replace(" / ", "\n") + "\n", set=settings)]
+
+
+@pytest.mark.parametrize(
+    ("rows", "paid"),
+    [
+        ("amount / 1 / 1 / 2", [1, 1, 2]),
+        ("reference,amount / May,1 / ,2", [1, 2]),
+        ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2", [1, 6, 2]),
+        ("id,amount / sum:1,1 / sum:2,1", [1, 1]),
+        ("id,reference,amount / p1,Oil,1 / p2,Total Energies,1", [1, 1]),
+        ("credit_account,reference,amount / ann,May,5 / suma,May,5", [5, 5]),
+        ("credit_account,reference,amount / ann,Total Fuels 17,5 / ann,Total Fuels 18,5", [5, 5]),
+        ("debit_account,amount / total,1 / total,1", [1, 1]),
+    ],
+)
+def test_a_payment_that_only_resembles_a_total_is_paid(rows, paid):
+    assert euros(rows) == paid
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "amount / 1 / 2 / Total 3",
+        "amount / 1 / 2 / Total May 3.00",
+        "reference,amount / May,1 / June,2 / Total due,3",
+        "reference,amount / Oil,1 / Total Sales,1 / Tyres,2 / Grand total,3",
+        "id,amount / p1,1 / p2,2 / Total,3",
+        "debit_account,amount / ann,1 / bob,2 / Total,3",
+        "credit_account,amount / ann,1 / bob,2 / ,3",
+        "name,credit_account,amount / Ann,ann,1 / Bob,bob,2 / Total Sales,,3",
+        "Fees,2026 / id,amount / p1,1.00 / p2,2.00",
+        "Membership fees,2026 / debit_account,amount / ann,1 / bob,2",
+        "Currency,EUR / credit_account,amount / ann,1 / bob,2",
+    ],
+)
+def test_a_clear_total_or_title_is_left_out_without_a_question(rows):
+    assert euros(rows) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("rows", "advice"),
+    [
+        ("reference,amount / Oil,5 / Total Hygiene,5 / Tyres,2", "move it to the top or reword that cell"),
+        ("reference,amount / Oil,5 / Tyres,2 / ,9", "does not add up"),
+        ("name,reference,amount / Shell,Oil,5 / Total,Oil,5", "if it is a payment, reword that cell"),
+        ("credit_account,amount / ann,5 / suma,5", "move it to the top"),
+        ("name,credit_account,amount / Ann,ann,5 / Total Hygiene,,5", "fill in the id, account or currency"),
+        ("credit_account,reference,amount / ann,,5 / bob,,1 / bob,,2 / bob,Bob Total,3", "it is a total, remove it"),
+        ("p1,1.00 / id,amount / p2,2.00", "line 1 is above the header"),
+        ("ann,2026 / credit_account,amount / bob,2.00", "line 1 is above the header"),
+    ],
+)
+def test_a_row_that_may_be_a_payment_or_not_is_named_with_advice(rows, advice):
+    with pytest.raises(ConfigError, match=advice):
+        euros(rows)
+
+
+def test_a_total_with_the_account_of_set_is_doubtful_below_a_row_without_it():
+    with pytest.raises(ConfigError, match="it may be a total"):
+        payments("debit_account,reference,amount\nfirm,Oil,1\n,Tyres,2\nfirm,Total,3\n", set=GIVEN)
+
+
+@pytest.mark.parametrize("flags", [["--check"], []])
+def test_rows_that_are_left_out_are_shown_and_many_are_summed_up(office, flags):
+    assert office.pay("Budget,,99.00\n" + HEADER + "firm,ann,2.00,EUR,\nSubtotal,,2.00,,\n" * 23, *flags) == 0
+
+    assert "left out as a title: line 1 (99.00)" in office.said
+    assert "left out as a total: line 4 ('Subtotal' 2.00), line 6" in office.said
+    assert "and 3 more from line 44 to line 48, which add up to 6.00" in office.said
