@@ -19,7 +19,7 @@ _RESTORE: Final = (
     "If it is the same file, corrected: only you can tell which of its lines stand for payments that were made in "
     "another form. Restore those as they were paid, and run the command again for what is left. If somebody was paid "
     "too little, add a line for the difference; if too much, take the difference back with another payment. For "
-    "payments that were refused, run the original file with --retry-refused."
+    "payments that were refused and are still owed, run the original file with --retry-refused."
 )
 
 

@@ -68,8 +68,8 @@ class RejectionReason(NamedTuple):
 
 _RETRY_EFFECTS: Final = "That option sends every refused line and every expired hold of the file again"
 _RETRY: Final = (
-    "Nothing was paid. When the cause is fixed, run the file with --retry-refused, or pay the line in another file, "
-    f"never both. {_RETRY_EFFECTS}"
+    "Nothing was paid by this line. If it is still owed and was not paid in another way, fix the cause, and run the "
+    f"file with --retry-refused, or pay the line in another file, never both. {_RETRY_EFFECTS}"
 )
 # Replaces the ledger's advice for an id that was paid with other fields. A new id, as it advises, would pay twice.
 _PAID_OTHERWISE: Final = (
@@ -84,12 +84,13 @@ _REASONS: Final = {
     int(CreateTransferResult.PENDING_TRANSFER_EXPIRED): RejectionReason(
         "pending_transfer_expired",
         "TM01",
-        f"The hold has expired. To reserve the amount again, run the file with --retry-refused. {_RETRY_EFFECTS}",
+        "The hold has expired. If the amount is still owed, run the file with --retry-refused to reserve it again. "
+        f"{_RETRY_EFFECTS}",
     ),
     int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): RejectionReason(
         "pending_transfer_already_voided",
         "ARDT",
-        "The amount was reserved, and somebody has voided the hold since. To reserve the amount again, put the line "
+        "The amount was reserved, and somebody has voided the hold since. Only if it is still owed, put the line "
         "in another file, with a new id if it has one",
     ),
     int(FileResult.REPLACED): RejectionReason(

@@ -127,7 +127,8 @@ class RejectionReport:
             # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
             if tuple(next(rows, COLUMNS)) != COLUMNS:
                 message = f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)})"
-                raise ConfigError(f"{message} and is left as it is: move it away, or name another with --report")
+                advice = "move it to a fresh name, or name another with --report"
+                raise ConfigError(f"{message} and is left as it is: {advice}")
             # If the old report is damaged, stop reading it. That loses only the reasons for earlier rejections.
             with contextlib.suppress(csv.Error):
                 for row in rows:

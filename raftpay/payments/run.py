@@ -36,7 +36,11 @@ from raftpay.payments.summary import Acknowledgement, Summary
 from raftpay.payments.worker_pool import NOTICE_INTERVAL_S, PoolEnding, WorkerPool, WorkerPoolOptions
 from raftpay.protocol import LedgerClock
 
-_UNITS_S_MAX: Final = 3.0
+_OPTIONAL_QUERY_S_MAX: Final = 3.0
+_OPEN_LOSS: Final = (
+    "Do not retry the rejected lines or pay them in another way yet: a recovery may have lost these very payments. "
+    "Wait until `raftpay reconcile` has listed those, or their senders have repeated them"
+)
 _flags_of: Final = attrgetter("flags")
 
 
@@ -45,7 +49,7 @@ async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] 
 
     The wait is short so that errors in the file are reported promptly even if the cluster is down.
     """
-    deadline_s = min(options.deadline_s, options.patience_s, _UNITS_S_MAX)
+    deadline_s = min(options.deadline_s, options.patience_s, _OPTIONAL_QUERY_S_MAX)
     with suppress(ClientError):
         async with AsyncClient(options.addresses, deadline_s=deadline_s, certificate=options.certificate) as client:
             return await client.units(), await client.clock()
@@ -264,6 +268,8 @@ class PayRun:
                 return
             try:
                 await self._pay(opened, client)
+                if options.noun is Noun.PAYMENTS and self.summary.ending == "done" and self.summary.rejected:
+                    await self._warn_of_open_loss(client)
             finally:
                 opened.batches.close()
                 self._report.close()
@@ -301,6 +307,12 @@ class PayRun:
             await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
         elif summary.ending == "done" and summary.workers_replaced:
             await self._check_accounts(opened, client)
+
+    async def _warn_of_open_loss(self, client: AsyncClient) -> None:
+        """A line may be refused only because a recovery has lost its funding, and have been paid before that loss."""
+        with suppress(ClientError):
+            if any(loss.is_open for loss in await client.losses(deadline_s=_OPTIONAL_QUERY_S_MAX)):
+                self._on_notice(_OPEN_LOSS)
 
     async def _end_message(self, message: MessageSource, client: AsyncClient) -> None:
         summary = self.summary

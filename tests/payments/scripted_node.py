@@ -93,6 +93,7 @@ class ScriptedNode:
         self.created: list[str] = []
         self._changed = threading.Condition()
         self._loop = asyncio.new_event_loop()
+        self.losses = []
         self._released: asyncio.Event | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._stop: asyncio.Event | None = None
@@ -167,6 +168,9 @@ class ScriptedNode:
                         continue
                     if message.method == "units":
                         writer.write(encode_response(message.message_id, {}))
+                        continue
+                    if message.method == "losses":
+                        writer.write(encode_response(message.message_id, self.losses))
                         continue
                     if message.method == "clock":
                         writer.write(self._tell_time(message))

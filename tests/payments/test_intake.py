@@ -28,6 +28,7 @@ from raftpay.payments import PayOptions, PayRun
 from raftpay.payments.register import FileRegister, FileRun, register_record
 from raftpay.payments.versions import EarlierPayments
 from raftpay.protocol import Operations
+from raftpay.protocol.recovery import LossInfo
 from raftpay.server.writes.account_scope import USED_BY_BATCH, scope_violation
 from raftpay.server.writes.requests import check_create_transfers
 from tests.payments.back_office import DAY_NS, HEADER, Office
@@ -220,6 +221,14 @@ def test_a_refused_payment_is_tried_again_and_its_paid_twin_is_not(office: Offic
     assert office.has("bob") == [100]
     assert [office.pay(None, "--retry-refused"), office.pay(None, "--retry-refused"), office.pay()] == [0, 6, 6]
     assert office.has("bob") == [200]
+
+
+@pytest.mark.parametrize(("state", "is_warned"), [("open", True), ("reconciled", False)])
+def test_during_an_open_loss_a_refused_line_is_to_wait(office: Office, state: str, is_warned: bool) -> None:
+    office.node.losses = [LossInfo(bootstrap_id=1, index=1, time=1, lineage_before=1, state=state)]
+
+    assert office.pay(HEADER + "poor,cho,5,EUR,salary\n") == 1
+    assert ("Do not retry the rejected lines" in office.said) == is_warned
 
 
 def test_a_report_does_not_outlive_a_retry_from_another_machine(office: Office, tmp_path: Path) -> None:

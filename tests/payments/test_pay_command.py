@@ -87,7 +87,7 @@ def test_rejected_lines_are_exit_code_1_and_are_reported(
         ["43", "x2", "amount_invalid", "AM12"],
         ["44", "x3", "exceeds_credits", "AM04"],
     ]
-    assert rows[3][4].startswith("The debit account has insufficient funds. Nothing was paid.")
+    assert rows[3][4].startswith("The debit account has insufficient funds. Nothing was paid by this line.")
     assert "'1.234' has 3 decimal(s)" in rows[2][4]
     for shown in ("credit_account_not_found", "x3", "AM04", "rejected.csv"):
         assert shown in printed

@@ -202,7 +202,10 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
         return cell
     is_text = name == "reference" or is_metadata_column(name)
     if cell.flaw and not (is_text and cell.flaw == MERGED):
-        raise malformed(f"{name} {cell.flaw}: give the cell a plain value of its own, or delete the row")
+        raise malformed(
+            f"{name} {cell.flaw}: give the cell a plain value of its own. "
+            "If the row is not to be paid, move it to another file"
+        )
     if is_amount:
         return cell if isinstance(cell, NumberCell) else str(cell)
     if is_text:

@@ -77,7 +77,7 @@ class RowLooks:
         self._columns = columns
         self._amount_at = places.get(columns.amount)
         self._currency_at = places.get("currency")
-        self._name_places = {name: places[name] for name in ("id", _PAYER, _PAYEE) if name in places}
+        self._name_places: dict[str, int] = {name: places[name] for name in ("id", _PAYER, _PAYEE) if name in places}
         # The cells of the last row that may be paid.
         self._above: list[str] = []
         # Whether any such row had more than an amount, and whether any left its payee to --set.

@@ -129,8 +129,8 @@ def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options
             everything = f"In all, {_described(signs)}. " if len(signs) > 1 or cells.count > 1 else ""
             raise ConfigError(
                 f"{options.path}, line {cells.lines[0]}: the column {name[:40]!r} is not read, and has "
-                f"{cells.values[0][:40]!r}{why}. Nothing was sent. {everything}Remove the lines that are not to be "
-                "paid now, or use the column with --map. To pay them whatever that column says: "
+                f"{cells.values[0][:40]!r}{why}. Nothing was sent. {everything}Move the lines that are not to be "
+                "paid now to another file, or use the column with --map. To pay them whatever that column says: "
                 f"--ignore {shlex.quote(name)}"
             )
 

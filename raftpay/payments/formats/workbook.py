@@ -171,7 +171,10 @@ def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
         if done.returncode < 0 or "MemoryError" in cause:
             memory_mib = workbook_process.MEMORY_BYTES_MAX >> 20
             cause = f"it needs more than {memory_mib} MiB of memory or {workbook_process.CPU_S_MAX} s"
-        raise ConfigError(f"{name} cannot be read as a workbook ({cause}): save it as CSV, or without a password")
+        raise ConfigError(
+            f"{name} cannot be read as a workbook ({cause}): it may be sound, but too large or protected. "
+            "Save a copy without a password or as CSV, and read that with --check first, since CSV hides no rows"
+        )
     rows.seek(0)
     return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
 

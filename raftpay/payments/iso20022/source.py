@@ -151,7 +151,7 @@ def _check_options(options: PayOptions) -> None:
     if options.run or options.rest:
         advice = "--run and --rest are for tables. A message is known by its MsgId, and new payments need a new one"
     elif options.is_retry:
-        advice = "--retry-refused is for tables. RJCT is final: put only the rejected payments under a new MsgId"
+        advice = "--retry-refused is for tables. RJCT is final: give a new MsgId only to rejected payments still owed"
     elif options.skips_malformed and not options.is_lenient:
         advice = "--skip-malformed is for tables. A message with a flaw is refused as a whole: correct it"
     elif options.layout.meaning:

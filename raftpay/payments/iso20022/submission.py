@@ -94,7 +94,7 @@ async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | 
     raise MessageError(
         "NARR",
         f"the ledger cannot record this MsgId: {FILES} and {RUNS} must be open accounts in {CURRENCY}. When an "
-        "operator has seen to that, send the payments under a new MsgId",
+        "operator has seen to that, send the payments that are still owed under a new MsgId",
     )
 
 
