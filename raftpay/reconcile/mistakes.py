@@ -48,7 +48,8 @@ class MistakeFilter:
 
     def try_match(self, id_: str) -> bool:
         names = [f"{prefix}*" for prefix in self._prefixes if id_.startswith(prefix)]
-        names += [id_] if id_ in self._ids else []
+        if id_ in self._ids:
+            names.append(id_)
         for name in names:
             self._unseen.pop(name, None)
         return bool(names)
@@ -65,40 +66,43 @@ class MistakeFilter:
     def revise_all(self, legs: Sequence[TransferFinding]) -> list[TransferFinding]:
         """Withhold a lost transfer if it is a mistake or depends on one. A transaction's legs are withheld together."""
         if len(legs) > 1:
-            records = [leg.record for leg in legs]
-            self._chain = next(
-                filter(None, (one.id if self._is_named(one) else self._cause(one) for one in records)), ""
-            )
+            self._chain = self._first_mistake(legs)
         return [self.revise(leg) for leg in legs]
 
-    def _is_named(self, then: TransferRecord) -> bool:
-        # `sum` is used and not `any`, because `try_match` must see every name to record which ones have matched.
-        names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
-        return sum(map(self.try_match, names)) > 0
+    def _first_mistake(self, legs: Sequence[TransferFinding]) -> str:
+        """Return the id of the first mistake that one of the legs is, or may have depended on, or ""."""
+        for leg in legs:
+            if self._is_named(leg.record):
+                return leg.record.id
+            if cause := self._cause(leg.record):
+                return cause
+        return ""
 
-    def revise(self, found: TransferFinding) -> TransferFinding:
-        then = found.then
+    def _is_named(self, then: TransferRecord) -> bool:
+        names = (then.id, then.transaction_id, then.debit_account, then.credit_account)
+        # `try_match` must see every name, to record which ones have matched.
+        matches = [self.try_match(name) for name in names if name]
+        return any(matches)
+
+    def revise(self, finding: TransferFinding) -> TransferFinding:
+        then = finding.then
         if then is None:
-            return found
+            return finding
         if not self.is_named:
-            return _withhold(found, "It may be what the restore was meant to undo", "see --mistake and --no-mistake")
+            return _withhold(finding, "It may be what the restore was meant to undo", "see --mistake and --no-mistake")
         named = self._is_named(then)
         cause = then.id if named else self._cause(then)
         self._chain = cause if then.flags & LINKED else ""
         if not cause:
-            return found
+            return finding
         self._withheld[then.id] = cause
-        if found.fate is not TransferFate.NOTHING or named:
-            self._follow(then, cause)
+        if finding.fate is not TransferFate.NOTHING or named:
+            self._record_affected_accounts(then, cause)
         if not named:
-            return _withhold(found, f"It may have depended on the mistake {cause}", _IF_OWED)
-        if found.fate is TransferFate.AGAIN or found.why == REPEATED_TOO_LATE:
-            return replace(found, fate=TransferFate.OTHERWISE, why=_REPEATED)
-        return (
-            TransferFinding(TransferFate.UNDONE, then)
-            if found.fate in (TransferFate.LOST, TransferFate.DECIDE)
-            else found
-        )
+            return _withhold(finding, f"It may have depended on the mistake {cause}", _IF_OWED)
+        if finding.fate is TransferFate.AGAIN or finding.why == REPEATED_TOO_LATE:
+            return replace(finding, fate=TransferFate.OTHERWISE, why=_REPEATED)
+        return TransferFinding(TransferFate.UNDONE, then) if finding.may_be_owed else finding
 
     def _cause(self, then: TransferRecord) -> str:
         """Return the id of the mistake that this transfer may have depended on, or ""."""
@@ -112,7 +116,7 @@ class MistakeFilter:
             causes += [self._drained.get(then.debit_account), self._funded.get(then.credit_account)]
         return next(filter(None, causes), "")
 
-    def _follow(self, then: TransferRecord, cause: str) -> None:
+    def _record_affected_accounts(self, then: TransferRecord, cause: str) -> None:
         funded = then.credit_account
         drained = then.debit_account
         if then.flags & VOID:
@@ -125,7 +129,9 @@ class MistakeFilter:
             self._drained.setdefault(drained, cause)
 
 
-def _withhold(found: TransferFinding, suspicion: str, advice: str) -> TransferFinding:
-    if found.fate not in (TransferFate.LOST, TransferFate.DECIDE):
-        return found
-    return replace(found, fate=TransferFate.DECIDE, why=f"{suspicion}: {advice}", suspicion=suspicion, is_withheld=True)
+def _withhold(finding: TransferFinding, suspicion: str, advice: str) -> TransferFinding:
+    if not finding.may_be_owed:
+        return finding
+    return replace(
+        finding, fate=TransferFate.DECIDE, why=f"{suspicion}: {advice}", suspicion=suspicion, is_withheld=True
+    )

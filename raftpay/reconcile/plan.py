@@ -80,7 +80,7 @@ class PlanOptions:
     matched: set[str] = field(default_factory=set)
 
     @cached_property
-    def _lengths(self) -> set[int]:
+    def _prefix_lengths(self) -> set[int]:
         return {len(name) - 1 for name in (*self.include, *self.skip, *self.skipped_before) if name.endswith("*")}
 
     @cached_property
@@ -90,10 +90,17 @@ class PlanOptions:
     def was_skipped(self, ids: Sequence[str]) -> bool:
         return self.try_match(self._still_skipped, ids) and not any(id_ in self.include for id_ in ids)
 
+    def try_include(self, ids: Sequence[str]) -> bool:
+        return self.try_match(self.include, ids)
+
+    def try_skip(self, ids: Sequence[str]) -> bool:
+        return self.try_match(self.skip, ids)
+
     def try_match(self, names: Collection[str], ids: Sequence[str]) -> bool:
+        """Return whether one of the names stands for one of the ids, and add such names to `matched`."""
         if not names:
             return False
-        patterns = (f"{id_[:length]}*" for id_ in ids for length in self._lengths)
-        found = {name for name in (*ids, *patterns) if name in names}
-        self.matched.update(found)
-        return bool(found)
+        patterns = (f"{id_[:length]}*" for id_ in ids for length in self._prefix_lengths)
+        matching = {name for name in (*ids, *patterns) if name in names}
+        self.matched.update(matching)
+        return bool(matching)

@@ -4,9 +4,9 @@ ledger/rules/replays.py has the rules by which the nodes apply the replayed requ
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, islice
+from itertools import islice
 from typing import IO, Final
 
 import msgspec
@@ -59,9 +59,9 @@ class PlanSummary:
 
 def spool_plan(file: IO[bytes], items: Iterator[PlanItem]) -> Iterator[PlanItem]:
     """Yield the plan's items and write them to `file`, because reading them back is much faster than planning again."""
-    while some := list(islice(items, _EVENTS_MAX)):
-        file.write(msgspec.json.encode(some) + b"\n")
-        yield from some
+    while page := list(islice(items, _EVENTS_MAX)):
+        file.write(msgspec.json.encode(page) + b"\n")
+        yield from page
 
 
 def read_spooled_plan(file: IO[bytes]) -> Iterator[PlanItem]:
@@ -72,16 +72,22 @@ def read_spooled_plan(file: IO[bytes]) -> Iterator[PlanItem]:
 
 def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> PlanSummary:
     plan = PlanSummary()
+    is_payment_left = False
     for item in items:
-        if item.verdict is not PlanVerdict.BRING:
-            (plan.left if item.verdict is PlanVerdict.LEFT else plan.omitted).append(item)
-        elif not (_concludes(item) and any(one.records for one in plan.left)):
+        if item.verdict is PlanVerdict.LEFT:
+            plan.left.append(item)
+            is_payment_left |= bool(item.records)
+        elif item.verdict is PlanVerdict.OMITTED:
+            plan.omitted.append(item)
+        elif not (is_payment_left and _concludes(item)):
             tally = plan.kinds[item.kind]
-            for name in item.ids if item.kind == "accounts" else [item.what or item.ids[0]]:
+            names = item.ids if item.kind == "accounts" else [item.what or item.ids[0]]
+            for name in names:
                 tally.add(name)
             for record in item.records:
                 tally.add_amount(record.currency, record.amount)
-            plan.ids += item.ids if with_ids else ()
+            if with_ids:
+                plan.ids += item.ids
     return plan
 
 
@@ -90,13 +96,14 @@ def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem
 
     That happens only if the new ledger changed in between. Only then is `items`, the first plan's items, read.
     """
-    before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
-    dropped = after - before
-    return (
-        summarize_plan((item for item in items if tuple(item.ids) in dropped), with_ids=True)
-        if dropped
-        else PlanSummary()
-    )
+    dropped = _staying_out(rest) - _staying_out(plan)
+    if not dropped:
+        return PlanSummary()
+    return summarize_plan((item for item in items if tuple(item.ids) in dropped), with_ids=True)
+
+
+def _staying_out(plan: PlanSummary) -> set[tuple[str, ...]]:
+    return {tuple(item.ids) for item in (*plan.left, *plan.omitted)}
 
 
 def _concludes(item: PlanItem) -> bool:
@@ -114,7 +121,10 @@ def replay_plan(
     """
     for _ in range(_PLANS_MAX):
         sender = _Sender(new, planned_at, keeps_going=keeps_going)
-        if all(map(sender.send, _batches(plan()))) or not sender.is_stale:
+        for batch in _batches(plan()):
+            if not sender.send(batch):
+                break
+        if not sender.is_stale:
             return sender.refused
         planned_at = sender.planned_at
     raise OutcomeUnknown("replies keep getting lost, or somebody else reconciles too", "Run the same command again")
@@ -124,10 +134,11 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
     batch = list[PlanItem]()
     events = 0
     size_bytes = 0
-    is_whole = True
+    is_payment_left = False
     for item in items:
-        is_whole = is_whole and not (item.verdict is PlanVerdict.LEFT and item.records)
-        if item.step is None or (_concludes(item) and not is_whole):
+        if item.verdict is PlanVerdict.LEFT and item.records:
+            is_payment_left = True
+        if item.step is None or (is_payment_left and _concludes(item)):
             continue
         own_bytes = len(msgspec.msgpack.encode(item.step))
         weight = item.step.weight
@@ -137,8 +148,8 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
             events = 0
             size_bytes = 0
         batch.append(item)
-        events = events + weight
-        size_bytes = size_bytes + own_bytes
+        events += weight
+        size_bytes += own_bytes
     yield batch
 
 
@@ -148,8 +159,8 @@ class _Sender:
     def __init__(self, new: LiveLedger, planned_at: int, *, keeps_going: bool) -> None:
         self._new = new
         self._keeps_going = keeps_going
-        # `is_stale` becomes true if the ledger has changed so that a new plan is needed.
         self.planned_at = planned_at
+        # True once the ledger has changed so that a new plan is needed.
         self.is_stale = False
         self.refused: list[PlanItem] = []
 
@@ -159,15 +170,16 @@ class _Sender:
         size = len(batch)
         while waiting:
             batch = [waiting.popleft() for _ in range(min(size, len(waiting)))]
-            batch = [item for item in batch if not (self.refused and (_concludes(item) or item.kind == CLOSINGS))]
+            if self.refused:
+                # With a payment missing, no file is complete, and no period has its old totals.
+                batch = [item for item in batch if not _concludes(item) and item.kind != CLOSINGS]
             if not (steps := [item.step for item in batch if item.step is not None]):
                 continue
             self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
             if not any(results):
                 size *= 2
                 continue
-            firsts = accumulate((step.weight for step in steps), initial=0)
-            place, number = next((place, results[first]) for place, first in enumerate(firsts) if results[first])
+            place, number = _first_refusal(steps, results)
             reason = "" if number == STALE else _reason(steps[place], number)
             # Plan again if another replay ran meanwhile, or if a different transfer has just taken this id. Later items
             # might otherwise post or reverse that other transfer.
@@ -187,6 +199,19 @@ class _Sender:
         return True
 
 
+def _first_refusal(steps: Sequence[Step], results: bytes) -> tuple[int, int]:
+    """Return the place of the first refused step, and its result number. `results` has one for each event."""
+    first_event = 0
+    for place, step in enumerate(steps):
+        if results[first_event]:
+            return place, results[first_event]
+        first_event += step.weight
+    raise AssertionError("a refusal stands at the first event of its step")
+
+
 def _reason(step: Step, number: int) -> str:
-    asked = step.request.change if isinstance(step.request, AuditEvent) else step.request
-    return _OTHER_RESULTS.get(number) or _RESULTS.get(type(asked), CreateTransferResult)(number).wire_name
+    if number in _OTHER_RESULTS:
+        return _OTHER_RESULTS[number]
+    request = step.request.change if isinstance(step.request, AuditEvent) else step.request
+    result_type = _RESULTS.get(type(request), CreateTransferResult)
+    return result_type(number).wire_name

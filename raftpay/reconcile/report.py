@@ -8,9 +8,9 @@ meant to undo.
 
 import os
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 from typing import Final, Self, TextIO
@@ -19,52 +19,36 @@ from raftpay import money
 from raftpay.app.json_lines import Event, line_of
 from raftpay.errors import ConfigError, StorageError
 from raftpay.ledger import (
-    AUDIT_ACCOUNT,
     Account,
-    AccountFlag,
     AccountRecord,
-    Condition,
     Ledger,
     Transaction,
-    TransferFlag,
     TransferRecord,
 )
 from raftpay.ledger.fields import encode_metadata
-from raftpay.ledger.flags import BALANCING, CLOSING, LINKED, OPENED_IMPORTED
+from raftpay.ledger.flags import LINKED, OPENED_IMPORTED
 from raftpay.ledger.records import spendable
 from raftpay.money.units import NO_UNITS, Units, units_in
 from raftpay.payments import csv_writer, moment
 from raftpay.payments.csv_export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
+from raftpay.reconcile.commands import has_command, metadata_options, transfer_command
 from raftpay.reconcile.comparison import (
-    UNSAFE_TO_RESEND,
     AccountFinding,
     LedgerReader,
     TransferFate,
     TransferFinding,
-    as_sent,
     compare_accounts,
     compare_transfers,
     identity_of,
     revise_transaction,
-    transaction_as_sent,
 )
+from raftpay.reconcile.decision_order import DecisionOrder
 from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.requests import as_sent, transaction_as_sent
 
 DECISION_COLUMNS: Final = ("why", "command", "id", "debit_account", "credit_account", "amount", "currency", "time")
 # A summary lists at most this many ids for each kind of finding.
 _NAMED_MAX: Final = 20
-_TARGETED: Final = {
-    TransferFlag.POST_PENDING: "--post",
-    TransferFlag.ADJUST: "--adjust",
-    TransferFlag.VOID_PENDING: "--void",
-    TransferFlag.REVERSAL: "--reverse",
-}
-_EXACT: Final = BALANCING | CLOSING
-_OPTIONS: Final = (TransferFlag.PENDING, *TransferFlag(_EXACT), TransferFlag.FORCED, TransferFlag.KEEP_REST)
-_LIMITS: Final = {
-    "debit": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
-    "credit": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
-}
 
 
 @dataclass(slots=True)
@@ -103,6 +87,13 @@ class ReconcileSummary:
     # The ids that only the old ledger has refused. The caller of `reconcile` fills this in from `lost_refusals`.
     missing_refusals: FindingTotals = field(default_factory=FindingTotals)
 
+    def add_transfers(self, findings: Sequence[TransferFinding]) -> None:
+        for finding in findings:
+            record = finding.record
+            self.transfers[finding.fate].add(record.id, record.currency, record.amount)
+            if (hold := finding.hold) is not None:
+                self.open_holds.add(hold.id, hold.currency, hold.amount)
+
     @property
     def is_good(self) -> bool:
         """Return whether the new ledger has everything that was in the old ledger."""
@@ -127,7 +118,7 @@ def reconcile(
     ConfigError if a named mistake is not among the differences.
     """
     summary = ReconcileSummary()
-    order = _DecisionOrder(old)
+    order = DecisionOrder(old)
     if files is not None:
         files.units |= units_in(old.settings)
     for account in compare_accounts(old, new):
@@ -142,16 +133,16 @@ def reconcile(
     findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns, trusts_ids=trusts_ids)
     for (transaction_id, _), group in groupby(findings, _unit_of):
         legs = list(group)
-        legs = legs if mistake_filter is None else mistake_filter.revise_all(legs)
-        (whole,) = old.lookup_transactions([transaction_id]) if transaction_id else (None,)
-        legs = order.revise(legs, []) if whole is None else order.revise(revise_transaction(legs), whole.conditions)
-        for found in legs:
-            record = found.record
-            summary.transfers[found.fate].add(record.id, record.currency, record.amount)
-            if found.hold is not None:
-                summary.open_holds.add(found.hold.id, found.hold.currency, found.hold.amount)
-        if files is not None and whole is not None:
-            files.add_transaction(transaction_as_sent(whole), legs)
+        if mistake_filter is not None:
+            legs = mistake_filter.revise_all(legs)
+        transaction = old.lookup_transactions([transaction_id])[0] if transaction_id else None
+        if transaction is None:
+            legs = order.revise(legs, [])
+        else:
+            legs = order.revise(revise_transaction(legs), transaction.conditions)
+        summary.add_transfers(legs)
+        if files is not None and transaction is not None:
+            files.add_transaction(transaction_as_sent(transaction), legs)
         elif files is not None:
             files.add_transfer(legs[0])
     if mistake_filter is not None:
@@ -161,79 +152,11 @@ def reconcile(
     return summary
 
 
-def _unit_of(found: TransferFinding) -> tuple[str, object]:
+def _unit_of(finding: TransferFinding) -> tuple[str, object]:
     """Return a grouping key that is equal for the legs of one old transaction, and unique for any other finding."""
-    if found.then is not None and found.then.transaction_id:
-        return found.then.transaction_id, None
-    return "", (found.record.id, found.then is None)
-
-
-class _DecisionOrder:
-    """Keeps lost payments in their original order when an earlier one needs an operator's decision.
-
-    The decisions file is paid last. So a later payment moves into it too if it may need the earlier payment's money, or
-    take money that the earlier payment needs. Out of order, one of the two could be refused, which uses up its id.
-    For the same reason, nothing gets a command that depends on a decision without one.
-    """
-
-    def __init__(self, old: Ledger) -> None:
-        self._old = old
-        # For each account and side, the id of the undecided payment that later ones must wait for, and whether the
-        # report offers a command for that payment.
-        self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
-        # The ids of the undecided transfers that have no command.
-        self._without_command: set[str] = set()
-
-    def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
-        """Leave a lost transfer or transaction to the operator too, if it depends on an earlier undecided payment."""
-        fate = legs[0].fate
-        records = [leg.record for leg in legs]
-        # Transfers that were withheld because of a mistake delay nothing here. mistakes.py tracks what depends on them,
-        # and lets the operator overrule that with --unaffected.
-        if fate not in (TransferFate.LOST, TransferFate.DECIDE) or (
-            legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
-        ):
-            return legs
-        sides = [side for one in records for side in ((one.debit_account, "debit"), (one.credit_account, "credit"))]
-        # Conditions, balancing transfers and closing transfers depend on an account's exact balance. So they wait for
-        # every earlier decision on that account, even if it has no limit.
-        exact = [one.account_id for one in conditions]
-        exact += [name for one in records if one.flags & _EXACT for name in (one.debit_account, one.credit_account)]
-        earlier = [self._waits[key] for key in (*sides, *((name, "any") for name in exact)) if key in self._waits]
-        earlier += [(one.target_id, False) for one in records if one.target_id in self._without_command]
-        if earlier:
-            first, is_safe = min(earlier, key=lambda wait: wait[1])
-            legs = [_put_after(first, leg, is_safe=is_safe) for leg in legs]
-        if legs[0].fate is TransferFate.DECIDE:
-            has_command = _has_command(legs[0])
-            if not has_command:
-                self._without_command.update(record.id for record in records)
-            for key in self._guarded([*(name for name, _ in sides), *exact], exact):
-                if self._waits.get(key, ("", True))[1]:
-                    self._waits[key] = records[0].id, has_command
-        return legs
-
-    def _guarded(self, ids: Sequence[str], exact: Sequence[str]) -> Iterator[tuple[str, str]]:
-        for account in filter(None, self._old.lookup_accounts(ids)):
-            yield account.id, "any"
-            yield from (
-                (account.id, side) for side, flag in _LIMITS.items() if account.flags & flag or account.id in exact
-            )
-
-
-def _put_after(first: str, leg: TransferFinding, *, is_safe: bool) -> TransferFinding:
-    """Make `leg` a decision that follows the one about `first`. `is_safe` says whether that one has a command."""
-    why = f"It must come after {first}"
-    if is_safe or not _has_command(leg):
-        return replace(leg, fate=TransferFate.DECIDE, why=leg.why or why)
-    reasons = filter(None, (leg.why, f"{why}: reconcile again when that is back"))
-    return replace(leg, fate=TransferFate.DECIDE, why=". ".join(reasons), is_withheld=True)
-
-
-def _has_command(leg: TransferFinding) -> bool:
-    if leg.is_withheld or leg.why in UNSAFE_TO_RESEND:
-        return False
-    return bool(leg.record.transaction_id or _command(leg.record))
+    if finding.then is not None and finding.then.transaction_id:
+        return finding.then.transaction_id, None
+    return "", (finding.record.id, finding.then is None)
 
 
 class ReportFiles:
@@ -265,13 +188,13 @@ class ReportFiles:
         for table in (self.payments, self.accounts, self.rest, self.decisions):
             table.close(is_complete=error is None)
 
-    def add_account(self, found: AccountFinding) -> None:
-        then = found.then
-        now = found.now
+    def add_account(self, finding: AccountFinding) -> None:
+        then = finding.then
+        now = finding.now
         if now is not None and identity_of(now) != identity_of(then):
             self._decide("It had another currency, code, reference or flags", [], then.id)
         if now is not None and now.metadata != then.metadata:
-            options = _metadata_options(then.metadata)
+            options = metadata_options(then.metadata)
             removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]
             update = [] if options is None else ["account", "update", then.id, *options, *removed]
             self._decide("It had other metadata", update, then.id)
@@ -279,7 +202,8 @@ class ReportFiles:
             self._open(then)
         elif now.overdraft_limit != then.overdraft_limit:
             limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
-            limit += ["--force"] * (spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0)
+            if spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0:
+                limit.append("--force")
             if then.overdraft_limit > now.overdraft_limit:
                 self._decide("It had another overdraft limit", limit, then.id)
             else:
@@ -292,16 +216,17 @@ class ReportFiles:
             self._decide(f"It was {then.status}, and is {status} now", command, then.id)
         self.of_accounts = self.decisions.count
 
-    def add_suspect_account(self, found: AccountFinding, *, may_open: bool) -> None:
+    def add_suspect_account(self, finding: AccountFinding, *, may_open: bool) -> None:
         """Report an account that differs after a point-in-time restore. The difference may have been intended."""
-        then = found.then
-        if found.now is None and may_open:
+        then = finding.then
+        if finding.now is None and may_open:
             self._open(then)
             if then.status == "open":
                 return
         limit = money.format(then.overdraft_limit, then.currency, exponent=self.units.get(then.currency))
         why = f"The account was {then.status}, with overdraft limit {limit}"
-        why += f" and the metadata {encode_metadata(then.metadata)}" if then.metadata else ""
+        if then.metadata:
+            why += f" and the metadata {encode_metadata(then.metadata)}"
         self._decide(f"{why}. The restore may have been meant to undo that", [], then.id)
         self.of_accounts = self.decisions.count
 
@@ -321,7 +246,7 @@ class ReportFiles:
         """Write a lost transaction to the JSON or the decisions file. `legs` come from `revise_transaction`."""
         if legs[0].fate is TransferFate.LOST:
             used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
-            self._add_to_rest(event, [*used, *(one.account_id for one in event.conditions)])
+            self._add_to_rest(event, [*used, *(condition.account_id for condition in event.conditions)])
             return
         # The command for the whole transaction is written only on the line of its first leg.
         words = ["transaction", "load", "--line", line_of(event)]
@@ -337,20 +262,19 @@ class ReportFiles:
             else:
                 self.add_transfer(leg)
 
-    def add_transfer(self, found: TransferFinding) -> None:
-        record = found.record
+    def add_transfer(self, finding: TransferFinding) -> None:
+        record = finding.record
         accounts = record.debit_account, record.credit_account
-        if found.fate is TransferFate.LOST and (
-            record.metadata or record.value_date or not self._in_rest.isdisjoint(accounts)
-        ):
+        needs_json = record.metadata or record.value_date or self._in_rest.intersection(accounts)
+        if finding.fate is TransferFate.LOST and needs_json:
             self._add_to_rest(as_sent(record), accounts)
-        elif found.fate is TransferFate.LOST:
+        elif finding.fate is TransferFate.LOST:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
-        elif found.fate is TransferFate.DECIDE:
-            words = _command(record) if _has_command(found) else []
-            self._decide(found.explanation, words, record.id, record)
-        elif found.fate is TransferFate.OTHERWISE:
-            self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
+        elif finding.fate is TransferFate.DECIDE:
+            words = transfer_command(record) if has_command(finding) else []
+            self._decide(finding.explanation, words, record.id, record)
+        elif finding.fate is TransferFate.OTHERWISE:
+            self._decide(finding.why or "Its id stands for another transfer now", [], record.id, record)
 
     def add_restrictions(self) -> None:
         """Write the lost freezes and lowered limits. Call this last, so that they do not block the lost payments."""
@@ -359,10 +283,13 @@ class ReportFiles:
 
     def _decide(self, why: str, words: Sequence[str], id_: str, record: TransferRecord | None = None) -> None:
         about = ["", "", "", "", ""]
+        currency = ""
         if record is not None:
-            amount = money.format(record.amount, record.currency, exponent=self.units.get(record.currency))
-            about = [record.debit_account, record.credit_account, amount, record.currency, moment(record.timestamp)]
-        self.decisions.add([why, shlex.join(["raftpay", *words]) if words else "", id_, *about], about[3])
+            currency = record.currency
+            amount = money.format(record.amount, currency, exponent=self.units.get(currency))
+            about = [record.debit_account, record.credit_account, amount, currency, moment(record.timestamp)]
+        command = shlex.join(["raftpay", *words]) if words else ""
+        self.decisions.add([why, command, id_, *about], currency)
 
 
 class _OutputFile:
@@ -397,9 +324,15 @@ class _OutputFile:
 
     @property
     def options(self) -> list[str]:
-        unknown = (currency for currency in self._currencies if currency not in money.EXPONENTS)
-        declared = {code: ("--exponent", f"{code}={decimals}") for code, decimals in self._units.items()}
-        return [word for code in unknown for word in declared.get(code, ("--own-currency", code))]
+        words = []
+        for currency in self._currencies:
+            if currency in money.EXPONENTS:
+                continue
+            if currency in self._units:
+                words += ["--exponent", f"{currency}={self._units[currency]}"]
+            else:
+                words += ["--own-currency", currency]
+        return words
 
     def close(self, *, is_complete: bool) -> None:
         if self._file is None:
@@ -420,33 +353,3 @@ class _OutputFile:
             yield
         except OSError as error:
             raise StorageError(f"{self._partial} cannot be written: {error.strerror}") from error
-
-
-def _command(record: TransferRecord) -> list[str]:
-    """Return the `raftpay` arguments that resend a transfer under its id, or [] if no command can express it."""
-    sent = as_sent(record)
-    flags = TransferFlag(sent.flags)
-    metadata = _metadata_options(record.metadata)
-    if (
-        metadata is None
-        or record.debit_account == AUDIT_ACCOUNT
-        or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS))
-    ):
-        return []
-    target = next((option for flag, option in _TARGETED.items() if flags & flag), None)
-    words = [record.debit_account, record.credit_account] if target is None else [target, record.target_id]
-    if not flags & TransferFlag.VOID_PENDING:
-        words += [str(sent.amount), "--minor"]
-    words += ["--id", record.id]
-    words += [f"--{str(flag.name).lower().replace('_', '-')}" for flag in _OPTIONS if flags & flag]
-    words += ["--timeout", str(record.timeout_s)] if record.timeout_s else []
-    words += [f"--value-date={record.value_date}"] if record.value_date else []
-    words += ["--code", str(record.code)] if record.code else []
-    return ["transfer", *words, *([f"--reference={record.reference}"] if record.reference else []), *metadata]
-
-
-def _metadata_options(metadata: Mapping[str, str]) -> list[str] | None:
-    """Return the `--metadata` options for this metadata, or None if a key contains "=" and so cannot be expressed."""
-    return (
-        None if any("=" in key for key in metadata) else [f"--metadata={key}={text}" for key, text in metadata.items()]
-    )

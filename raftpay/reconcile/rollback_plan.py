@@ -33,8 +33,8 @@ from raftpay.ledger import Ledger
 from raftpay.ledger.change_feed import LedgerPosition, try_position
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.reconcile.comparison import shared_until
-from raftpay.reconcile.planner import events_since
+from raftpay.reconcile.comparison import last_shared_time
+from raftpay.reconcile.events import events_since
 
 
 def make_rollback_plan(
@@ -43,18 +43,18 @@ def make_rollback_plan(
     """Read the data directories and the backups, and return a plan. Raises like `make_plan`."""
     sides = survey_sides([path.resolve() for path in paths])
     read = partial(surviving_ledger, sizes=sizes, identity=identity, backup_urls=backup_urls)
-    found, url = _choose_source(sides, identity, backup_urls)
+    chosen, url = _choose_source(sides, identity, backup_urls)
     if url:
         # If the backup cannot be restored, the plan names it as an obstacle, as that of any recovery does.
-        with suppress(StorageError, Rejected), backup_ledger(found, url, sizes, identity) as state:
+        with suppress(StorageError, Rejected), backup_ledger(chosen, url, sizes, identity) as state:
             digest = state.replica.ledger.state_digest()
             plan = RecoveryPlan(
-                found=found, digest=digest, complete_until=state.complete_until, doubtful=[], backup_source=url
+                found=chosen, digest=digest, complete_until=state.complete_until, doubtful=[], backup_source=url
             )
             return _with_others(plan, state, sides, read)
-    plan = plan_from_disks(found, sizes, identity=identity, backup_urls=backup_urls)
-    with read(found) as state:
-        return _with_others(plan, state, [side for side in sides if side != found], read)
+    plan = plan_from_disks(chosen, sizes, identity=identity, backup_urls=backup_urls)
+    with read(chosen) as state:
+        return _with_others(plan, state, [side for side in sides if side != chosen], read)
 
 
 def _choose_source(
@@ -84,7 +84,7 @@ def _with_others(
                 ends.append(max(end, lineage_start(state)))
             if not plan.backup_source or end is not None:
                 # The rollback may have come at any time after the last payment that the sides share.
-                times.append(max(0, shared_until(state.replica.ledger, other.replica.ledger) - 1))
+                times.append(last_shared_time(state.replica.ledger, other.replica.ledger))
     return replace(
         plan, is_rolled_back=True, others=others, complete_until=min(times), shared_end=min(ends, default=None)
     )
@@ -92,7 +92,7 @@ def _with_others(
 
 def try_shared_end(one: Ledger, other: Ledger) -> LedgerPosition | None:
     """Return the position before the first event in which two ledgers differ, or None if one only has more events."""
-    since = max(0, shared_until(one, other) - 1)
+    since = last_shared_time(one, other)
     end: LedgerPosition | None = run_slices(one.changes.before(since))
     for own, theirs in zip(events_since(one, since), events_since(other, since), strict=False):
         if own != theirs:

@@ -17,7 +17,7 @@ from raftpay.ledger import Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.change_feed import TransferColumns
 from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.types import TransferDetails
-from raftpay.reconcile.comparison import as_sent
+from raftpay.reconcile.requests import as_sent
 from raftpay_cli.payments.transfer import create
 
 # No two values are equal, so that a mix-up of two fields shows.

@@ -28,9 +28,9 @@ from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.observations import ObservedNode
 from raftpay.ledger import Command
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.reconcile.events import events_since
 from raftpay.reconcile.loss_record import ComparedLoss
 from raftpay.reconcile.old_ledger import Ancestry, old_ledger_in
-from raftpay.reconcile.planner import events_since
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from raftpay.replica.losses import losses_of
 from raftpay.replica.state_machine import LedgerStateMachine

@@ -23,7 +23,7 @@ from raftpay.ledger import (
     TransferQuery,
 )
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.reconcile.planner import events_since
+from raftpay.reconcile.events import events_since
 from tests.ledger.audit_trail import applied, new_ledger, recorded
 from tests.ledger.sealed_in_memory import SealedInMemory
 

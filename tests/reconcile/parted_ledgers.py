@@ -34,8 +34,9 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import ReplaySteps
 from raftpay.money.units import setting_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS
+from raftpay.reconcile.events import events_since
 from raftpay.reconcile.plan import PlanOptions
-from raftpay.reconcile.planner import all_missing, events_since
+from raftpay.reconcile.planner import all_missing
 from raftpay.reconcile.replay import replay_plan, summarize_plan
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.ledger.sealed_in_memory import SealedInMemory

@@ -32,10 +32,9 @@ from raftpay.reconcile.comparison import (
     UNSAFE_TO_RESEND,
     TransferFate,
     TransferFinding,
-    as_sent,
     compare_transfers,
-    transaction_as_sent,
 )
+from raftpay.reconcile.requests import as_sent, transaction_as_sent
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.payments.file_reader import read
 from tests.reconcile.told_ledger import Told

@@ -36,8 +36,8 @@ from raftpay.ledger.types import SpendId, Step
 from raftpay.money.units import setting_of
 from raftpay.payments.register import register_record
 from raftpay.reconcile import planner, replay
+from raftpay.reconcile.events import events_since
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.planner import events_since
 from raftpay.reconcile.replay import replay_plan
 from raftpay.reconcile.report import reconcile
 from raftpay_lab.sim.world.disk import SimDisk
@@ -93,7 +93,8 @@ def holds(ledger):
 @pytest.mark.parametrize("seed", [*range(30), 115])
 def test_any_history_cut_anywhere_comes_back_however_often_that_is_interrupted(seed, monkeypatch):
     monkeypatch.setattr(replay, "_EVENTS_MAX", (1, 4, 1000)[seed % 3])
-    monkeypatch.setattr(planner, "_ASKED_MAX", (3, 400)[seed % 2])
+    for limit in ("planner._ASKED_MAX", "events._PAGE_EVENTS", "refusals._LOOKUP_IDS_MAX"):
+        monkeypatch.setattr(f"raftpay.reconcile.{limit}", (3, 400)[seed % 2])
     old, new, ids = cut_history(seed)
     lapsed = {id_: status for id_, status in holds(new.ledger).items() if status == "expired"}
 

@@ -26,8 +26,8 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.flags import ADJUST, CLOSING, CLOSING_DEBIT, FORCED, KEEP_REST, POST, REVERSAL, TAKE_REST, VOID
 from raftpay.ledger.types import ReplaySteps
+from raftpay.reconcile.events import events_since
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.planner import events_since
 from raftpay.reconcile.replay import PlanSummary, read_spooled_plan, replay_plan, spool_plan, summarize_plan
 from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.ledger.random_cards import DAY, CardMaker

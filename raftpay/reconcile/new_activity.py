@@ -1,0 +1,118 @@
+"""Remembers what the new ledger has done since the recovery, as far as that may have replaced a lost payment."""
+
+from collections.abc import Callable, Hashable, Iterator
+from mmap import mmap
+from typing import Final
+
+from raftpay.ledger import TIME_MAX, TransferRecord
+from raftpay.ledger.flags import ADJUST, KEEP_REST, VOID
+from raftpay.payments.ids import RETRY_PREFIX
+from raftpay.payments.register import FILES
+
+_PLACE_BITS: Final = 30
+
+
+def is_retry(record: TransferRecord) -> bool:
+    """Return whether `raftpay pay --retry-refused` has made this payment."""
+    return record.id.startswith(RETRY_PREFIX) and record.debit_account != FILES
+
+
+class NewActivity:
+    """Is told of each transfer that the new ledger has made. With `trusts_ids`, no payment counts as a twin."""
+
+    def __init__(self, *, trusts_ids: bool) -> None:
+        self._trusts_ids = trusts_ids
+        # The payments that the old ledger does not have.
+        self._payments = _PaymentFilter(_accounts_and_amount)
+        # The pairs of accounts with a payment or hold that the old ledger does not have.
+        self._pairs = _PaymentFilter(_accounts_in_either_direction)
+        # For each hold that was adjusted or partly captured: when the old ledger had the same request, or TIME_MAX.
+        self._hold_changed_at: dict[str, int] = {}
+        # The old ledger's holds that were captured by a request that the old ledger never had.
+        self.captured_holds: set[str] = set()
+        # The old ledger's holds that were seen to end, by a final capture or a void.
+        self.ended_holds: set[str] = set()
+        # While these are false, a comparison can save its lookups of retries and of transactions.
+        self.has_retries = False
+        self.has_transactions = False
+
+    def record_transfer(self, now: TransferRecord, then: TransferRecord | None) -> None:
+        """`then` is the old ledger's transfer with the same id, if it has one."""
+        self.has_retries |= is_retry(now)
+        self.has_transactions |= bool(now.transaction_id)
+        if then is None and not now.flags & ADJUST and not self._trusts_ids:
+            self._payments.add(now)
+        has_new_amount = then is None or then.amount != now.amount
+        if has_new_amount and not now.flags & VOID:
+            self._pairs.add(now)
+        if now.flags & (ADJUST | KEEP_REST):
+            changed_at = TIME_MAX if then is None else then.timestamp
+            self._hold_changed_at[now.hold_id] = max(changed_at, self._hold_changed_at.get(now.hold_id, 0))
+
+    def record_hold_step(self, step: TransferRecord, *, is_new_capture: bool) -> None:
+        """Record a capture or void of one of the old ledger's holds, or the successor row in which it goes on."""
+        if step.is_successor:
+            self.ended_holds.discard(step.hold_id)
+        else:
+            self.ended_holds.add(step.hold_id)
+        if is_new_capture:
+            self.captured_holds.add(step.hold_id)
+
+    def has_twin_of(self, lost: TransferRecord) -> bool:
+        """Return whether the same amount was paid between the same accounts, under another id."""
+        return not lost.flags & ADJUST and lost in self._payments
+
+    def has_used_accounts_of(self, hold: TransferRecord) -> bool:
+        return hold in self._pairs
+
+    def has_changed_hold_of(self, lost: TransferRecord) -> bool:
+        """Return whether a new request has changed its hold, or, if it is an adjustment, a later one is back."""
+        changed_at = self._hold_changed_at.get(lost.target_id, 0)
+        if changed_at == TIME_MAX:
+            return True
+        return bool(lost.flags & ADJUST) and changed_at > lost.timestamp
+
+    def has_just_ended(self, hold: TransferRecord) -> bool:
+        """Return whether the hold has ended in the live ledger after its transfers were recorded here."""
+        return hold.pending_status in ("posted", "voided") and hold.id not in self.ended_holds
+
+    def may_have_captured(self, hold: TransferRecord) -> bool:
+        """Return whether this hold may have a capture that the old ledger does not have."""
+        if hold.id in self.captured_holds:
+            return True
+        return self.has_just_ended(hold) and hold.captured != 0
+
+
+def _accounts_and_amount(payment: TransferRecord) -> Hashable:
+    return payment.debit_account, payment.credit_account, payment.amount
+
+
+def _accounts_in_either_direction(payment: TransferRecord) -> Hashable:
+    return tuple(sorted((payment.debit_account, payment.credit_account)))
+
+
+class _PaymentFilter:
+    """A Bloom filter of payments, indexed by `key`, whose memory does not grow with their number.
+
+    About one lookup in ten thousand is a false positive, which only leaves one more payment for the operator to decide.
+    """
+
+    def __init__(self, key: Callable[[TransferRecord], Hashable]) -> None:
+        self._key = key
+        # An anonymous mapping is used, because the system allocates only the pages that are touched.
+        self._bits = mmap(-1, 1 << (_PLACE_BITS - 3))
+        self._has_any = False
+
+    def add(self, payment: TransferRecord) -> None:
+        self._has_any = True
+        for byte, bit in self._places(payment):
+            self._bits[byte] |= bit
+
+    def __contains__(self, payment: TransferRecord) -> bool:
+        return self._has_any and all(self._bits[byte] & bit for byte, bit in self._places(payment))
+
+    def _places(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
+        number = hash(self._key(payment))
+        for part in (number, number >> _PLACE_BITS):
+            place = part % (1 << _PLACE_BITS)
+            yield place >> 3, 1 << (place & 7)

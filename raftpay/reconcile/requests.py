@@ -1,0 +1,81 @@
+"""Rebuilds the requests that made the old ledger's records, so that they can be sent again."""
+
+from msgspec.structs import replace
+
+from raftpay.ledger import Account, AccountRecord, Transaction, TransactionRecord, Transfer, TransferRecord
+from raftpay.ledger.flags import ADJUST, IMPORTED, KEEP_REST, LINKED, POST, REVERSAL, VOID
+from raftpay.ledger.system_rows import hold_id
+from raftpay.payments.register import FILES
+
+
+def as_sent(record: TransferRecord) -> Transfer:
+    """Return the request that would create this transfer record."""
+    amount = record.amount
+    flags = record.flags
+    if flags & ADJUST:
+        # An adjustment is recorded as a void of the old reservation.
+        amount = record.hold_total
+        flags &= ~VOID
+    return Transfer(
+        record.id,
+        record.debit_account,
+        record.credit_account,
+        amount,
+        code=record.code,
+        # The bookkeeping records of `raftpay pay` are resent unlinked. That is safe, because it reads them one by one.
+        flags=0 if record.debit_account == FILES else flags,
+        reference=record.reference,
+        currency=record.currency,
+        target_id=hold_id(record.target_id),
+        timeout_s=record.timeout_s,
+        metadata=record.metadata or None,
+        value_date=record.value_date,
+    )
+
+
+def transaction_as_sent(record: TransactionRecord) -> Transaction:
+    """Return the request that would create this transaction record."""
+    legs = []
+    if not record.reverses:
+        for leg in map(as_sent, record.legs):
+            unlinked = replace(leg, flags=leg.flags & ~LINKED)
+            legs.append(_without_reversals_accounts(unlinked))
+    # Send no metadata if a reversal's legs inherited theirs from the reversed transfers, or it would be overwritten.
+    is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
+    metadata = None if is_inherited else record.metadata or None
+    return Transaction(record.id, legs, record.conditions, metadata, record.reverses)
+
+
+def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
+    flags = then.flags & ~LINKED if is_last else then.flags
+    metadata = then.metadata or None
+    return Account(
+        then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit, then.created_at, metadata
+    )
+
+
+def as_replayed(then: TransferRecord, *, is_linked: bool) -> Transfer:
+    """Return the request with which `reconcile --apply` makes this transfer again."""
+    event = as_sent(then)
+    flags = (event.flags or then.flags) & ~LINKED
+    if is_linked:
+        flags |= LINKED
+    # A void is sent without an amount, so it releases whatever is left, even if an earlier capture does not come back.
+    amount = None if flags & VOID else event.amount
+    timestamp = then.timestamp if flags & IMPORTED else 0
+    return _without_reversals_accounts(replace(event, amount=amount, flags=flags, timestamp=timestamp))
+
+
+def without_hold(capture: Transfer) -> Transfer:
+    """Turn a capture into a plain transfer, for when its hold was posted or voided in the new ledger.
+
+    If the hold has expired, the nodes convert the capture themselves, since a hold can expire after planning.
+    """
+    return replace(capture, flags=capture.flags & ~(POST | KEEP_REST), target_id="")
+
+
+def _without_reversals_accounts(transfer: Transfer) -> Transfer:
+    """A reversal's record has accounts, but its request may name none."""
+    if transfer.flags & REVERSAL:
+        return replace(transfer, debit_account="", credit_account="")
+    return transfer

@@ -1,0 +1,45 @@
+"""Tracks on which days the lost payments will count in the new ledger. Days are numbers, as in ledger/days.py."""
+
+from collections.abc import Iterable
+
+from raftpay.ledger import TransferRecord
+from raftpay.ledger.days import DAY_MAX, Calendar, day_number
+from raftpay.ledger.flags import PENDING, VOID
+
+
+class ValueDays:
+    """Knows which transfers change their day, and so from which day the totals of the two ledgers will differ."""
+
+    def __init__(self, calendar: Calendar, now_ns: int) -> None:
+        self.calendar = calendar
+        self.today = calendar.day_of(now_ns)
+        self.first_different_day = DAY_MAX
+        # The new day of each old transfer that has another one in the new ledger, or will have, by id.
+        self._new_days: dict[str, int] = {}
+
+    def day_of(self, record: TransferRecord) -> int:
+        """Return the day on which a transfer counts, or DAY_MAX if it has moved no money."""
+        if record.flags & (PENDING | VOID) or not record.amount:
+            return DAY_MAX
+        given_day = day_number(record.value_date) if record.value_date else 0
+        return self.calendar.value_day(given_day, record.timestamp)
+
+    def new_day_of(self, then: TransferRecord) -> int:
+        """Return the day on which a transfer of the old ledger counts in the new one."""
+        return self._new_days.get(then.id, self.day_of(then))
+
+    def record_new(self, now: TransferRecord, then: TransferRecord | None) -> None:
+        """Record a transfer of the new ledger. `then` is the old ledger's transfer with the same id, if it has one."""
+        if then is None:
+            self.record_difference([now])
+        elif self.day_of(now) != self.day_of(then):
+            self.record_difference([now, then])
+            self._new_days[now.id] = self.day_of(now)
+
+    def record_difference(self, records: Iterable[TransferRecord]) -> None:
+        """Record transfers that only one of the ledgers will count on their days."""
+        for record in records:
+            self.first_different_day = min(self.first_different_day, self.day_of(record))
+
+    def move_to_today(self, ids: Iterable[str]) -> None:
+        self._new_days.update(dict.fromkeys(ids, self.today))
