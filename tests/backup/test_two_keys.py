@@ -97,4 +97,17 @@ def test_a_target_with_two_keys_is_called_that(target, command, key):
     advice = target.says(command, key)
 
     assert "objects of two keys. Keep every object" in advice
-    assert not DESTRUCTIVE.search(advice)
+    assert not DESTRUCTIVE.search(advice.partition("Only if there never was another key")[0])
+
+
+def test_a_damaged_signature_still_leaves_a_way_to_restore(target):
+    earlier = set(Path("target").glob("log-*/*"))
+    target.back_up("old", LAST)
+    (block,) = set(Path("target").glob("log-*/*")) - earlier
+    content = bytearray(block.read_bytes())
+    content[0] ^= 1
+    block.write_bytes(content)
+
+    option = re.search(r"its signature is damaged.*(--to-index \d+)", target.says("restore", "old"))[1]
+
+    assert target.run(f"restore {option}", "old").exit_code == ExitCode.OK

@@ -108,6 +108,17 @@ def test_what_has_not_paid_the_same_amount_is_no_equal_payment(payroll, amount, 
     assert "same amount" not in payroll.send()
 
 
+def test_the_capture_of_a_released_hold_names_the_payment_that_has_replaced_it(payroll):
+    payroll.fund()
+    hold_id = payroll.pay_by_hand(flags=TransferFlag.PENDING)
+    raftpay("transfer", "--void", hold_id)
+    assert "make a new transfer" in refused("transfer", "--post", hold_id)
+
+    twin_id = payroll.pay_by_hand()
+
+    assert twin_id in refused("transfer", "--post", hold_id)
+
+
 def test_a_refusal_is_reported_even_if_the_cluster_then_stops_answering(payroll, monkeypatch):
     def time_out(*_, **__):
         raise NotCommitted("no node leads")
