@@ -793,7 +793,7 @@ def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: O
     for more, code in (([], 4), (["--id", "t"], 5)):
         assert office.run([*words, *more]) == code
         assert "do not pay out again" in office.said
-        assert "Run the same command again with --id" in office.said
+        assert "Keep --id" in office.said
 
 
 def test_number_cells_are_paid_as_text(processes, office: Office) -> None:
