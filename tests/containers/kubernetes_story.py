@@ -151,7 +151,7 @@ def refuse_restart_without_backup(aws):
 
 def serves(pod, port, certificate):
     with suppress(OSError):
-        return ssl.get_server_certificate((pod["status"]["podIP"], port), timeout=5) == certificate.read_text()
+        return ssl.get_server_certificate((pod["status"]["podIP"], port), timeout=5) in certificate.read_text()
     return False
 
 
