@@ -59,8 +59,14 @@ def _secrets_in(path: Path) -> list[bytes]:
     """
     try:
         return decode_secrets(path.read_text("utf-8-sig", errors="replace"), str(path))
+    except FileNotFoundError as error:
+        raise ConfigError(
+            f"{path} does not exist. Put the receiver's secret there. If it has none yet, make one with {SECRET_RECIPE}"
+        ) from error
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}. Make a secret with {SECRET_RECIPE}") from error
+        raise ConfigError(
+            f"{path} cannot be read: {error.strerror}. Check with `ls -l` that it is a file of the relay's user"
+        ) from error
 
 
 def check_url(key: str, text: str) -> tuple[URL, str]:

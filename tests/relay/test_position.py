@@ -192,6 +192,18 @@ async def test_a_relay_that_begins_anew_names_its_backlog_and_the_position_at_wh
         assert shop.ids == ["funds", "t1", "funds", "t1", "t2"]
 
 
+async def test_a_relay_that_begins_at_the_end_warns_and_a_replay_sends_what_it_has_skipped(tmp_path, caplog):
+    async with with_shop(tmp_path) as ledger, Receiver() as shop:
+        await pay(ledger.admin, "waiting")
+        async with relaying(ledger.admin, tmp_path / "relay", shop.table(after="end")) as relay:
+            await until(lambda: relay.followers[0].position.is_held)
+            assert "NOT sent" in caplog.text
+            assert "raftpay relay replay webhook.shop" in caplog.text
+
+            await ledger.admin._ask(Operations.steer_relay, SteerRelayRequest("replay", "shop", time=1))
+            await shop.wait("waiting")
+
+
 async def test_a_new_folder_goes_on_and_warns_of_the_earlier_events(tmp_path, caplog):
     async with with_shop(tmp_path) as ledger, Receiver() as shop:
         for id_ in ("t1", "t2"):

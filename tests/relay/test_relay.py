@@ -192,7 +192,7 @@ def test_a_file_that_is_called_like_a_command_is_run(cluster, tmp_path, monkeypa
 
     words = [sys.executable, "-m", "raftpay_cli", "relay", "status", "--config", cluster.config_path]
 
-    assert "secret cannot be read" in subprocess.run(words, capture_output=True, text=True, check=False).stderr
+    assert "secret does not exist" in subprocess.run(words, capture_output=True, text=True, check=False).stderr
 
 
 def attempt(cluster, folder, text):
@@ -214,6 +214,7 @@ def attempt(cluster, folder, text):
         (HOOK.replace("127.0.0.1:1", "shop.invalid"), "in the clear"),
         (HOOK.replace("http://", ""), "https://"),
         (HOOK.replace('"secret"', '"none"'), "openssl rand"),
+        (HOOK.replace('"secret"', '"relay-positions"'), "cannot be read: Is a directory. Check with `ls -l`"),
         (HOOK.replace('"secret"', '"relay-positions/lock"'), "at least 24 bytes"),
         (f'{HOOK}ca_file = "secret"', "ca_file"),
         (f'{HOOK}key_file = "secret"', "certificate_file"),
@@ -222,7 +223,7 @@ def attempt(cluster, folder, text):
         (f"{BUS}replicas = 3", r"\[nats.a\] .*needs `stream`"),
         (f'{BUS}credentials_file = "secret"', "JWT and seed"),
     ],
-    ids=range(14),
+    ids=range(15),
 )
 def test_a_wrong_configuration_is_refused_at_the_start(cluster, tmp_path, text, complaint):
     with pytest.raises(ConfigError, match=complaint):

@@ -68,6 +68,8 @@ def succeed(line: str) -> Result:
 
 
 def run(line: str) -> str:
+    if line.startswith("raftpay ") and " | " in line:
+        line = f"{shlex.join(RAFTPAY)} {line.removeprefix('raftpay ')}"
     if not line.startswith("raftpay "):
         return subprocess.run(line, shell=True, check=True, capture_output=True, text=True).stdout
     return succeed(line).stdout

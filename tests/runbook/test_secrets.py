@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import ssl
+import subprocess
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -111,7 +112,7 @@ class Operator:
         """First as on a host, where the relay runs on. Then as on Kubernetes, where a new pod has no positions."""
         old = Path("tls/relay.token").read_text().partition(".")[0]
         new = f"relay-{self.number}"
-        names = {"relay-2": new, "remove relay": f"remove {old}"}
+        names = {"relay-2": new, "remove relay": f"remove {old}", '"relay"': f'"{old}"'}
         *preparing, remove, status = lines_of("Renew a relay's token", **names)
         for line in preparing:
             run(line)
@@ -198,6 +199,16 @@ def restored_ids(keys):
     data = Path("data-n1").rename(keys / "restored")
     rows = json.loads(run(f"raftpay sql --json --data {data} 'SELECT id, credit_account FROM transfers'"))
     return url, {row["id"] for row in rows if row["credit_account"] == "ann"}
+
+
+def test_the_steps_for_a_relays_token_stop_at_one_for_other_accounts(site):
+    add, check, *_ = lines_of("Renew a relay's token")
+    run(f"{add} --accounts shop:")
+
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        run(check)
+
+    assert "AssertionError: the tokens differ in --accounts" in raised.value.stderr
 
 
 def test_every_secret_is_renewed_twice_and_no_payment_or_webhook_fails(scripted_s3, make_site, monkeypatch):
