@@ -101,9 +101,9 @@ def test_a_target_with_two_keys_is_called_that(target, command, key):
 
 
 def test_a_damaged_signature_still_leaves_a_way_to_restore(target):
-    earlier = set(Path("target").glob("log-*/*"))
+    earlier = set(Path("target").glob("log-*/**/*"))
     target.back_up("old", LAST)
-    (block,) = set(Path("target").glob("log-*/*")) - earlier
+    (block,) = set(Path("target").glob("log-*/**/*")) - earlier
     content = bytearray(block.read_bytes())
     content[0] ^= 1
     block.write_bytes(content)
