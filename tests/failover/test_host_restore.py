@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from raftpay.backup.keys import make_key_files
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
@@ -212,3 +213,11 @@ def test_a_backup_that_is_still_being_copied_is_waited_for(file: Path, url: str,
     backups.put_entries(CLUSTER, 7, [Entry(LAST + 1, 9, NO_OP)])
 
     assert json.loads(restore(file, copy.as_uri(), "--node", "n1").stdout)["index"] == LAST + 2
+
+
+def test_a_backup_is_not_called_restorable_with_the_wrong_identity(url: str, tmp_path: Path) -> None:
+    make_key_files(CLUSTER, tmp_path / "key", tmp_path / "identity")
+
+    listed = CliRunner().invoke(root, ["backup", "list", "--from", url, "--identity", str(tmp_path / "identity")])
+
+    assert "cannot be restored with this key" in listed.stdout

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.config import StandbyConfig
 from raftpay.errors import LeadershipLostError, NotCommitted, OutcomeUnknown, Rejected
@@ -19,8 +20,8 @@ WAITING = OutcomeUnknown("was told to close its ledger")
 CLOSED_FOR_US = Epoch(is_open=False, successor=OWN)
 
 
-def follow(node):
-    follower = StandbyFollower(node, CLUSTER, StandbyConfig(URL), node.environment)
+def follow(node, **config):
+    follower = StandbyFollower(node, CLUSTER, StandbyConfig(URL, **config), node.environment)
     follower.start()
     node.run_s(0.5)
     return follower
@@ -534,3 +535,29 @@ def test_only_a_running_leader_uses_the_source(node, standby, change):
     node.run_s(6)
 
     assert requests == []
+
+
+def test_a_standby_follows_once_its_identity_is_corrected(node, tmp_path):
+    for name in ("right", "wrong"):
+        make_key_files(CLUSTER, tmp_path / f"{name}.key", tmp_path / name)
+    node.restore(lineage=0)
+    node.backups.objects.keys = BackupKeys.load(tmp_path / "right.key")
+    node.put_log(OLD, 1, 12)
+    standby = follow(node, key=tmp_path / "wrong")
+    assert "another key" in standby.problem
+
+    (tmp_path / "right").replace(tmp_path / "wrong")
+    node.run_s(3)
+
+    assert (standby.problem, node.machine.epoch.index) == ("", 12)
+
+
+def test_a_block_that_is_only_late_is_waited_for(node, standby):
+    node.put_log(OLD, 12, 12)
+    node.run_s(2)
+    assert "Keep this standby's data" in standby.problem
+
+    node.put_log(OLD, 11, 11)
+    node.run_s(2)
+
+    assert (standby.problem, node.machine.epoch.index) == ("", 12)
