@@ -254,13 +254,14 @@ def restore(shop, aws):
 def restore_all_nodes():
     """Returns what they have restored."""
     read_ticket = """
-        until ticket=$(grep -soP 'can begin now, with --join \\K.*' restore-n1.log); do
-            kill -0 $! || { cat restore-n1.log; exit 1; }
+        until ticket=$(grep -soP 'can begin now, with --join \\K.*' $logs/n1); do
+            kill -0 $! || { cat $logs/n1; exit 1; }
             sleep 0.2
         done
     """
     sh(block("restore_on n1", ("--from", "--json --from")) + read_ticket + block("TICKET", ("TICKET", "$ticket")))
-    logs = [(SITE / f"restore-{node}.log").read_text() for node in config().nodes]
+    (folder,) = SITE.glob("restore-*")
+    logs = [(folder / node).read_text() for node in config().nodes]
     assert all("Restored into" in log for log in logs), logs
     return json.JSONDecoder().raw_decode(logs[0], logs[0].index("\n{") + 1)[0]
 

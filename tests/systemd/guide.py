@@ -108,12 +108,12 @@ def restore_on_the_first_host() -> str:
 
 
 def restore_on_the_other_hosts(ticket: str) -> str:
-    function = restore_on_the_first_host().partition("restore_on host1")[0]
+    function = restore_on_the_first_host().partition("began=")[0]
     return function + commands("restore_on host$n", ("2 3 4 5", "3 4"), ("TICKET", ticket))
 
 
-def read_restore_log(node: str) -> str:
-    return for_node(commands("journalctl --unit raftpay-restore", (" --follow", "")), node)
+def read_restore_log(node: str, began: str) -> str:
+    return for_node(commands("journalctl --unit raftpay-restore", (" --follow", ""), ("$began", began)), node)
 
 
 def start_restored_nodes() -> str:

@@ -179,13 +179,11 @@ class Story:
         # The host of n4 is a new one.
         self._machines["n4"].sudo("rm -r /var/lib/raftpay")
         do(guide.install("n4") + guide.move_data_aside("n4"), self._folder)
-        do(guide.restore_on_the_first_host(), self._site)
-        do(
-            guide.restore_on_the_other_hosts(self._wait_for_restore("n1", r"can begin now, with --join (\S+)")),
-            self._site,
-        )
+        began = do(f"{guide.restore_on_the_first_host()}echo $began", self._site).split()[-1]
+        ticket = self._wait_for_restore("n1", began, r"can begin now, with --join (\S+)")
+        do(guide.restore_on_the_other_hosts(ticket), self._site)
         for node, machine in self._machines.items():
-            self._wait_for_restore(node, "(Restored into)")
+            self._wait_for_restore(node, began, "(Restored into)")
             find_keys = partial(machine.sudo, "grep -rls AGE-SECRET-KEY . /run/credentials /var/lib/raftpay || true")
             wait_until(lambda find_keys=find_keys: not find_keys(), "the host has no decryption key")
         do(guide.start_restored_nodes(), self._site)
@@ -204,8 +202,8 @@ class Story:
             for node in NODES:
                 do(step(node).replace("-old", f"-{suffix}"), self._site)
 
-    def _wait_for_restore(self, node: str, pattern: str) -> str:
-        read_log = partial(do, guide.read_restore_log(node), self._site)
+    def _wait_for_restore(self, node: str, began: str, pattern: str) -> str:
+        read_log = partial(do, guide.read_restore_log(node, began), self._site)
         return wait_until(lambda: re.search(pattern, read_log()), f"the restore of {node} prints {pattern}")[1]
 
     def _open_and_reconcile(self, suffix: str) -> None:

@@ -39,7 +39,8 @@ def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
     assert "data-n3" in guide.delete_journal_marks("n3")
     assert "in 3 4;" in guide.restore_on_the_other_hosts("ticket")
     assert "in 1 3 4;" in guide.start_restored_nodes()
-    for step in (guide.read_restore_log, guide.move_data_aside, guide.fetch_old_data, guide.copy_restored_data):
+    assert "host3" in guide.read_restore_log("n3", "0")
+    for step in (guide.move_data_aside, guide.fetch_old_data, guide.copy_restored_data):
         assert "host3" in step("n3")
 
 
