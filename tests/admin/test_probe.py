@@ -9,9 +9,6 @@ from pathlib import Path
 from raftpay.admin.probe import probe, readiness_problem, wait_for
 from raftpay.config import parse
 from tests.server.cluster import STEADY, Cluster, cluster_text
-from tests.wire.sample_certificates import made
-
-__all__ = ["made"]
 
 
 async def test_no_node_is_ready_while_the_leader_takes_no_payments(in_process_nodes, tmp_path: Path) -> None:

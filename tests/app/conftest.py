@@ -1,7 +1,6 @@
 import pytest
 
 from raftpay import Client
-from tests.cli.payments.commands import this_cluster  # noqa: F401  a fixture
 from tests.gateway.conftest import web  # noqa: F401  a fixture
 
 
@@ -9,3 +8,8 @@ from tests.gateway.conftest import web  # noqa: F401  a fixture
 def client(cluster):
     with Client(cluster.addresses, deadline_s=60) as connected:
         yield connected
+
+
+@pytest.fixture(autouse=True)
+def _commands_find_the_cluster(this_cluster):
+    """Every test here may run a command."""

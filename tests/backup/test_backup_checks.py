@@ -9,10 +9,8 @@ from raftpay.history.missing import mark_partial
 from raftpay.storage.atomic_files import run_steps
 from tests.backup.saving import fill_segment, object_of
 from tests.backup.shipping import PUT_BLOCK, PUT_STATE, count_requests, shipped_spans, start, stored
-from tests.lone_node import OWN, command, node, unavailable
+from tests.lone_node import OWN, command, unavailable
 from tests.tables import says, table
-
-__all__ = ["node"]
 
 
 def started(node, **options):

@@ -8,10 +8,8 @@ from raftpay.backup.stores import bucket
 from raftpay.backup.stores.bucket import END_MARKER as END
 from raftpay.backup.stores.bucket import BucketStore, S3ReplyError
 from raftpay.errors import StorageError
-from tests.lone_node import URL, node, not_found
+from tests.lone_node import URL, not_found
 from tests.tables import expecting, table
-
-__all__ = ["node"]
 
 INCOMPLETE = StorageError("leaves out objects")
 

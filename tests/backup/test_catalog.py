@@ -5,10 +5,8 @@ from itertools import combinations, combinations_with_replacement
 from raftpay.backup import catalog
 from raftpay.backup.catalog import UNKNOWN_LINK, LogBlock, contiguous_blocks, gaps, joined, last_fork, link_at, reach_of
 from raftpay.raft.log import NO_OP
-from tests.lone_node import CLUSTER, OWN, node
+from tests.lone_node import CLUSTER, OWN
 from tests.tables import table
-
-__all__ = ["node"]
 
 
 def spans(blocks):

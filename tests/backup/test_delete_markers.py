@@ -16,9 +16,10 @@ from raftpay.storage.journal import Entry
 from raftpay_lab.sim.world.object_store import SimRequests, StoreRoute
 from raftpay_lab.sim.world.runtime import SimScheduler
 from tests.backup.dated_objects import DAY_NS, KEY, put_log, put_state
-from tests.backup.unthreaded import without_threads
 
-__all__ = ["without_threads"]
+pytestmark = pytest.mark.usefixtures("without_threads")
+
+
 FIRST_DAY, DAYS, ENTRIES_A_DAY, KEPT_DAYS = 20_000, 60, 10, 3
 END = DAYS * ENTRIES_A_DAY
 

@@ -13,10 +13,8 @@ from raftpay.storage.marker_files import read_history_key, save_history_source
 from raftpay.storage.snapshots import StateFile
 from tests.backup.saving import object_of
 from tests.backup.shipping import stored
-from tests.lone_node import CLUSTER, URL, node
+from tests.lone_node import CLUSTER, URL
 from tests.tables import expecting, table
-
-__all__ = ["node"]
 
 CONTENT = b"sealed rows"
 FILE = StateFile("archive/one", len(CONTENT), hashlib.sha256(CONTENT).digest())

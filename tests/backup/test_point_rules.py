@@ -16,11 +16,10 @@ from raftpay.ledger.snapshot import messages
 from raftpay_lab.sim.world.plain_store import PlainStore
 from tests.backup.saving import commit, fill_segment, history, name_of, object_of, save, transfers
 from tests.backup.shipping import count_requests, stored
-from tests.lone_node import OWN, PARTS, SIZES, URL, node
+from tests.lone_node import OWN, PARTS, SIZES, URL
 from tests.tables import table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 @pytest.fixture

@@ -17,11 +17,11 @@ from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.storage.journal import Entry
 from tests.backup.ledgers import FIRST, SIZES, STEP_NS, CountingStore, back_up, batch
-from tests.backup.unthreaded import without_threads
 from tests.replica.data_directory import CLUSTER
-from tests.unsynced import without_fsync
 
-__all__ = ["without_fsync", "without_threads"]
+pytestmark = pytest.mark.usefixtures("without_fsync", "without_threads")
+
+
 BATCHES, IMPORTED_AT = 66, 24
 LAST = FIRST + BATCHES - 1
 

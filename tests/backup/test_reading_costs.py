@@ -7,10 +7,9 @@ from raftpay.backup.catalog import SnapshotObject
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.bucket import BucketStore
 from raftpay_lab.sim.world.object_store import SimRequests
-from tests.lone_node import CLUSTER, OWN, URL, node
+from tests.lone_node import CLUSTER, OWN, URL
 from tests.tables import table
 
-__all__ = ["node"]
 # The log up to this entry has expired.
 BASE = 5_000_000
 FORMAT_1 = "log-pay-1-b"

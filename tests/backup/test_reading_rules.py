@@ -19,11 +19,11 @@ from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
 from tests.backup.saving import history, name_of, rebuilt, save
-from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, node, unavailable
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, unavailable
 from tests.tables import expecting, table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
+
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S

@@ -15,11 +15,10 @@ from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import StateFile
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.saving import commit, fill_segment, rebuilt, save, transfers
-from tests.lone_node import CLUSTER, PARTS, URL, copy_of, lose_history, node
+from tests.lone_node import CLUSTER, PARTS, URL, copy_of, lose_history
 from tests.tables import says, table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 def save_one_segment(node, *, has_summaries=True):

@@ -47,9 +47,8 @@ from tests.backup.source_cluster import BOOTSTRAP_ID, cluster
 from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.replica.data_directory import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
-from tests.unsynced import without_fsync
 
-__all__ = ["without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 @pytest.fixture(scope="module")

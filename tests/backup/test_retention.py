@@ -17,10 +17,10 @@ from raftpay.storage.journal import Entry
 from tests.backup.dated_objects import DAY_NS, KEY, put_log, put_state
 from tests.backup.ledgers import obsolete
 from tests.backup.states import saved_states
-from tests.backup.unthreaded import without_threads
-from tests.unsynced import without_fsync
 
-__all__ = ["without_fsync", "without_threads"]
+pytestmark = pytest.mark.usefixtures("without_fsync", "without_threads")
+
+
 KEPT_DAYS = 7
 LAST_DAY = 20
 

@@ -14,10 +14,9 @@ from tests.backup.shipping import (
     start,
     time_requests,
 )
-from tests.lone_node import CLUSTER, OWN, RIVAL, node, unavailable
+from tests.lone_node import CLUSTER, OWN, RIVAL, unavailable
 from tests.tables import nothing, table
 
-__all__ = ["node"]
 LEASE_HOLDER = {"leads": True, "lease_s": 30}
 
 

@@ -3,18 +3,9 @@
 import pytest
 
 from raftpay.backup import log_shipper
-from tests.backup.shipping import (
-    PUT_BLOCK,
-    shipped_end,
-    shipped_spans,
-    slow_down_target,
-    start,
-    stored,
-)
-from tests.lone_node import OWN, command, node, unavailable
+from tests.backup.shipping import PUT_BLOCK, shipped_end, shipped_spans, slow_down_target, start, stored
+from tests.lone_node import OWN, command, unavailable
 from tests.tables import nothing, table
-
-__all__ = ["node"]
 
 
 def backup_age_s(node, shipper):

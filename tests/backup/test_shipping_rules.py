@@ -22,10 +22,8 @@ from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.shipping import count_requests, shipped_end, slow_down_target, start, stored
-from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, command, node, unavailable
+from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, command, unavailable
 from tests.tables import nothing, says, table
-
-__all__ = ["node"]
 
 DAY_S = 86_400
 

@@ -17,12 +17,10 @@ from raftpay.health import backup_problem
 from raftpay.storage.journal import Entry
 from tests.backup.paying import pay
 from tests.server.cluster import STEADY, backup_to, run_scenario
-from tests.server.restores import RunCluster, target
+from tests.server.restores import RunCluster
 from tests.server.rotting_files import IDLE, begin
 from tests.server.sealed_history import SIZES, sealed
 from tests.waiting import until
-
-__all__ = ["target"]
 
 
 @pytest.fixture(autouse=True)

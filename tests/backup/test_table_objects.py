@@ -20,11 +20,11 @@ from raftpay.storage.snapshots import SnapshotStore
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.dated_objects import put_state
 from tests.backup.ledgers import obsolete
-from tests.backup.unthreaded import without_threads
 from tests.storage.sample_snapshots import CLUSTER, snapshot, table
-from tests.unsynced import without_fsync
 
-__all__ = ["without_fsync", "without_threads"]
+pytestmark = pytest.mark.usefixtures("without_fsync", "without_threads")
+
+
 DAY_NS = 86_400 * 10**9
 FOLDER = f"tables-{CLUSTER}-7"
 

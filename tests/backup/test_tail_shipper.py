@@ -10,10 +10,8 @@ from raftpay.config import BackupConfig
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.replica.backup_mode import end_event
 from tests.backup.shipping import count_requests, stored
-from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, node, unavailable
+from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, unavailable
 from tests.tables import nothing, says, table
-
-__all__ = ["node"]
 
 UPLOAD = "put log-pay-1-b.tail/0"
 

@@ -17,10 +17,9 @@ from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.storage.journal import Entry
 from tests.backup.saving import history
 from tests.backup.shipping import count_requests
-from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, node, unavailable
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, unavailable
 from tests.tables import expecting, table
 
-__all__ = ["node"]
 CONTRADICTION = StorageError("contradictory answers")
 DIGEST = "d" * 64
 

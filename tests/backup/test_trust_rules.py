@@ -10,11 +10,10 @@ from raftpay.backup.retention import expire
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, TrustRecord
 from raftpay.errors import ConfigError, CorruptionError, Rejected
-from tests.lone_node import CLUSTER, OWN, node
+from tests.lone_node import CLUSTER, OWN
 from tests.tables import expecting, table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 @table(

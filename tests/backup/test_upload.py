@@ -18,11 +18,10 @@ from raftpay.history.missing import mark_partial
 from raftpay.storage.atomic_files import run_steps
 from tests.backup.saving import fill_segment, object_of
 from tests.backup.shipping import stored
-from tests.lone_node import CLUSTER, OWN, RIVAL, command, node
+from tests.lone_node import CLUSTER, OWN, RIVAL, command
 from tests.tables import expecting, table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 @pytest.fixture

@@ -7,10 +7,7 @@ import pytest
 from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker, sleep_unless
 from raftpay.errors import ConfigError, DamagedFileError, StorageError
 from raftpay.storage.background import pause
-from tests.lone_node import node
 from tests.tables import expecting, says, table
-
-__all__ = ["node"]
 
 HANGS = (9999, "too late")
 THROTTLED = (0, StorageError("429"))

@@ -1,10 +1,15 @@
 """The command line against a real cluster that has lost a node, or its majority."""
 
+import pytest
+
 from raftpay.client import new_id
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
-from tests.cli.payments.commands import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
+from tests.cli.payments.commands import answer, open_account, raftpay
 from tests.conftest import own_cluster
+
+pytestmark = pytest.mark.usefixtures("this_cluster")
+
 
 cluster = own_cluster
 

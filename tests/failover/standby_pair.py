@@ -22,7 +22,7 @@ from tests.waiting import until
 Both = Callable[[], AbstractAsyncContextManager[tuple[Cluster, Client, Cluster]]]
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def following_closely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(following, "_INTERVAL_S", 0.02)
     monkeypatch.setattr(fence, "_INTERVAL_S", 0.02)

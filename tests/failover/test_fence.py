@@ -24,11 +24,9 @@ from tests.backup.paying import pay
 from tests.failover.fencing import RAFT, begun, close_all, is_paid, refusal
 from tests.server.cluster import backup_to
 from tests.server.fake_connections import Collected
-from tests.server.restores import RunCluster, target
+from tests.server.restores import RunCluster
 from tests.timers import also_with_real_timers
 from tests.waiting import until
-
-__all__ = ["target"]
 
 
 @pytest.fixture(autouse=True)

@@ -5,9 +5,7 @@ import pytest
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.failover.lease_withdrawal import withdraw_lease
 from raftpay.storage.marker_files import record_leased_target
-from tests.lone_node import CLUSTER, OWN, URL, node, unavailable
-
-__all__ = ["node"]
+from tests.lone_node import CLUSTER, OWN, URL, unavailable
 
 
 @pytest.mark.parametrize(("before", "after"), [([30], [0, 30]), ([], [])])

@@ -58,12 +58,12 @@ from tests.failover.disks import (
     write_disk,
     write_disks,
 )
-from tests.lone_node import ACCOUNTS, CLUSTER, OWN, PARTS, command, lose_history, node
+from tests.lone_node import ACCOUNTS, CLUSTER, OWN, PARTS, command, lose_history
 from tests.replica import data_directory
 from tests.tables import expecting, says, table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
+
 
 COVERED, ABSENT, FURTHER, SOURCE, REPLACED, UNKNOWN = BackupReach
 MAJORITY = Rejected("a majority of the voters. If any is an older copy")

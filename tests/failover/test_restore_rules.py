@@ -20,11 +20,11 @@ from raftpay.storage.marker_files import (
 )
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.failover.disks import MEMBERS, new_cluster, opened
-from tests.lone_node import CLUSTER, OLD, URL, node
+from tests.lone_node import CLUSTER, OLD, URL
 from tests.tables import expecting, table
-from tests.unsynced import without_fsync
 
-__all__ = ["node", "without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
+
 
 STANDBY = f'[standby]\nsource = "{URL}"\n'
 

@@ -17,19 +17,12 @@ from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer, T
 from raftpay.ledger.types import Step
 from raftpay.server.node import Node
 from tests.backup.states import saved_states
-from tests.failover import standby_pair
 from tests.failover.standby_pair import Both, has, pay, stop_shipping, take_over
 from tests.server.cluster import STEADY, Cluster, backup_to
-from tests.server.restores import RunCluster, restored, running, target
+from tests.server.restores import RunCluster, restored, running
 from tests.waiting import until
 
-__all__ = ["target"]
-
-
-following_closely = standby_pair.following_closely
-
-
-both = standby_pair.both
+pytestmark = pytest.mark.usefixtures("following_closely")
 
 
 async def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> None:

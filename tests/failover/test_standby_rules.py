@@ -11,10 +11,8 @@ from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.epochs import Epoch, encode_followed
-from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, ScriptedRaft, command, node, not_found, unavailable
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, ScriptedRaft, command, not_found, unavailable
 from tests.tables import expecting, nothing, says, table
-
-__all__ = ["node"]
 
 WAITING = OutcomeUnknown("was told to close its ledger")
 CLOSED_FOR_US = Epoch(is_open=False, successor=OWN)

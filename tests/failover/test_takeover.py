@@ -6,10 +6,8 @@ from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.failover.takeover import Takeover
 from raftpay.storage.marker_files import save_origin_nodes, save_synchronous_origin
-from tests.lone_node import OLD, OWN, RIVAL, URL, node, not_found, unavailable
+from tests.lone_node import OLD, OWN, RIVAL, URL, not_found, unavailable
 from tests.tables import expecting, nothing, table
-
-__all__ = ["node"]
 
 UP, DOWN, SILENT = True, False, None
 FOURTH = 0xD

@@ -7,10 +7,8 @@ import pytest
 from raftpay.config import BackupConfig
 from raftpay.failover.target_probe import TargetProbe, recent_probes
 from raftpay.raft.messages import TargetAccess
-from tests.lone_node import OWN, RIVAL, URL, node, unavailable
+from tests.lone_node import OWN, RIVAL, URL, unavailable
 from tests.tables import nothing, table
-
-__all__ = ["node"]
 
 
 def start(node, *, lease_s=30, is_awaited=True, **trouble):

@@ -23,11 +23,9 @@ from raftpay_lab.drills.restoring import restore
 from tests.backup.states import saved_states
 from tests.failover.fencing import begun, close_all
 from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text
-from tests.server.restores import running, target
+from tests.server.restores import running
 from tests.timers import also_with_real_timers
 from tests.waiting import until
-
-__all__ = ["target"]
 
 LEASE = "lease_s = 30\n"
 

@@ -22,12 +22,11 @@ from raftpay.protocol import Operations, RelayRequest, Role
 from raftpay.protocol.relays import RelayProgress, RelayReport
 from tests.backup.states import saved_states
 from tests.server.cluster import backup_to
-from tests.server.restores import restored, running, target
+from tests.server.restores import restored, running
 from tests.timers import also_with_real_timers
 from tests.waiting import until
 from tests.wire.sample_certificates import redate
 
-__all__ = ["target"]
 pytestmark = pytest.mark.long
 
 

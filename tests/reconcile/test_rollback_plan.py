@@ -1,12 +1,13 @@
 """From when on payments may be lost after a rollback. failover/test_recovery_plans.py carries such plans out."""
 
+import pytest
+
 from raftpay.raft.log import NO_OP
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from tests.failover.disks import SIZES, time_of, write_disk
 from tests.tables import table
-from tests.unsynced import without_fsync
 
-__all__ = ["without_fsync"]
+pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 @table("last_payload, rewinds", {"both sides have paid": (None, True), "one has only elected a leader": (NO_OP, False)})

@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases import back_office
 from tests.releases.table import Code, Nodes, Release, unpack
+
+office = back_office.office
 
 
 @pytest.fixture(scope="session")

@@ -11,16 +11,12 @@ from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer
 from raftpay.ops import pay as first_api
 from raftpay.payments.ids import LegacyIds
 from tests.payments.scripted_node import Fate
-from tests.releases import back_office
 from tests.releases.back_office import Office
 from tests.releases.table import FIRST, Code, Release
 
 HEADER = "debit_account,credit_account,amount,currency\n"
 WAGES = HEADER + "firm,ann,1,EUR\n" * 3 + "firm,bob,2,EUR\n" * 3
 DAY_NS = 24 * 3600 * 10**9
-
-
-office = back_office.office
 
 
 # ---- with the real code of the release ------------------------------------------------------------------------------

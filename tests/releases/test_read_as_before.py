@@ -4,7 +4,6 @@ import pytest
 
 from raftpay.ledger import CreateTransfers, Transfer, TransferQuery
 from tests.payments.scripted_node import Fate
-from tests.releases.back_office import office  # noqa: F401 - a fixture
 from tests.releases.table import RELEASES
 
 SPACED = "debit_account, credit_account, amount, currency, reference\n\n" + "".join(
@@ -15,7 +14,7 @@ SPACED = "debit_account, credit_account, amount, currency, reference\n\n" + "".j
 # From 0.3.0 on such a file is read as it is today.
 @pytest.mark.medium
 @pytest.mark.parametrize("release", RELEASES[:3], ids=str)
-def test_spaces_before_quotes_pay_nobody_twice(release, office, code_of):  # noqa: F811 - the fixture
+def test_spaces_before_quotes_pay_nobody_twice(release, office, code_of):
     (office.folder / "wages.csv").write_text(SPACED)
     office.node.script = lambda number: Fate.ANSWER if number == 1 else Fate.INVALID
     code_of(release).run(office.folder, ["commands", [f"--address {office.node.address} pay wages.csv --batch 2"]])
@@ -31,7 +30,7 @@ def test_spaces_before_quotes_pay_nobody_twice(release, office, code_of):  # noq
     assert {each.reference for each in paid} == {' "Salary"'}
 
 
-def test_ids_that_were_paid_with_their_quotes_keep_them(office):  # noqa: F811 - the fixture
+def test_ids_that_were_paid_with_their_quotes_keep_them(office):
     office.apply(CreateTransfers([Transfer('="01"', "firm", "ann", 100, currency="EUR")]))
 
     code = office.pay('id,debit_account,credit_account,amount,currency\n="01",firm,ann,1,EUR\n="02",firm,bob,1,EUR\n')

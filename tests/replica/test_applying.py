@@ -13,10 +13,8 @@ from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change, enco
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import read_parts, run_steps
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, lose_history, node
+from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, lose_history
 from tests.tables import expecting, table
-
-__all__ = ["node"]
 
 SECOND = 10**9
 

@@ -17,11 +17,9 @@ from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import read_parts, run_steps
 from raftpay.storage.marker_files import has_history_source, save_history_source
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.lone_node import CLUSTER, OWN, PARTS, URL, node
+from tests.lone_node import CLUSTER, OWN, PARTS, URL
 from tests.replica.peer_files import PeerFiles
 from tests.tables import nothing, says, table
-
-__all__ = ["node"]
 
 
 @pytest.fixture

@@ -13,11 +13,9 @@ from raftpay.replica import history_fetcher
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import pause
-from tests.lone_node import PARTS, LoneNode, copy_of, lose_history, node
+from tests.lone_node import PARTS, LoneNode, copy_of, lose_history
 from tests.replica.peer_files import PeerFiles
 from tests.tables import nothing, table
-
-__all__ = ["node"]
 
 
 class Source:

@@ -10,10 +10,8 @@ from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.replay import apply_entry, entries_between, replay
 from raftpay.storage.journal import Entry
 from raftpay_lab.sim.world.plain_store import PlainStore
-from tests.lone_node import CLUSTER, SIZES, command, copy_of, node
+from tests.lone_node import CLUSTER, SIZES, command, copy_of
 from tests.tables import expecting, says, table
-
-__all__ = ["node"]
 
 
 @pytest.fixture(autouse=True)

@@ -13,11 +13,9 @@ from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.marker_files import read_scrub_position, save_scrub_position
-from tests.lone_node import JOURNAL, node
+from tests.lone_node import JOURNAL
 from tests.replica.peer_files import PeerFiles
 from tests.tables import says, table
-
-__all__ = ["node"]
 
 
 @pytest.fixture

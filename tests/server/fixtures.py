@@ -42,3 +42,11 @@ def run_cluster(
             await cluster.close()
 
     return run
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Path:
+    """An empty folder for a backup."""
+    folder = tmp_path / "target"
+    folder.mkdir()
+    return folder

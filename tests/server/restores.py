@@ -5,8 +5,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
-import pytest
-
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.config import parse
@@ -15,13 +13,6 @@ from raftpay_lab.drills.restoring import restore
 from tests.server.cluster import STEADY, Cluster, cluster_text
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
-
-
-@pytest.fixture
-def target(tmp_path: Path) -> Path:
-    folder = tmp_path / "target"
-    folder.mkdir()
-    return folder
 
 
 def restored(

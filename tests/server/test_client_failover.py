@@ -8,12 +8,12 @@ from raftpay import Account, AsyncClient, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from tests.backup.states import saved_states
-from tests.failover.standby_pair import Both, both, following_closely, has
+from tests.failover.standby_pair import Both, has
 from tests.server.cluster import STEADY, backup_to
-from tests.server.restores import RunCluster, restored, running, target
+from tests.server.restores import RunCluster, restored, running
 from tests.waiting import until
 
-__all__ = ["both", "following_closely", "target"]
+pytestmark = pytest.mark.usefixtures("following_closely")
 
 
 def payment(id_: str) -> Transfer:

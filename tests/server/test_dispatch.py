@@ -5,11 +5,8 @@ from msgspec import msgpack
 
 from raftpay.ledger import AccountQuery, Transfer
 from raftpay.server.load.query_scheduler import LIGHT_ROWS_MAX
-from tests.lone_node import node
 from tests.server.lone_service import ROOT, LoneService
 from tests.tables import table
-
-__all__ = ["node"]
 
 PAY = "create_transfers", [Transfer("t", "bank", "ann", 1)]
 

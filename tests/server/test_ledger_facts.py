@@ -2,11 +2,9 @@
 
 from types import SimpleNamespace
 
-from tests.lone_node import RIVAL, node
+from tests.lone_node import RIVAL
 from tests.server.lone_service import LoneService, ScriptedFence
 from tests.tables import table
-
-__all__ = ["node"]
 
 FOLLOWER = {"role": "follower", "leader": "n2", "is_ready": False}
 CLOSED = {"is_open": False}

@@ -12,13 +12,11 @@ from raftpay.protocol.relays import RelayProgress, RelayReport
 from raftpay.server.node import Node, NodeParts, standby_config
 from raftpay.server.rpc.callers import known_client
 from raftpay.storage.marker_files import save_restore_point, save_standby_source
-from tests.lone_node import CLUSTER, RIVAL, URL, node
+from tests.lone_node import CLUSTER, RIVAL, URL
 from tests.replica.sole_voter import SoleVoter
 from tests.server.fake_connections import Listener
 from tests.server.lone_service import ACCOUNTS, CONFIG, Requests
 from tests.tables import nothing, table
-
-__all__ = ["node"]
 
 PAYMENT = "create_transfers", [Transfer("t", "bank", "ann", 1)]
 BACKUP = BackupConfig(URL, lease_s=5)

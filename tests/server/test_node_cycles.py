@@ -2,21 +2,19 @@
 
 import shutil
 
+import pytest
+
 from raftpay.ledger import Transfer
 from tests.backup.ledgers import batch
 from tests.failover import lazy_restores, standby_pair
 from tests.failover.standby_pair import has
 from tests.garbage import no_cycles
 from tests.server.cluster import STEADY, backup_to, run_scenario
-from tests.server.restores import target
 from tests.server.sealed_history import SIZES, pay, sealed
 from tests.server.wiped_node import compact, refilling
 from tests.waiting import until
 
-__all__ = ["target"]
-
-following_closely = standby_pair.following_closely
-both = standby_pair.both
+pytestmark = pytest.mark.usefixtures("following_closely")
 
 
 async def change_leader(cluster):

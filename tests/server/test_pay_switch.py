@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.failover.standby_pair import Both, both, following_closely, has, stop_shipping, take_over
+from tests.failover.standby_pair import Both, has, stop_shipping, take_over
 from tests.server.cluster import Cluster
-from tests.server.restores import target
 from tests.waiting import until
 
-__all__ = ["both", "following_closely", "target"]
+pytestmark = pytest.mark.usefixtures("following_closely")
+
 
 LINES = 100
 

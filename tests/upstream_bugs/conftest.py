@@ -1,5 +1,6 @@
 """The tests of raftpay's safeguards against upstream bugs use the fixtures of tests/raft."""
 
-from tests.raft.conftest import clock, lab
+from tests.raft import conftest
 
-__all__ = ["clock", "lab"]
+clock = conftest.clock
+lab = conftest.lab

@@ -27,7 +27,6 @@ from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.sockets import dial, listen
 from raftpay.wire.tls import ANY_NODE, NodeTls, OutgoingTls, TlsContext, client_in, client_tls, node_name
 from raftpay.wire.tls_transport import Handshakes
-from tests.wire import sample_certificates
 
 DEADLINE_S = 20.0
 
@@ -70,9 +69,6 @@ class Caller(Echo):
         answer = bytes(self.received)
         self.received.clear()
         return answer
-
-
-made = sample_certificates.made
 
 
 @asynccontextmanager

@@ -17,15 +17,11 @@ import pytest
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
-from tests.cli.cluster import up_process
 from tests.cli.cluster.up_process import END_S, prepare, raftpay, run_up
 from tests.conftest import QUICK
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("processes")
-
-
-directory = up_process.directory
+pytestmark = pytest.mark.usefixtures("processes", "directory")
 
 
 def is_alive(pid: int) -> bool:

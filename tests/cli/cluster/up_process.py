@@ -6,23 +6,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
-
-import pytest
 
 from raftpay.local.cluster import LocalCluster
 from tests.conftest import QUICK
 
 END_S = 30.0
-
-
-@pytest.fixture(autouse=True)
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty working directory with the settings of a cluster that is about to be."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("RAFTPAY_CONFIG", raising=False)
-    return tmp_path
 
 
 def prepare(data: str = "raftpay-data") -> LocalCluster:

@@ -1,22 +1,13 @@
 """Runs the command line against the shared cluster."""
 
 import json
-from pathlib import Path
 from typing import Any
 
-import pytest
 from click.testing import CliRunner, Result
 
 from raftpay.client import new_id
-from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
-
-
-@pytest.fixture(autouse=True)
-def this_cluster(cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RAFTPAY_CONFIG", str(cluster.config_path))
 
 
 def raftpay(*words: str) -> Result:

@@ -11,10 +11,9 @@ from raftpay.client import Client, new_id
 from raftpay.ledger import BalanceRecord
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
-from tests.cli.payments import commands
 from tests.cli.payments.commands import answer, open_account, raftpay
 
-this_cluster = commands.this_cluster
+pytestmark = pytest.mark.usefixtures("this_cluster")
 
 
 def refusal(*words: str) -> tuple[str, str]:

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftpay_cli.exits import ExitCode
-from tests.cli.payments.commands import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
+from tests.cli.payments.commands import answer, open_account, raftpay
+
+pytestmark = pytest.mark.usefixtures("this_cluster")
 
 
 def events(*words):

@@ -13,9 +13,9 @@ import pytest
 from raftpay import Client, Transfer, TransferQuery
 from raftpay.config import load
 from raftpay_cli.exits import ExitCode
-from tests.cli.cluster.up_process import Up, directory, prepare, raftpay, run_up  # noqa: F401 - a fixture
+from tests.cli.cluster.up_process import Up, prepare, raftpay, run_up
 
-pytestmark = [pytest.mark.usefixtures("processes"), pytest.mark.long]
+pytestmark = [pytest.mark.usefixtures("processes", "directory"), pytest.mark.long]
 
 
 @pytest.fixture

@@ -1,9 +1,6 @@
 """Sets up and runs simulations, and says which promise a run broke."""
 
-from contextlib import closing
 from dataclasses import replace
-
-import pytest
 
 from raftpay_lab.sim.simulation import SimOutcome, SimPlan, Simulation, simulate, without_logs_and_gc
 
@@ -16,17 +13,6 @@ def run(simulation: Simulation) -> None:
             simulation.run()
     finally:
         simulation.close()
-
-
-@pytest.fixture
-def idle(simulator):
-    """Three simulated nodes that have elected a leader, without clients or faults."""
-    run = Simulation(SimPlan(1, kinds=()), links={})
-    with closing(run):
-        run.cluster.start()
-        run.cluster.bootstrap()
-        run._wait(2.0)
-        yield run
 
 
 def first_failure(seeds: range, like: SimPlan) -> SimOutcome:

@@ -27,10 +27,7 @@ from raftpay_lab.sim.scenarios.request_generators import ApplicationGenerator
 from raftpay_lab.sim.trace import RunCounts, SimTrace, ViolationError
 from raftpay_lab.sim.world.disk import PowerLossError
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim import runs
 from tests.lab.sim.armed_sites import LONG_S, logged_pause, two_sites
-
-idle = runs.idle
 
 
 def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping():

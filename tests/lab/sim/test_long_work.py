@@ -9,10 +9,7 @@ from raftpay.server.rpc.rpc_calls import RpcCall, begin_request
 from raftpay.wire.rpc import RpcRequest
 from raftpay_lab.sim.faults.slow_nodes import work
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.runs import idle
 from tests.server.fake_connections import Collected
-
-__all__ = ["idle"]
 
 
 @pytest.mark.parametrize("roles", [{"leader"}, {"follower"}, {"leader", "follower"}])

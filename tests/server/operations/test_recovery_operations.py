@@ -13,15 +13,11 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.failover import takeover
 from raftpay.ledger import Transfer, TransferFlag
 from tests.backup.states import saved_states
-from tests.server import restores
 from tests.server.cluster import STEADY, Client, backup_to
 from tests.server.restores import RunCluster, restored, running
 from tests.waiting import until
 
 HOUR_NS = 3600 * 10**9
-
-
-target = restores.target
 
 
 async def test_a_restored_ledger_is_closed_until_somebody_opens_it(

@@ -10,11 +10,9 @@ from raftpay.protocol import ChangesRequest
 from raftpay.server.queries.cursor_epoch import CursorEpoch
 from raftpay.server.service import REQUEST_BYTES_MAX
 from raftpay.storage.marker_files import save_restore_point, save_synchronous_origin
-from tests.lone_node import OLD, OWN, RIVAL, node
+from tests.lone_node import OLD, OWN, RIVAL
 from tests.server.lone_service import CONFIG, LoneService, ScriptedFence
 from tests.tables import nothing, table
-
-__all__ = ["node"]
 
 
 @table(

@@ -6,10 +6,7 @@ from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import AccessInfo, ExpiringClient
 from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.tokens import USES_NAME, TokenTracker, expiring_tokens
-from tests.lone_node import node
 from tests.tables import table
-
-__all__ = ["node"]
 
 HOUR_NS = 3600 * 10**9
 GRANTED_AT = 100 * HOUR_NS

@@ -1,11 +1,10 @@
-"""A module imports this fixture if its tests read many small objects, and none of them is about threads."""
-
 import pytest
 
 from raftpay.backup.stores.threads import sequential_mode
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def without_threads():
+    """For tests that read many small objects, and are not about threads."""
     with sequential_mode():
         yield
