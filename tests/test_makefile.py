@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -71,3 +72,34 @@ def test_pip_installs_if_uv_fails_or_would_ignore_its_settings(tmp_path, pip_set
     assert re.findall(r"^(\w+) .* --require-hashes -r requirements/run.lock$", calls, re.MULTILINE) == expected
     if "uv" in expected:
         assert re.findall(r"^(\S+)==", (tmp_path / ".venv/uv.lock").read_text(), re.MULTILINE) == ["uv"]
+
+
+def install_with(folder, pythons):
+    """Run make with only these Pythons on the PATH, by name and minor version. They record how they are called."""
+    for name in ("Makefile", "pyproject.toml", "requirements", "raftpay"):
+        (folder / name).symlink_to(ROOT / name)
+    for name, minor in pythons.items():
+        program = folder / name
+        program.parent.mkdir(parents=True, exist_ok=True)
+        run_code = f'exec "{sys.executable}" -c "import sys; sys.version_info = (3, {minor}); $2"'
+        program.write_text(
+            f'#!/bin/sh\n[ "$1" != -c ] || {run_code}\necho {name} "$@" >> calls\necho Python 3.{minor}\n'
+        )
+        program.chmod(0o755)
+    for tool in ("echo", "sed"):
+        (folder / tool).symlink_to(shutil.which(tool))
+    command = [shutil.which("make"), ".venv/installed"]
+    return subprocess.run(command, cwd=folder, env={"PATH": str(folder)}, capture_output=True, text=True, check=False)
+
+
+def test_an_old_python_is_named_before_anything_is_made(tmp_path):
+    done = install_with(tmp_path, {"python3": 9})
+
+    assert "needs Python 3.11 or newer, but python3 is Python 3.9" in done.stderr
+    assert "venv" not in (tmp_path / "calls").read_text()
+
+
+def test_a_newer_python_on_the_path_replaces_an_old_one_in_the_venv(tmp_path):
+    install_with(tmp_path, {"python3": 9, ".venv/bin/python": 9, "python3.12": 12})
+
+    assert "python3.12 -m venv --clear .venv" in (tmp_path / "calls").read_text()

@@ -57,7 +57,7 @@ STEPS = [
         totals(transfers=r"([\d,]+) transfers, ", callers=r"([\d,]+) callers", leaders=r"(\d+) changes of leader"),
         cores=2,
     ),
-    Step("pythons", "make test-pythons", 5, lines("pythons", r"^Python \S+ has passed\.$", 2), cores=2),
+    Step("pythons", "make test-pythons", 12, lines("pythons", r"^Python \S+ has passed\.$", 2), cores=2),
     # All three tiers would take over three hours more.
     Step("versions", "make test-versions ARGS='--tier fast'", 20, totals(tests=r"^=+ .*?(\d+) passed"), cores=2),
     FAILPOINTS,
