@@ -42,7 +42,7 @@ def dns(monkeypatch, set_timer):
 
 
 @pytest.fixture
-def s3(monkeypatch):
+def s3(loopback_addresses, monkeypatch):
     with ScriptedS3(ADDRESS) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint.replace(ADDRESS, NAME))
         yield server

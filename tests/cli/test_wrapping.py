@@ -3,7 +3,7 @@
 import os
 import pty
 import termios
-from contextlib import redirect_stderr, suppress
+from contextlib import redirect_stderr
 
 import pytest
 
@@ -15,6 +15,7 @@ from raftpay_cli.testing.local_timeline import _print_event
 
 COMMAND = "`raftpay up --config cluster.toml --found`"
 MESSAGE = f"{'an uncommitted entry ' * 3}then {COMMAND} {'and something afterwards ' * 4}ends."
+END = "<end>"
 PRINTERS = {
     "error": print_error,
     "warning": warn,
@@ -34,12 +35,13 @@ def on_terminal(show, text):
     termios.tcsetwinsize(inside, (24, 80))
     with open(inside, "w") as stream, redirect_stderr(stream):
         show(text)
-    shown = b""
-    with suppress(OSError):  # This is how a terminal says that nobody writes any more.
-        while data := os.read(terminal, 4096):
-            shown += data
+        # Read up to a mark while this end is open, because macOS drops unread text when it is closed.
+        print(END, end="", file=stream, flush=True)
+        shown = b""
+        while not shown.endswith(END.encode()):
+            shown += os.read(terminal, 4096)
     os.close(terminal)
-    return shown.decode()
+    return shown.decode().removesuffix(END)
 
 
 @pytest.mark.parametrize("kind", PRINTERS)

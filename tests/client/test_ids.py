@@ -69,6 +69,7 @@ def test_ids_go_on_increasing_when_the_tail_runs_over(monkeypatch: pytest.Monkey
     assert all(uuid.UUID(one).version == 7 for one in ids)
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_fork_does_not_repeat_the_ids_of_its_parent(monkeypatch: pytest.MonkeyPatch) -> None:
     source = IdSource()
     monkeypatch.setattr(time, "time_ns", lambda: 1_000_000_000)

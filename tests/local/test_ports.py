@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import sys
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ def test_free_ports_are_different_and_can_be_listened_on() -> None:
         socket.create_server(("127.0.0.1", port)).close()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's /proc")
 def test_free_ports_are_none_that_an_outgoing_connection_could_sit_on() -> None:
     low = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
 

@@ -4,6 +4,7 @@ import errno
 import itertools
 import os
 import re
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -441,6 +442,7 @@ def test_the_write_that_goes_astray_may_be_chosen() -> None:
     assert file.pread(100, 0).rstrip(b"\0") == bytes(40) + b"40" + bytes(18) + b"60" + bytes(8) + b"60"
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's /proc")
 def test_what_the_real_disk_cannot_read_is_named_as_such() -> None:
     """Linux gives EIO for memory of a process that is not mapped, as for a bad sector."""
     memory = RealDisk(Path("/proc/self")).open("mem")

@@ -59,6 +59,8 @@ async def syncing(journal):
     async with asyncio.timeout(60):
         yield submit, reports
         await asyncio.to_thread(thread.stop)
+        # On newer Pythons that returns at once if the thread was quick, before the callbacks that it has queued.
+        await asyncio.sleep(0)
 
 
 def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, in_python):

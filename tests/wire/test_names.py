@@ -65,6 +65,7 @@ def test_the_last_answer_is_used_until_there_is_a_new_one(dns, resolve, monkeypa
     assert f"DNS cannot resolve {NAME}" in names.dns_problem(f"{NAME}:1")
 
 
+@pytest.mark.usefixtures("loopback_addresses")
 def test_a_blocking_connection_does_not_wait_out_silent_addresses(dns, monkeypatch):
     monkeypatch.setattr(sockets, "NEXT_ADDRESS_S", 0.02)
     dns.answer = ["127.0.0.2", "127.0.0.3", "127.0.0.1"]

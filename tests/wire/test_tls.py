@@ -7,13 +7,13 @@ import shutil
 import socket
 import ssl
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
-import uvloop
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
@@ -211,6 +211,7 @@ async def test_handshakes_also_get_the_time_that_nothing_else_needs(
             caller.transport.close()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP_INFO")
 async def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     begun = []
     wrap = TlsContext.wrap_bio
@@ -236,6 +237,7 @@ async def test_no_handshake_is_begun_for_a_client_that_has_gone(made: Path, monk
 
 
 def test_a_crowd_is_accepted_several_in_a_turn_of_uvloop() -> None:
+    uvloop = pytest.importorskip("uvloop", reason="uvloop is installed only on Linux")
     accepted = []
 
     def accept() -> asyncio.Protocol:

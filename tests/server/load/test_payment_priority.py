@@ -5,7 +5,6 @@ import time
 from itertools import count, pairwise
 
 import pytest
-import uvloop
 
 from raftpay.config import LimitsConfig
 from raftpay.server.load.payment_priority import (
@@ -80,6 +79,8 @@ def test_queries_run_in_shorter_slices_while_the_log_grows(schedule, is_log_grow
 
 
 def test_a_short_slice_ends_in_time_although_uvloop_counts_whole_milliseconds():
+    uvloop = pytest.importorskip("uvloop", reason="uvloop is installed only on Linux")
+
     async def count_slices():
         queries = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(count().__next__))
         done = asyncio.Event()
