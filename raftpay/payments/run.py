@@ -70,6 +70,8 @@ def check_file(options: PayOptions) -> Summary:
         report = RejectionReport(options.report) if options.report else None
         source = source_of(copy, options)
         summary.understood = source.understood
+        summary.has_ids = source.has_ids
+        summary.is_message = source.is_message
         for batch in source.batches(form):
             if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)

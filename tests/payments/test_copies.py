@@ -26,6 +26,7 @@ def pay_a_month_later(office, lines, *flags):
     [
         pytest.param(JUNE, id="the same cells"),
         pytest.param(JUNE.replace(".00", " €"), id="amounts in another format"),
+        pytest.param(JUNE + "Checked by Ann\n", id="with a footnote"),
         pytest.param(SOUND, id="without the malformed line"),
     ],
 )
@@ -57,7 +58,9 @@ def test_next_months_file_is_paid_without_a_question(office, lines, flags):
 @pytest.mark.parametrize("flags", [[], [SKIP]])
 def test_whoever_corrects_the_malformed_line_of_a_copy_pays_only_that(office, flags):
     pay(office, "june", JUNE, SKIP)
-    pay_a_month_later(office, JUNE, *flags)
+    pay_a_month_later(office, JUNE, "--check")
+    assert "run it once before you edit it" in office.said
+    office.pay(None, *flags)
 
     assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
     assert office.pay(None, *office.answer()) == 0

@@ -20,7 +20,12 @@ _WORDS: Final = (
 _CHINESE_WORDS: Final = r"[合总小共] *计|[合總]計"
 # These do not turn the word into a name, as in "Total due (EUR)" or "Total June 2026".
 _QUALIFIERS: Final = "|".join(["amount|due|to pay|20[0-9][0-9]|[€$£]", *MONTHS, *money.EXPONENTS]).lower()
-_EXACT: Final = re.compile(rf"(?:{_WORDS})(?:[ (]+(?:{_QUALIFIERS})\)?)* *:?|(?:{_CHINESE_WORDS}).*").fullmatch
+# No name begins with one of these, so anything may follow them.
+_SURE_WORDS: Final = rf"(?:grand |sub-?)totals? |(?:gesamt|zwischen|end)summe |{_CHINESE_WORDS}"
+_COUNT: Final = r" *\([0-9][^)]*\)"
+_EXACT: Final = re.compile(
+    rf"(?:{_WORDS})(?:[ (]+(?:{_QUALIFIERS})\)?)*(?:{_COUNT})? *:?|(?:{_SURE_WORDS}).*"
+).fullmatch
 _LEADING: Final = re.compile(rf"(?:{_WORDS})(?:[ :(]|$)|{_CHINESE_WORDS}").match
 _LOOSE: Final = re.compile(
     r"\b(?:(?:sub)?totals?|totale|totaal|sum|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|итого?)\b"
@@ -61,6 +66,11 @@ class Look(NamedTuple):
     @property
     def may_be_paid(self) -> bool:
         return self.names not in UNSENDABLE and not (self.names in NAMELESS and self.label in JUST_TOTAL)
+
+    @property
+    def is_total_or_firm(self) -> bool:
+        """Whether nothing in the row itself tells "Total Sales" from a payment to "Total Hygiene"."""
+        return self.names in NAMELESS and self.label is Label.LEADING
 
     @property
     def stem(self) -> str:
@@ -166,7 +176,8 @@ class RowLooks:
             text = " ".join(labels.values())
             is_person = text == _GIVEN_NAME and len(texts) > 1
             names = Names.SAME_ACCOUNT if _EXACT(text.lower()) and not is_person else Names.NEW_ACCOUNT
-            return Look(names, _label([text], has_other_text=False), text, amount)
+            label = Label.LEADING if text == _GIVEN_NAME else _label([text], has_other_text=False)
+            return Look(names, label, text, amount)
         look = Look(names, _label(apart, has_other_text=len(texts) > 1), " ".join(apart), amount)
         # Some words also begin ordinary names, as in "Suma Foods". Beside an id or account they count only alone.
         is_name = own and look.may_be_paid and look.label is Label.LEADING and not _LOOSE(look.text.lower())
@@ -207,9 +218,9 @@ class RowLooks:
             gaps = sum(at not in filled for at, cell in enumerate(self._above) if cell.strip())
             is_sparse = len(texts) == 1 and gaps > 1
             return Names.MISSING if len(missing) > 1 or has_label_as_id or is_sparse else Names.ONE_MISSING
-        if accounts := own.keys() - {"id"}:
-            varying = [own[name] for name in accounts if name not in self._columns.values]
-            is_same = all(texts[at] == self._text_above(at) for at in varying)
+        if own.keys() - {"id"}:
+            account = _PAYEE if _PAYEE in own else _PAYER
+            is_same = account in self._columns.values or texts[own[account]] == self._text_above(own[account])
             return Names.SAME_ACCOUNT if is_same else Names.NEW_ACCOUNT
         if own:
             return Names.ID

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 class Names(Flag):
     """What a row has in the table's columns for the id, the accounts and the currency."""
 
-    NEW_ACCOUNT = auto()  # an account that the payment above does not have
-    SAME_ACCOUNT = auto()  # the accounts of the payment above, or an account that is spelt like a label
+    NEW_ACCOUNT = auto()  # another payee than the payment above, or another payer if no column has payees
+    SAME_ACCOUNT = auto()  # that account of the payment above, or an account that is spelt like a label
     ID = auto()  # an id, and no account
     UNNEEDED = auto()  # no id and no account, but --set gives what a payment needs
     SET_PAYEE = auto()  # the same, although each payment above names its payee
@@ -43,6 +43,7 @@ class Sum(Flag):
 class Place(Flag):
     """Where a row stands."""
 
+    FRAMED = auto()  # in a table that begins or ends with a row of its kind, and that no grand total checks
     LAST = auto()  # at the end, below payments that look otherwise
     REPEATED = auto()  # directly below a payment with the same label
     OTHER = auto()
@@ -87,11 +88,13 @@ _RULE: Final = (
     (NAMELESS,           JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),
     (Names.SET_PAYEE,    Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),
     (Names.SET_PAYEE,    Label.BARE,      Sum.SEVERAL,  Place.LAST,      Verdict.TOTAL),
-    (NAMELESS,           Label.BARE,      Sum.SEVERAL,  _ANYWHERE,       Verdict.DOUBTFUL),
+    (NAMELESS,           _ANY_LABEL,      Sum.SEVERAL,  _ANYWHERE,       Verdict.DOUBTFUL),
     (NAMELESS,           _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),
     (NAMELESS,           _ANY_LABEL,      _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),
+    (NAMELESS,           Label.LEADING,   _ANY_SUM,     Place.FRAMED,    Verdict.DOUBTFUL),
     # A row with names is never left out, but a spreadsheet may have filled them in for a total.
     (Names.SAME_ACCOUNT, _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),
+    (Names.SAME_ACCOUNT, Label.EXACT,     _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),
     (Names.ID,           JUST_TOTAL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),
     (Names.ID,           _ANY_LABEL,      Sum.SEVERAL,  ~Place.REPEATED, Verdict.DOUBTFUL),
     (_ANY_NAMES,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.PAYMENT),

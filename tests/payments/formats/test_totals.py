@@ -70,6 +70,7 @@ def euros(rows):
         ("amount / 1 / 1 / 2", [1, 1, 2]),
         ("reference,amount / May,1 / ,2", [1, 2]),
         ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2", [1, 6, 2]),
+        ("reference,amount / Total Fuels Ltd,6 / Oil,1 / Total,7", [6, 1]),
         ("id,amount / sum:1,1 / sum:2,1", [1, 1]),
         ("id,reference,amount / p1,Oil,1 / p2,Total Energies,1", [1, 1]),
         ("credit_account,reference,amount / ann,May,5 / suma,May,5", [5, 5]),
@@ -88,12 +89,14 @@ def test_a_payment_that_only_resembles_a_total_is_paid(rows, paid):
         "amount / 1 / 2 / Total May 3.00",
         "reference,amount / May,1 / June,2 / Total due,3",
         "reference,amount / Oil,1 / Total Sales,1 / Tyres,2 / Grand total,3",
+        "credit_account,amount / ann,1 / bob,2 / Total(2),3",
         "id,amount / p1,1 / p2,2 / Total,3",
         "debit_account,amount / ann,1 / bob,2 / Total,3",
         "credit_account,amount / ann,1 / bob,2 / ,3",
         "name,credit_account,amount / Ann,ann,1 / Bob,bob,2 / Total Sales,,3",
         "Fees,2026 / id,amount / p1,1.00 / p2,2.00",
         "Membership fees,2026 / debit_account,amount / ann,1 / bob,2",
+        "Batch no,17 / credit_account,amount / ann,1 / bob,2",
         "Currency,EUR / credit_account,amount / ann,1 / bob,2",
     ],
 )
@@ -104,7 +107,13 @@ def test_a_clear_total_or_title_is_left_out_without_a_question(rows):
 @pytest.mark.parametrize(
     ("rows", "advice"),
     [
-        ("reference,amount / Oil,5 / Total Hygiene,5 / Tyres,2", "move it to the top or reword that cell"),
+        ("reference,amount / Oil,5 / Total Hygiene,5 / Tyres,2", "reword that cell"),
+        ("reference,amount / Mon,10 / Tue,22 / Total week 1,30 / Mon,15 / Total week 2,15", "'Total week 1'"),
+        ("reference,amount / Mon,10 / Tue,22 / Week total,30 / Signed,Ann", "'Week total'"),
+        ("reference,amount / Total Sales,30 / Mon,10 / Tue,20", "'Total Sales'"),
+        ("debit_account,credit_account,amount,reference / ann,c,1, / bob,c,2, / bank,c,3,Total", "move it to the top"),
+        ("id,credit_account,amount / 1,ann,10 / 2,bob,22 / 3,Total,30", "does not add up"),
+        ("Ann Lee,500 / credit_account,amount / bob,2.00", "line 1 is above the header"),
         ("reference,amount / Oil,5 / Tyres,2 / ,9", "does not add up"),
         ("name,reference,amount / Shell,Oil,5 / Total,Oil,5", "if it is a payment, reword that cell"),
         ("credit_account,amount / ann,5 / suma,5", "move it to the top"),
@@ -122,6 +131,13 @@ def test_a_row_that_may_be_a_payment_or_not_is_named_with_advice(rows, advice):
 def test_a_total_with_the_account_of_set_is_doubtful_below_a_row_without_it():
     with pytest.raises(ConfigError, match="it may be a total"):
         payments("debit_account,reference,amount\nfirm,Oil,1\n,Tyres,2\nfirm,Total,3\n", set=GIVEN)
+
+
+def test_a_payment_that_only_its_amount_tells_from_a_total_is_pointed_out(office):
+    settings = [f"--set={name}={value}" for name, value in GIVEN.items()]
+
+    assert office.pay("reference,amount\nOil,1\nTotal Fuels,6\nTyres,2\n", "--check", *settings) == 0
+    assert "although worded like a total: line 3" in office.said
 
 
 @pytest.mark.parametrize("flags", [["--check"], []])
