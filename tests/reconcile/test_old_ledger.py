@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from raftpay.backup.rebuild import save_snapshot
+from raftpay.backup.rebuild import copy_state, save_snapshot
 from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
-from raftpay.failover.restore import _fill
+from raftpay.failover.restore import _save_hard_state
 from raftpay.ledger import CreateAccounts
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.configurations import Member, bootstrap_id, encode_members
@@ -50,7 +50,8 @@ def written(source, name, *requests, members=None, **epoch):
             send(state.replica.ledger, *requests)
         later = dataclasses.replace(state, index=state.index + 1)
         snapshot = save_snapshot(later.replica, CLUSTER, later.index, later.term, encode_members(members))
-        _fill(directory.disk, members["n0"].incarnation, own, later, snapshot)
+        _save_hard_state(directory.disk, members["n0"].incarnation, own, later)
+        copy_state(later.replica.disk, directory.disk, CLUSTER, snapshot)
         directory.assign(CLUSTER, "n0")
     return directory.path
 
