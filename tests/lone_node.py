@@ -22,7 +22,7 @@ from raftpay.backup.stores.threads import sequential_mode
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.target import BackupTarget
 from raftpay.config import BackupConfig
-from raftpay.errors import NotLeaderError
+from raftpay.errors import DiskFullError, NotLeaderError
 from raftpay.history.archive import Archive
 from raftpay.history.chain import DERIVED_FOLDER
 from raftpay.history.missing import mark_partial
@@ -100,7 +100,7 @@ class HookedRequests:
 
 
 class ScriptedRaft:
-    """At first it is the leader n1 of three healthy voters."""
+    """At first it is the leader n1 of three healthy voters. test_lone_node.py compares it with the real one."""
 
     leader = "n1"
     role = "leader"
@@ -164,8 +164,19 @@ class ScriptedRaft:
 
     def fail(self, error):
         self.failures.append(error)
+        self.is_ready = False
+        self.error = NotLeaderError(None)
+
+    def _check_proposal(self, payload):
+        if len(payload) > self.options.entry_bytes_max:
+            raise ValueError(f"an entry has at most {self.options.entry_bytes_max} bytes, found {len(payload)}")
+        if not self.is_ready:
+            raise NotLeaderError(self.leader)
 
     def propose(self, payload):
+        if self.full_disk_reason:
+            raise DiskFullError(self.full_disk_reason)
+        self._check_proposal(payload)
         result = self._node.loop.create_future()
         if self.error is None:
             result.set_result(self.release(self.commit(REGULAR + payload)))
@@ -174,8 +185,7 @@ class ScriptedRaft:
         return result
 
     def propose_then(self, payload, then):
-        if not self.is_ready:
-            raise NotLeaderError(self.leader)
+        self._check_proposal(payload)
         index = self.commit(REGULAR + payload)
 
         def end():
