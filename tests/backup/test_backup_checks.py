@@ -2,15 +2,13 @@
 
 from types import SimpleNamespace
 
-import pytest
-
 from raftpay.backup.repository import KEY
 from raftpay.history.missing import mark_partial
 from raftpay.storage.atomic_files import run_steps
 from tests.backup.saving import fill_segment, object_of
 from tests.backup.shipping import PUT_BLOCK, PUT_STATE, count_requests, shipped_spans, start, stored
 from tests.lone_node import OWN, command, unavailable
-from tests.tables import says, table
+from tests.tables import case, says, table
 
 
 def started(node, **options):
@@ -21,7 +19,13 @@ def started(node, **options):
     return shipper
 
 
-@pytest.mark.parametrize(("has_state", "problem"), [(False, "a snapshot is on its way"), (True, "")])
+@table(
+    "has_state, problem",
+    {
+        "the first state": case(has_state=False, problem="a snapshot is on its way"),
+        "a later state": case(has_state=True, problem=""),
+    },
+)
 def test_a_slow_state_is_a_problem_only_if_the_target_has_no_other(node, has_state, problem):
     if has_state:
         node.put_state(OWN, index=2)
@@ -38,10 +42,12 @@ def test_a_state_waits_for_its_very_last_entry(node):
     node.pay()
     shipper.request_snapshot()
     node.run_s(1)
-    assert (len(stored(node, "states")), shipper.shipped_index) == (1, 0)
+    assert len(stored(node, "states")) == 1
+    assert shipper.shipped_index == 0
     node.before.clear()
     node.run_s(1.5)
-    assert (len(stored(node, "states")), shipper.shipped_index) == (2, 3)
+    assert len(stored(node, "states")) == 2
+    assert shipper.shipped_index == 3
 
 
 def test_entries_that_are_dropped_unshipped_while_a_state_is_saved_get_another_at_once(node):
@@ -52,7 +58,8 @@ def test_entries_that_are_dropped_unshipped_while_a_state_is_saved_get_another_a
     node.pay(20)
     node.take_snapshot(compacts=True)
     node.run_s(2.5)
-    assert (len(stored(node, "states")), shipper.shipped_index) == (2, 22)
+    assert len(stored(node, "states")) == 2
+    assert shipper.shipped_index == 22
 
 
 def test_a_repair_ends_where_the_gap_does(node):
@@ -138,10 +145,10 @@ def test_of_a_lost_block_that_a_snapshot_covers_standbys_get_all_that_the_journa
 @table(
     "index, block, problem, wants_snapshot",
     {
-        "it ends with the snapshot": (3, {"payload": command(1)}, "", False),
-        "it continues another snapshot": (4, {"before": "f" * 16}, "at entry 3", True),
-        "it has a later entry": (5, {"payload": command(1)}, "at entry 5", True),
-        "no snapshot could lead past it yet": (6, {"payload": command(1)}, "at entry 6", False),
+        "it ends with the snapshot": case(3, {"payload": command(1)}, "", wants_snapshot=False),
+        "it continues another snapshot": case(4, {"before": "f" * 16}, "at entry 3", wants_snapshot=True),
+        "it has a later entry": case(5, {"payload": command(1)}, "at entry 5", wants_snapshot=True),
+        "no snapshot could lead past it yet": case(6, {"payload": command(1)}, "at entry 6", wants_snapshot=False),
     },
 )
 def test_a_block_of_another_cluster_spoils_the_backup_from_the_snapshot_on(node, index, block, problem, wants_snapshot):

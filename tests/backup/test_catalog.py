@@ -6,7 +6,7 @@ from raftpay.backup import catalog
 from raftpay.backup.catalog import UNKNOWN_LINK, LogBlock, contiguous_blocks, gaps, joined, last_fork, link_at, reach_of
 from raftpay.raft.log import NO_OP
 from tests.lone_node import CLUSTER, OWN
-from tests.tables import table
+from tests.tables import case, table
 
 
 def spans(blocks):
@@ -59,7 +59,8 @@ def test_a_link_reaches_back_to_the_last_command_even_if_that_begins_the_journal
     node.take_snapshot(compacts=True)
 
     assert node.journal.first_index == first
-    assert (link_at(node.journal, first - 1), link_at(node.journal, first)) == (UNKNOWN_LINK, link)
+    assert link_at(node.journal, first - 1) == UNKNOWN_LINK
+    assert link_at(node.journal, first) == link
     assert len({UNKNOWN_LINK, link, after_election, link_at(node.journal, node.raft.last_index - 1)}) == 4
 
 
@@ -76,16 +77,18 @@ def log_with(node, *, old=(), new=(), tail=()):
 @table(
     "old, new, index, is_chained, expected",
     {
-        "it ends at the entry": ([(1, 4), (5, 9), (10, 11)], [], 9, True, [(5, 9), (10, 11)]),
-        "it began long before": ([(1, 999), (1000, 1001)], [], 990, True, [(1, 999), (1000, 1001)]),
-        "it began very long before": ([(1, 99_999)], [], 99_990, True, [(1, 99_999)]),
-        "it begins later": ([(200, 201)], [], 100, True, [(200, 201)]),
-        "it fills a gap": ([(6, 7)], [(4, 5), (8, 9)], 5, True, [(4, 5), (6, 7), (8, 9)]),
-        "it reaches further": ([(6, 7)], [(4, 5)], 5, False, [(4, 5), (6, 7)]),
-        "the caller needs only a chain": ([(6, 7)], [(4, 5)], 5, True, [(4, 5)]),
+        "it ends at the entry": case([(1, 4), (5, 9), (10, 11)], [], 9, is_chained=True, expected=[(5, 9), (10, 11)]),
+        "it began long before": case(
+            [(1, 999), (1000, 1001)], [], 990, is_chained=True, expected=[(1, 999), (1000, 1001)]
+        ),
+        "it began very long before": case([(1, 99_999)], [], 99_990, is_chained=True, expected=[(1, 99_999)]),
+        "it begins later": case([(200, 201)], [], 100, is_chained=True, expected=[(200, 201)]),
+        "it fills a gap": case([(6, 7)], [(4, 5), (8, 9)], 5, is_chained=True, expected=[(4, 5), (6, 7), (8, 9)]),
+        "it reaches further": case([(6, 7)], [(4, 5)], 5, is_chained=False, expected=[(4, 5), (6, 7)]),
+        "the caller needs only a chain": case([(6, 7)], [(4, 5)], 5, is_chained=True, expected=[(4, 5)]),
     },
 )
-def test_when_a_block_of_format_1_is_listed(node, old, new, index, is_chained, expected):
+def test_a_block_of_format_1_is_listed_wherever_the_caller_may_need_it(node, old, new, index, is_chained, expected):
     log = log_with(node, old=old, new=new)
 
     assert spans(log.since(index, is_chained=is_chained)) == expected
@@ -96,7 +99,7 @@ def test_when_a_block_of_format_1_is_listed(node, old, new, index, is_chained, e
     "new, last, reach",
     {
         "within the first page": (range(1, 10), 2, 2),
-        "beyond it": (range(1, 10), 3, 8),
+        "beyond the first page": (range(1, 10), 3, 8),
         "up to the tail": (range(1, 10), 9, 9),
         "into the tail": (range(1, 10), 10, 11),
         "up to a gap": ([1, 3, 4], 11, 1),

@@ -14,7 +14,7 @@ from raftpay.storage.snapshots import StateFile
 from tests.backup.saving import object_of
 from tests.backup.shipping import stored
 from tests.lone_node import CLUSTER, URL
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 CONTENT = b"sealed rows"
 FILE = StateFile("archive/one", len(CONTENT), hashlib.sha256(CONTENT).digest())
@@ -45,25 +45,41 @@ def environment(node, identity, monkeypatch):
 
 
 @table(
-    "noted, configured, has_key, outcome",
+    "noted, configured",
+    {"only the cluster file names one": ("", URL), "the directory names another than the cluster file": (URL, EMPTY)},
+)
+def test_a_node_reads_the_backup_that_its_directory_names_or_else_the_configured_one(
+    node, environment, identity, noted, configured
+):
+    if noted:
+        save_history_source(node.disk, noted, b"")
+    source = BackupSource(node, environment, configured, identity)
+
+    assert source.name.endswith(noted or configured)
+    assert node.result_of(source.fetch(FILE)) == CONTENT
+
+    save_history_source(node.disk, URL, identity.read_bytes())
+    assert node.result_of(source.fetch(FILE)) == CONTENT
+
+
+@table(
+    "noted, configured, has_key, error",
     {
-        "the cluster file's": ("", URL, True, CONTENT),
-        "the directory's comes first": (URL, EMPTY, True, CONTENT),
-        "it lacks the file": (EMPTY, URL, True, StorageError("Put that object back")),
-        "it has moved": (GONE, URL, True, StorageError("write its URL")),
-        "no key": ("", URL, False, StorageError("Copy backup.identity")),
+        "it lacks the file": case(EMPTY, URL, has_key=True, error=StorageError("Put that object back")),
+        "it has moved": case(GONE, URL, has_key=True, error=StorageError("write its URL")),
+        "no key": case("", URL, has_key=False, error=StorageError("Copy backup.identity")),
     },
 )
-def test_a_node_reads_one_backup_and_notices_a_correction(
-    node, environment, identity, noted, configured, has_key, outcome
+def test_a_node_that_cannot_read_its_backup_says_what_to_do_and_notices_the_correction(
+    node, environment, identity, noted, configured, has_key, error
 ):
     if noted:
         save_history_source(node.disk, noted, b"")
     source = BackupSource(node, environment, configured, identity if has_key else None)
     assert source.name.endswith(noted or configured)
 
-    with expecting(outcome):
-        assert node.result_of(source.fetch(FILE)) == CONTENT
+    with raises_like(error):
+        node.result_of(source.fetch(FILE))
 
     save_history_source(node.disk, URL, identity.read_bytes())
     assert node.result_of(source.fetch(FILE)) == CONTENT
@@ -86,11 +102,14 @@ def test_a_slow_download_makes_way_for_a_peer_and_ends_at_a_later_attempt(node, 
     node.before["get history/"] = lambda: node.delay_request(30)
     source = BackupSource(node, environment, URL, identity)
 
-    for outcome in (StorageError("not answered within 20 s"), CONTENT):
-        task = node.loop.create_task(source.fetch(FILE))
-        node.run_s(35)
-        with expecting(outcome):
-            assert task.result() == outcome
+    first = node.loop.create_task(source.fetch(FILE))
+    node.run_s(35)
+    with pytest.raises(StorageError, match="not answered within 20 s"):
+        first.result()
+
+    second = node.loop.create_task(source.fetch(FILE))
+    node.run_s(35)
+    assert second.result() == CONTENT
 
 
 @pytest.mark.parametrize("configured", ["", EMPTY])
@@ -104,22 +123,29 @@ def test_a_node_with_all_history_drops_the_key_at_its_start(node, environment, i
     assert [source.name for source in node.fetcher.sources] == [f"the backup in {EMPTY}"] * bool(configured)
 
 
-@table(
-    "urls, has_key, found",
-    {
-        "the first that has it": ([GONE, EMPTY, URL], True, URL),
-        "whatever follows": ([URL, GONE], True, URL),
-        "none has it": ([GONE, EMPTY], True, None),
-        "it cannot be decrypted": ([URL], False, NoIdentityError("encrypted")),
-    },
-)
-def test_a_command_relies_only_on_a_backup_that_it_can_read(node, environment, identity, urls, has_key, found):
-    missing = MissingHistory(node.disk, urls, identity if has_key else None)
+@table("urls", {"earlier backups are gone or empty": [GONE, EMPTY, URL], "a later backup is gone": [URL, GONE]})
+def test_a_command_reads_missing_history_from_the_first_backup_that_has_it(node, environment, identity, urls):
+    missing = MissingHistory(node.disk, urls, identity)
 
-    with expecting(found):
-        assert missing.try_find_all([FILE]) == found
-    with expecting(found or StorageError("is missing")):
-        assert missing.read(FILE) == CONTENT
+    assert missing.try_find_all([FILE]) == URL
+    assert missing.read(FILE) == CONTENT
+
+
+def test_a_command_reports_history_that_no_backup_has(node, environment, identity):
+    missing = MissingHistory(node.disk, [GONE, EMPTY], identity)
+
+    assert missing.try_find_all([FILE]) is None
+    with pytest.raises(StorageError, match="is missing"):
+        missing.read(FILE)
+
+
+def test_a_command_does_not_rely_on_a_backup_that_it_cannot_decrypt(node, environment, identity):
+    missing = MissingHistory(node.disk, [URL], None)
+
+    with pytest.raises(NoIdentityError, match="encrypted"):
+        missing.try_find_all([FILE])
+    with pytest.raises(NoIdentityError, match="encrypted"):
+        missing.read(FILE)
 
 
 def test_a_command_does_not_rely_on_a_backup_in_which_a_stray_piece_hides_a_lost_one(

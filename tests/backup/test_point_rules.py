@@ -112,7 +112,10 @@ def adjustment(_time_ns):
     "transfer_id, request_at",
     {
         "an ordinary transfer": ("it", lambda _: transfers("it")),
-        "one with an older timestamp": ("it", lambda ns: transfers("it", flags=TransferFlag.IMPORTED, timestamp=ns)),
+        "an import with an older timestamp": (
+            "it",
+            lambda ns: transfers("it", flags=TransferFlag.IMPORTED, timestamp=ns),
+        ),
         "the successor of a hold": ("hold 1", adjustment),
     },
 )

@@ -63,7 +63,8 @@ def test_an_earlier_entry_needs_the_log_since_its_own_snapshot(bucket, index):
 
 def test_a_damaged_snapshot_makes_way_for_the_very_next_older_one(bucket):
     recipe = bucket.backups.history(CLUSTER, is_whole=False).recipe(BASE + 12).older()
-    assert (recipe.snapshot.index, recipe.index) == (BASE + 10, BASE + 12)
+    assert recipe.snapshot.index == BASE + 10
+    assert recipe.index == BASE + 12
 
 
 @pytest.mark.parametrize(("near", "starts"), [(12, [12]), (13, [13, 13 - 64]), (200, [200, 200 - 64, 200 - 256])])

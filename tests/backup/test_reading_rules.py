@@ -20,7 +20,7 @@ from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
 from tests.backup.saving import history, name_of, rebuilt, save
 from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, unavailable
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -32,34 +32,53 @@ DAY_S = 24 * HOUR_S
 # ---- saved states
 
 
-@table(
-    "version, intact, damaged, outcome",
-    {
-        "format 1": (1, 1, 1, 1),
-        "format 1, all damaged": (1, 0, 1, CorruptionError("is damaged")),
-        "all of the newest are damaged": (2, 1, 8, 1),
-        "all are damaged": (2, 0, 1, CorruptionError("is damaged")),
-        "a later format": (3, 1, 0, FormatVersionError("version 3")),
-        "none": (2, 0, 0, Rejected("no such backup")),
-    },
-)
-def test_a_backup_is_restored_only_if_a_state_can_be_read(node, version, intact, damaged, outcome):
+def put_states(node, version, intact, damaged):
+    """Back up a log, and this many intact and then damaged states, at the entries from 1 on."""
     node.put_log(OWN, 1, 10)
     states = [node.put_state(OWN, index=index + 1, version=version) for index in range(intact + damaged)]
     node.objects.update({state.name: b"damaged" for state in states[intact:]})
 
-    with expecting(outcome):
-        assert list(history(node).recipe(10).states) == [outcome]
+
+@table("version, damaged", {"format 1": (1, 1), "all of the newest are damaged": (2, 8)})
+def test_a_restore_passes_over_damaged_states(node, version, damaged):
+    put_states(node, version, intact=1, damaged=damaged)
+
+    assert list(history(node).recipe(10).states) == [1]
 
 
-@pytest.mark.parametrize(("is_foreign", "refusal"), [(False, None), (True, CorruptionError("two different logs"))])
-def test_the_log_of_one_copy_of_a_cluster_does_not_continue_the_state_of_another(node, is_foreign, refusal):
-    link = node.ship(1, node.pay()).after
-    node.put_state(OWN, index=3, snapshot=SnapshotObject(3, 3, ""), link="f" * 16 if is_foreign else link)
+@table(
+    "version, intact, damaged, error",
+    {
+        "format 1, all damaged": (1, 0, 1, CorruptionError("is damaged")),
+        "all are damaged": (2, 0, 1, CorruptionError("is damaged")),
+        "a later format": (3, 1, 0, FormatVersionError("version 3")),
+        "there is no state": (2, 0, 0, Rejected("no such backup")),
+    },
+)
+def test_a_backup_without_a_readable_state_is_not_restored(node, version, intact, damaged, error):
+    put_states(node, version, intact, damaged)
+
+    with raises_like(error):
+        history(node).recipe(10)
+
+
+def entries_after_state(node, link):
+    node.put_state(OWN, index=3, snapshot=SnapshotObject(3, 3, ""), link=link)
     node.ship(4, node.pay())
+    return [entry.index for entry in node.backups.entries(history(node).recipe(4))]
 
-    with expecting(refusal):
-        assert [entry.index for entry in node.backups.entries(history(node).recipe(4))] == [4]
+
+def test_a_log_continues_the_state_that_has_its_link(node):
+    link = node.ship(1, node.pay()).after
+
+    assert entries_after_state(node, link) == [4]
+
+
+def test_the_log_of_one_copy_of_a_cluster_does_not_continue_the_state_of_another(node):
+    node.ship(1, node.pay())
+
+    with pytest.raises(CorruptionError, match="two different logs"):
+        entries_after_state(node, link="f" * 16)
 
 
 @pytest.mark.parametrize(("here", "successor"), [([RIVAL, OLD], RIVAL), ([OLD], OLD), ([], OLD)])
@@ -123,42 +142,70 @@ def test_a_recovery_marks_the_ends_of_its_clusters_folders_if_it_may_write(node)
 # ---- rebuilding
 
 
-@table(
-    "states, refusal",
-    {
-        "another node agrees later": ([("n1", False), ("n2", True)], None),
-        "only the same node does": ([("n1", False), ("n1", True)], CorruptionError("up to entry 3")),
-        "another node agreed before": ([("n2", True), ("n1", False)], CorruptionError("up to entry 4")),
-    },
-)
-def test_a_rebuilt_ledger_must_be_what_the_nodes_had_in_memory(node, tmp_path, states, refusal):
-    for name, agrees in states:
+def back_up_digests(node, states):
+    """Save a state after each of two payments. `states` names its node, and whether its digest is right or wrong."""
+    for name, kind in states:
         index = node.pay()
         snapshot = put_snapshot(node.disk, node.backups, CLUSTER, OWN, node.snapshots.newest or node.take_snapshot())
-        node.put_state(OWN, node=name, index=index, snapshot=snapshot, digest=node.ledger.state_digest() * agrees)
+        digest = node.ledger.state_digest() if kind == "right" else ""
+        node.put_state(OWN, node=name, index=index, snapshot=snapshot, digest=digest)
     node.ship(1, 4)
 
-    with expecting(refusal), rebuilt(node, tmp_path) as state:
+
+def test_a_rebuilt_ledger_may_differ_from_one_node_if_another_agrees_later(node, tmp_path):
+    back_up_digests(node, [("n1", "wrong"), ("n2", "right")])
+
+    with rebuilt(node, tmp_path) as state:
         assert state.replica.ledger.transfer_count == 2
 
 
 @table(
-    "first_shipped, may_go_back, refusal",
+    "states, error",
     {
-        "the log reaches back": (1, True, None),
-        "it does not": (3, True, CorruptionError("is damaged")),
-        "this is a verification": (1, False, CorruptionError("is damaged")),
+        "only the node that differed agrees later": (
+            [("n1", "wrong"), ("n1", "right")],
+            CorruptionError("up to entry 3"),
+        ),
+        "another node agreed before": ([("n2", "right"), ("n1", "wrong")], CorruptionError("up to entry 4")),
     },
 )
-def test_what_happens_if_the_only_snapshot_is_damaged(node, tmp_path, first_shipped, may_go_back, refusal):
-    node.ship(first_shipped, node.pay())
+def test_a_rebuilt_ledger_must_be_what_the_nodes_had_in_memory(node, tmp_path, states, error):
+    back_up_digests(node, states)
+
+    with raises_like(error), rebuilt(node, tmp_path):
+        pass
+
+
+def test_a_log_that_reaches_back_to_the_start_makes_up_for_a_damaged_snapshot(node, tmp_path):
+    node.ship(1, node.pay())
     node.objects[name_of(save(node).snapshot)] = b"damaged"
     messages = []
 
-    with expecting(refusal), rebuilt(node, tmp_path, on_damage=messages.append if may_go_back else None) as state:
+    with rebuilt(node, tmp_path, on_damage=messages.append) as state:
         assert state.replica.ledger.transfer_count == 1
 
-    assert (len(messages), list(tmp_path.iterdir())) == (not refusal, [])
+    assert len(messages) == 1
+    assert list(tmp_path.iterdir()) == []
+
+
+@table(
+    "first_shipped, may_go_back",
+    {
+        "the log does not reach back": case(first_shipped=3, may_go_back=True),
+        "this is a verification": case(first_shipped=1, may_go_back=False),
+    },
+)
+def test_a_damaged_snapshot_fails_a_rebuild_that_cannot_or_may_not_go_back(node, tmp_path, first_shipped, may_go_back):
+    node.ship(first_shipped, node.pay())
+    node.objects[name_of(save(node).snapshot)] = b"damaged"
+    messages = []
+    on_damage = messages.append if may_go_back else None
+
+    with pytest.raises(CorruptionError, match="is damaged"), rebuilt(node, tmp_path, on_damage=on_damage):
+        pass
+
+    assert messages == []
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("has_changed", [False, True])
@@ -171,7 +218,8 @@ def test_a_rebuilt_ledger_has_the_last_term_and_members(node, tmp_path, has_chan
         node.ship(node.raft.commit(MEMBERS + encode_members(node.raft.members)), node.pay())
 
     with rebuilt(node, tmp_path) as state:
-        assert (state.term, state.members) == (node.raft.term, encode_members(node.raft.members))
+        assert state.term == node.raft.term
+        assert state.members == encode_members(node.raft.members)
 
 
 def test_a_lazy_rebuild_that_lacks_nothing_leaves_no_key_to_the_nodes(node, tmp_path):
@@ -179,7 +227,9 @@ def test_a_lazy_rebuild_that_lacks_nothing_leaves_no_key_to_the_nodes(node, tmp_
     save(node, has_snapshot=False)
 
     with rebuilt(node, tmp_path, lazy=LazyRestore(URL, pytest.fail)) as state:
-        assert (state.history_source, state.replica.archive.segments, state.replica.ledger.segments()) == (None, 1, [])
+        assert state.history_source is None
+        assert state.replica.archive.segments == 1
+        assert state.replica.ledger.segments() == []
 
 
 # ---- points in time
@@ -209,7 +259,8 @@ def test_a_restore_before_a_transfer_keeps_the_one_that_is_a_nanosecond_older(no
     node.ship(1, 6)
 
     with rebuild_before(node.backups, history(node), f"t{index}", tmp_path, SIZES) as state:
-        assert (state.index, state.replica.ledger.transfer_count) == (index - 1, index - 3)
+        assert state.index == index - 1
+        assert state.replica.ledger.transfer_count == index - 3
 
 
 def test_a_time_is_found_after_a_snapshot_of_format_1(node):
@@ -254,12 +305,12 @@ def test_a_search_names_a_snapshot_that_is_none(node, tmp_path):
     "states, left",
     {
         "the last one before the period stays": ([(3, 2), (2, 4), (0, 6)], [4, 6]),
-        "one at its very start is enough": ([(2, 2), (1, 4), (0, 6)], [4, 6]),
+        "a state at the start of the period is enough": ([(2, 2), (1, 4), (0, 6)], [4, 6]),
         "a later state has an older snapshot": ([(3, 2), (2, 4), (0, 2)], [2, 4, 2]),
         "all are within the period": ([(0, 2), (0, 4)], [2, 4]),
     },
 )
-def test_which_states_a_period_of_one_day_needs(node, states, left):
+def test_the_states_that_can_restore_any_time_of_the_last_day_are_kept(node, states, left):
     """Each state is its age in days and the index of its snapshot."""
     for index, (days, start) in enumerate(states, 10):
         node.put_state(OWN, index=index, age_s=days * DAY_S, snapshot=SnapshotObject(start, 1, ""))
@@ -273,8 +324,8 @@ def test_which_states_a_period_of_one_day_needs(node, states, left):
 @table(
     "version, is_readable, refusal",
     {
-        "it has a later format": (3, True, FormatVersionError("version 3")),
-        "the store fails": (2, False, StorageError("0 obsolete objects were removed")),
+        "it has a later format": case(version=3, is_readable=True, refusal=FormatVersionError("version 3")),
+        "the store fails": case(version=2, is_readable=False, refusal=StorageError("0 obsolete objects were removed")),
     },
 )
 def test_nothing_expires_unless_even_the_oldest_state_is_known(node, version, is_readable, refusal):
@@ -284,13 +335,19 @@ def test_nothing_expires_unless_even_the_oldest_state_is_known(node, version, is
     if not is_readable:
         node.before[f"get {oldest.name}"] = unavailable
 
-    with expecting(refusal):
+    with raises_like(refusal):
         expire(node.target.open(), CLUSTER, keep_days=1, now_ns=node.clock_ns())
 
     assert len(node.objects) == 10
 
 
-@pytest.mark.parametrize(("is_unopened", "stays"), [(True, True), (False, False)])
+@table(
+    "is_unopened, stays",
+    {
+        "it was never opened": case(is_unopened=True, stays=True),
+        "it was opened": case(is_unopened=False, stays=False),
+    },
+)
 def test_a_successor_that_was_never_opened_lets_no_ledger_expire(node, is_unopened, stays):
     old = node.put_state(OLD, age_s=9 * DAY_S)
     node.record(OLD).claim(OWN)
@@ -322,12 +379,12 @@ def test_a_replaced_cluster_leaves_nothing_but_the_name_of_its_successor(node, l
 @table(
     "index, age_s, stays",
     {
-        "a running restore may need it": (11, 6 * HOUR_S, True),
-        "it is older": (11, 6 * HOUR_S + 1, False),
-        "no other block has its entry": (12, 9 * DAY_S, True),
+        "a running restore may need it": case(index=11, age_s=6 * HOUR_S, stays=True),
+        "it is too old for a running restore": case(index=11, age_s=6 * HOUR_S + 1, stays=False),
+        "no other block has its entry": case(index=12, age_s=9 * DAY_S, stays=True),
     },
 )
-def test_when_a_block_of_the_tail_expires(node, index, age_s, stays):
+def test_a_block_of_the_tail_expires_after_six_hours_if_the_log_has_its_entries(node, index, age_s, stays):
     for start in (2, 10):
         node.put_state(OWN, index=start, snapshot=SnapshotObject(start, 1, ""))
     node.put_log(OWN, 11, 11)

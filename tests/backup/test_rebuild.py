@@ -16,7 +16,7 @@ from raftpay.storage.snapshots import StateFile
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.saving import commit, fill_segment, rebuilt, save, transfers
 from tests.lone_node import CLUSTER, PARTS, URL, copy_of, lose_history
-from tests.tables import says, table
+from tests.tables import case, says, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -29,15 +29,19 @@ def save_one_segment(node, *, has_summaries=True):
 
 
 @table(
-    "is_lazy, has_summaries, last_id, lacks_history, message",
+    "last_id, lacks_history, message",
     {
-        "a full restore": (False, True, "v", False, ""),
-        "a lazy one": (True, True, "v", True, ""),
-        "whose log repeats an old id": (True, True, "u05", False, ""),
-        "from a snapshot without summaries": (True, False, "v", False, "All history must be fetched"),
+        "a full restore": case(is_lazy=False, last_id="v", lacks_history=False, message=""),
+        "a lazy restore": case(last_id="v", lacks_history=True, message=""),
+        "a lazy restore whose log repeats an old id": case(last_id="u05", lacks_history=False, message=""),
+        "a lazy restore from a snapshot without summaries": case(
+            has_summaries=False, last_id="v", lacks_history=False, message="All history must be fetched"
+        ),
     },
+    is_lazy=True,
+    has_summaries=True,
 )
-def test_when_a_rebuilt_ledger_leaves_history_in_the_backup(
+def test_a_lazy_restore_leaves_the_history_that_it_does_not_need_in_the_backup(
     node, tmp_path, is_lazy, has_summaries, last_id, lacks_history, message
 ):
     save_one_segment(node, has_summaries=has_summaries)
@@ -53,9 +57,9 @@ def test_when_a_rebuilt_ledger_leaves_history_in_the_backup(
 @table(
     "asked, downloads, is_told",
     {
-        "a few": ("ge", ["g", "e"], False),
-        "many": ("gfedcb", ["g", "f", "cde", "", "", "ab"], True),
-        "none twice": ("fdg", ["f", "d", "eg"], True),
+        "a few": case(asked="ge", downloads=["g", "e"], is_told=False),
+        "many": case(asked="gfedcb", downloads=["g", "f", "cde", "", "", "ab"], is_told=True),
+        "none twice": case(asked="fdg", downloads=["f", "d", "eg"], is_told=True),
     },
 )
 def test_a_replay_that_asks_for_many_files_gets_the_older_ones_ahead(monkeypatch, asked, downloads, is_told):

@@ -9,7 +9,7 @@ import pytest
 from raftpay.backup.stores import repeats
 from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.backup.stores.repeats import AnswerTimes, RepeatedRequest
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 HANGS = (99, "too late")
 
@@ -80,7 +80,7 @@ def learnt(*times_s):
         "none follows a failure after more than six seconds": ([500, 502, 412], 6, [0, 6.1]),
     },
 )
-def test_when_a_failing_request_is_sent(network, statuses, each_s, began_s):
+def test_a_request_is_retried_only_after_a_passing_failure_and_within_its_budget(network, statuses, each_s, began_s):
     with pytest.raises(S3ReplyError) as raised:
         network.send(RepeatedRequest(None), [(each_s, status) for status in statuses])
     assert network.began_s == pytest.approx(began_s, abs=0.06)
@@ -89,23 +89,37 @@ def test_when_a_failing_request_is_sent(network, statuses, each_s, began_s):
 
 
 @table(
-    "attempts, began_s, outcome",
+    "attempts, began_s, answer",
     {
         "in time": ([(2, "first")], [0], "first"),
         "it hangs": ([HANGS, (1, "second")], [0, 3], "second"),
         "its repeat hangs": ([(9, "first"), HANGS], [0, 3], "first"),
         "its repeat is refused": ([(9, "first"), (1, 403)], [0, 3], "first"),
+    },
+)
+def test_a_late_request_is_sent_again_and_the_first_answer_counts(network, attempts, began_s, answer):
+    assert network.send(RepeatedRequest(learnt(1, 1, 1, 1, 1)), attempts) == answer
+    assert network.began_s == began_s
+
+
+@table(
+    "attempts, began_s, error",
+    {
         "its repeat finds the object": ([HANGS, (1, 412)], [0, 3], S3ReplyError(412)),
-        "or that it is missing": ([HANGS, (1, S3ReplyError(404, "NoSuchKey"))], [0, 3], S3ReplyError(404)),
+        "its repeat finds that the object is missing": (
+            [HANGS, (1, S3ReplyError(404, "NoSuchKey"))],
+            [0, 3],
+            S3ReplyError(404),
+        ),
         "a lasting failure tells more than a passing one": ([(9, 503), (1, 403)], [0, 3], S3ReplyError(403)),
         "late and failed attempts share one budget": ([(5, 503), (1, 500), (0, 500)], [0, 3, 4.2], S3ReplyError(503)),
         "an error code without a status": ([(1, S3ReplyError(0, "Locked"))], [0], S3ReplyError(0, "Locked")),
         "a bug": ([HANGS, (1, ValueError("bug"))], [0, 3], ValueError("bug")),
     },
 )
-def test_a_late_request_is_sent_again_and_the_first_answer_counts(network, attempts, began_s, outcome):
-    with expecting(outcome):
-        assert network.send(RepeatedRequest(learnt(1, 1, 1, 1, 1)), attempts) == outcome
+def test_a_request_whose_attempts_fail_raises_the_most_telling_error(network, attempts, began_s, error):
+    with raises_like(error):
+        network.send(RepeatedRequest(learnt(1, 1, 1, 1, 1)), attempts)
     assert network.began_s == began_s
 
 
@@ -120,7 +134,13 @@ def test_a_download_that_has_begun_is_repeated_only_if_it_fails(network, attempt
     assert network.began_s == began_s
 
 
-@pytest.mark.parametrize(("is_download", "late_s"), [(True, 3), (False, 9)])
+@table(
+    "is_download, late_s",
+    {
+        "a download": case(is_download=True, late_s=3),
+        "another request": case(is_download=False, late_s=9),
+    },
+)
 def test_a_download_is_timed_up_to_its_first_byte_and_another_request_to_its_end(network, is_download, late_s):
     times = learnt(0, 0, 60, 60)
     request = RepeatedRequest(times)

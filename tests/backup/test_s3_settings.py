@@ -8,7 +8,7 @@ from raftpay.backup.stores import name_proxy
 from raftpay.backup.stores.name_proxy import StoreNames
 from raftpay.backup.stores.s3 import _check_settings, _dialled_urls, _failure, _start, endpoint_host
 from raftpay.errors import ConfigError
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 LOCAL = "http://127.0.0.1:1"
 USUAL = "https://s3.us-east-1.amazonaws.com"
@@ -31,7 +31,11 @@ def environment(monkeypatch, variables):
     {
         "no settings": ("pay", {}, [USUAL]),
         "a default region": ("pay", {"AWS_DEFAULT_REGION": "b"}, ["https://s3.b.amazonaws.com"]),
-        "a region too": ("pay", {"AWS_DEFAULT_REGION": "b", "AWS_REGION": "a"}, ["https://s3.a.amazonaws.com"]),
+        "a region overrides the default region": (
+            "pay",
+            {"AWS_DEFAULT_REGION": "b", "AWS_REGION": "a"},
+            ["https://s3.a.amazonaws.com"],
+        ),
         "a virtual host": (
             "pay",
             {"AWS_VIRTUAL_HOSTED_STYLE_REQUEST": "True"},
@@ -39,13 +43,13 @@ def environment(monkeypatch, variables):
         ),
         "an endpoint": ("pay", {"AWS_ENDPOINT_URL_S3": LOCAL}, [LOCAL]),
         "a directory bucket": (DIRECTORY, {}, [f"https://{DIRECTORY}.s3express-use1-az4.us-east-1.amazonaws.com"]),
-        "one with an endpoint": (DIRECTORY, {"AWS_ENDPOINT": LOCAL}, [LOCAL]),
+        "a directory bucket with an endpoint": (DIRECTORY, {"AWS_ENDPOINT": LOCAL}, [LOCAL]),
         "a role": ("pay", ROLE, [USUAL, "https://sts.us-east-1.amazonaws.com"]),
         "a role with its own issuer": ("pay", ROLE | {"AWS_ENDPOINT_URL_STS": LOCAL}, [USUAL, LOCAL]),
         "keys come before a role": ("pay", ROLE | {"AWS_ACCESS_KEY_ID": "test"}, [USUAL]),
     },
 )
-def test_which_urls_the_library_will_dial(environment, bucket, urls):
+def test_the_urls_that_the_library_will_dial_follow_from_the_settings(environment, bucket, urls):
     assert _dialled_urls(bucket) == urls
 
 
@@ -58,22 +62,34 @@ def test_which_urls_the_library_will_dial(environment, bucket, urls):
         "no host": ({"AWS_ENDPOINT_URL": ""}, "amazonaws.com"),
     },
 )
-def test_the_host_that_tells_a_bucket_from_its_replica(environment, host):
+def test_an_endpoint_is_identified_by_its_host_alone(environment, host):
     assert endpoint_host() == host
 
 
 @table(
-    "variables, refusal",
+    "variables",
     {
-        "no port": ({"AWS_ENDPOINT_URL": "https://localhost"}, None),
-        "the highest port": ({"AWS_ENDPOINT_URL": "https://[::1]:65535/path"}, None),
-        "a higher one": ({"AWS_ENDPOINT_URL_S3": "https://localhost:65536"}, ConfigError("in AWS_ENDPOINT_URL_S3")),
+        "no port": {"AWS_ENDPOINT_URL": "https://localhost"},
+        "the highest port": {"AWS_ENDPOINT_URL": "https://[::1]:65535/path"},
+    },
+)
+def test_a_valid_endpoint_passes_the_check_of_the_settings(environment):
+    _check_settings("pay")
+
+
+@table(
+    "variables, error",
+    {
+        "a port that is too high": (
+            {"AWS_ENDPOINT_URL_S3": "https://localhost:65536"},
+            ConfigError("in AWS_ENDPOINT_URL_S3"),
+        ),
         "a line break inside": ({"AWS_SESSION_TOKEN": "a\nb"}, ConfigError("AWS_SESSION_TOKEN contains")),
         "a space at the end": ({"AWS_REGION": "a "}, ConfigError("AWS_REGION contains")),
     },
 )
-def test_which_settings_are_refused_before_the_first_request(environment, refusal):
-    with expecting(refusal):
+def test_a_malformed_setting_is_refused_by_name_before_the_first_request(environment, error):
+    with raises_like(error):
         _check_settings("pay")
 
 
@@ -81,10 +97,10 @@ def test_which_settings_are_refused_before_the_first_request(environment, refusa
     "variables, watched",
     {
         "no proxy": ({}, ["store", "issuer"]),
-        "one for TLS": ({"https_proxy": LOCAL}, ["store"]),
-        "one for all": ({"all_proxy": LOCAL}, []),
-        "with an exception": ({"all_proxy": LOCAL, "no_proxy": "issuer"}, ["issuer"]),
-        "with nothing but exceptions": ({"all_proxy": LOCAL, "no_proxy": "*"}, ["store", "issuer"]),
+        "a proxy for TLS": ({"https_proxy": LOCAL}, ["store"]),
+        "a proxy for everything": ({"all_proxy": LOCAL}, []),
+        "a proxy with an exception": ({"all_proxy": LOCAL, "no_proxy": "issuer"}, ["issuer"]),
+        "a proxy from which every host is excepted": ({"all_proxy": LOCAL, "no_proxy": "*"}, ["store", "issuer"]),
     },
 )
 def test_only_the_names_that_no_proxy_of_the_user_resolves_are_watched(environment, monkeypatch, watched):
@@ -103,7 +119,10 @@ def test_a_listing_never_starts_at_the_name_of_a_subfolder(after, key):
 
 @table(
     "path, is_missing",
-    {"the object": ("/pay/log/1", True), "the machine's credentials": ("/latest/api/token", False)},
+    {
+        "the object": case(path="/pay/log/1", is_missing=True),
+        "the machine's credentials": case(path="/latest/api/token", is_missing=False),
+    },
 )
 def test_only_a_404_for_the_object_itself_means_that_it_is_missing(path, is_missing):
     report = f"Error performing GET {LOCAL}{path}: non-2xx status code: 404 Not Found: <Code>NoSuchKey</Code>"

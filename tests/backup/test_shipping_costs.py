@@ -79,14 +79,14 @@ def test_the_node_that_ships_needs_one_request_for_a_block(node, options, change
     "options, change, listings",
     {
         "a follower, every six seconds": ({"name": "n4"}, nothing, 0),
-        "the same with a lease": ({"name": "n4", "lease_s": 30}, nothing, 0),
+        "a follower with a lease, every six seconds": ({"name": "n4", "lease_s": 30}, nothing, 0),
         "a leader, every three seconds": ({"leads": True}, nothing, 1),
         "a leader with a lease, after each payment": (LEASE_HOLDER, nothing, 4),
-        "the same after an election": (LEASE_HOLDER, elect, 4),
-        "the same with a slow synchronous backup": (LEASE_HOLDER, slow_down_synchronous_target, 4),
+        "a leader with a lease, after an election": (LEASE_HOLDER, elect, 4),
+        "a leader with a lease and a slow synchronous backup": (LEASE_HOLDER, slow_down_synchronous_target, 4),
     },
 )
-def test_how_often_a_node_checks_that_another_ships(node, options, change, listings):
+def test_only_a_leader_with_a_lease_checks_after_each_payment_that_another_node_ships(node, options, change, listings):
     node.backups.bind_key()
     shipper = start(node, **options)
     node.result_of(shipper.wait_covered(4))
@@ -95,7 +95,8 @@ def test_how_often_a_node_checks_that_another_ships(node, options, change, listi
     for index in range(5, 9):
         node.ship(index, node.pay())
         node.run_s(1.2)
-    assert (requests["put"], requests["pages"]) == (0, listings)
+    assert requests["put"] == 0
+    assert requests["pages"] == listings
 
 
 def test_a_failing_target_is_not_hurried_even_for_a_successor(node):
@@ -152,10 +153,12 @@ def test_a_node_that_has_stopped_sends_nothing(node, running_s):
         "too few": ([1, 1, 1], []),
         "each time there are many": ([1] * 8, [(5, 8), (9, 12)]),
         "fewer that are large together": ([3, 3], [(5, 10)]),
-        "not one that is large alone": ([6, 1], []),
+        "a block that is large alone stays apart": ([6, 1], []),
     },
 )
-def test_when_small_blocks_are_stored_again_as_one(node, monkeypatch, payments_by_block, merged):
+def test_small_blocks_are_stored_again_as_one_once_they_are_many_or_large_together(
+    node, monkeypatch, payments_by_block, merged
+):
     monkeypatch.setattr(log_shipper, "_SHORT_BLOCKS_MIN", 2)
     monkeypatch.setattr(log_shipper, "_SHORT_BLOCKS_MAX", 4)
     monkeypatch.setattr(log_shipper, "_SHORT_BYTES_MAX", 6 * len(node.journal.entry(4).payload))

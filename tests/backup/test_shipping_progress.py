@@ -5,7 +5,7 @@ import pytest
 from raftpay.backup import log_shipper
 from tests.backup.shipping import PUT_BLOCK, shipped_end, shipped_spans, slow_down_target, start, stored
 from tests.lone_node import OWN, command, unavailable
-from tests.tables import nothing, table
+from tests.tables import case, nothing, table
 
 
 def backup_age_s(node, shipper):
@@ -63,7 +63,13 @@ def test_what_a_synchronous_backup_has_stored_counts_at_once_and_still_after_it_
     assert backup_age_s(node, leader) == 1
 
 
-@pytest.mark.parametrize(("deposed_s", "ships"), [(1, False), (4, True)])
+@table(
+    "deposed_s, ships",
+    {
+        "the lease lasts": case(deposed_s=1, ships=False),
+        "the lease is over": case(deposed_s=4, ships=True),
+    },
+)
 def test_a_leader_waits_for_a_follower_to_ship_only_while_its_earlier_lease_lasts(node, deposed_s, ships):
     node.ship(1, 2)
     start(node, leads=True, lease_s=3)
@@ -83,10 +89,10 @@ def put_block_of_format_1(node):
 @table(
     "put_log, has_lease",
     {
-        "the target has lost it": (nothing, False),
-        "it ends at the state": (lambda node: node.ship(1, 3), False),
-        "it has the entry after the state": (lambda node: node.ship(4, 4), True),
-        "an earlier release has written it": (put_block_of_format_1, True),
+        "the target has lost it": case(put_log=nothing, has_lease=False),
+        "it ends at the state": case(put_log=lambda node: node.ship(1, 3), has_lease=False),
+        "it has the entry after the state": case(put_log=lambda node: node.ship(4, 4), has_lease=True),
+        "an earlier release has written it": case(put_log=put_block_of_format_1, has_lease=True),
     },
 )
 def test_a_new_leader_gets_its_lease_from_the_log_that_follows_the_state(node, put_log, has_lease):
@@ -150,15 +156,20 @@ def test_a_follower_that_finds_a_fork_repairs_the_target_no_more(node):
 
 
 @table(
-    "leads, known_leader, seconds, has_caught_up",
+    "known_leader, seconds, has_caught_up",
     {
-        "a leader": (True, "n1", 0.1, True),
-        "a follower that has just started": (False, "n2", 2.5, False),
-        "one that has had time to learn the commit index": (False, "n2", 4, True),
-        "one that knows no leader": (False, None, 4, False),
+        "a leader": case(leads=True, known_leader="n1", seconds=0.1, has_caught_up=True),
+        "a follower that has just started": case(known_leader="n2", seconds=2.5, has_caught_up=False),
+        "a follower that has had time to learn the commit index": case(
+            known_leader="n2", seconds=4, has_caught_up=True
+        ),
+        "a follower that knows no leader": case(known_leader=None, seconds=4, has_caught_up=False),
     },
+    leads=False,
 )
-def test_who_can_tell_that_the_backup_has_caught_up(node, leads, known_leader, seconds, has_caught_up):
+def test_only_a_node_that_knows_the_commit_index_can_tell_that_the_backup_has_caught_up(
+    node, leads, known_leader, seconds, has_caught_up
+):
     node.ship(1, 2)
     shipper = start(node, leads=leads)
     node.raft.leader = known_leader
@@ -250,7 +261,8 @@ def test_after_an_outage_nothing_is_shipped_twice_or_merged_across_the_gap(node,
     node.run_s(2)
     indexes = [index for first, last in shipped_spans(node) for index in range(first, last + 1)]
     assert len(indexes) == len(set(indexes))
-    assert (shipper.shipped_index, shipper.info.problem) == (23, "")
+    assert shipper.shipped_index == 23
+    assert shipper.info.problem == ""
 
 
 @pytest.mark.parametrize("uncovered", [0, 1])

@@ -23,13 +23,14 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.shipping import count_requests, shipped_end, slow_down_target, start, stored
 from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, command, unavailable
-from tests.tables import nothing, says, table
+from tests.tables import case, nothing, says, table
 
 DAY_S = 86_400
 
 
 def assert_restorable(node, shipper):
-    assert (shipper.shipped_index, shipper.info.problem) == (node.raft.applied_index, "")
+    assert shipper.shipped_index == node.raft.applied_index
+    assert shipper.info.problem == ""
     backups = BackupRepository(node.backups.store)
     recipe = backups.history(CLUSTER, OWN, is_whole=False).recipe(node.raft.applied_index)
     disk = SimDisk()
@@ -47,13 +48,13 @@ def assert_restorable(node, shipper):
 @table(
     "epoch, raft, ships",
     {
-        "an open ledger": ({}, {}, True),
-        "a ledger that was closed for a successor": ({"is_open": False, "successor": RIVAL}, {}, True),
-        "a spare": ({}, {"is_voter": False, "is_spare": True}, True),
-        "a ledger that was never opened": ({"is_open": False}, {}, False),
-        "a test copy": ({"is_copy": True}, {}, False),
-        "a learner": ({}, {"is_voter": False}, False),
-        "a node without data": ({}, {"applied_index": 1}, False),
+        "an open ledger": case({}, {}, ships=True),
+        "a ledger that was closed for a successor": case({"is_open": False, "successor": RIVAL}, {}, ships=True),
+        "a spare": case({}, {"is_voter": False, "is_spare": True}, ships=True),
+        "a ledger that was never opened": case({"is_open": False}, {}, ships=False),
+        "a test copy": case({"is_copy": True}, {}, ships=False),
+        "a learner": case({}, {"is_voter": False}, ships=False),
+        "a node without data": case({}, {"applied_index": 1}, ships=False),
     },
 )
 def test_only_a_member_of_a_ledger_that_took_payments_writes_to_the_target(node, epoch, raft, ships):
@@ -107,13 +108,14 @@ def test_a_leader_ships_at_once_if_payments_depend_on_it(node, change):
 
 
 @table(
-    "leads, peers, is_first",
+    "peers, is_first",
     {
-        "behind another follower": (False, {}, False),
-        "which is down": (False, {"is_connected": False}, True),
-        "which has no vote": (False, {"is_voter": False}, True),
-        "a leader without followers": (True, {"is_connected": False}, False),
+        "behind another follower": case(peers={}, is_first=False),
+        "behind a follower that is down": case(peers={"is_connected": False}, is_first=True),
+        "behind a follower that has no vote": case(peers={"is_voter": False}, is_first=True),
+        "a leader without followers": case(leads=True, peers={"is_connected": False}, is_first=False),
     },
+    leads=False,
 )
 def test_the_first_voter_that_follows_and_is_up_ships_at_once(node, leads, peers, is_first):
     for peer in node.raft.peers():
@@ -129,7 +131,8 @@ def test_a_node_that_has_stood_in_for_a_while_saves_states_too(node):
     shipper = start(node, leads=True)
 
     node.run_s(5)
-    assert (shipped_end(node), shipper.shipped_index) == (2, 0)
+    assert shipped_end(node) == 2
+    assert shipper.shipped_index == 0
     node.run_s(3)
     assert_restorable(node, shipper)
 
@@ -152,16 +155,12 @@ def test_a_node_that_cannot_save_states_leaves_the_log_to_another(node):
 @table(
     "config, change, is_hurried",
     {
-        "nobody waits": ({}, nothing, False),
-        "a successor waits": ({}, lambda node: node.change_epoch(successor=RIVAL), True),
-        "only a leader has a lease to lose": (
-            {"lease_s": 30},
-            slow_down_target,
-            False,
-        ),
+        "nobody waits": case(config={}, change=nothing, is_hurried=False),
+        "a successor waits": case(config={}, change=lambda node: node.change_epoch(successor=RIVAL), is_hurried=True),
+        "only a leader has a lease to lose": case(config={"lease_s": 30}, change=slow_down_target, is_hurried=False),
     },
 )
-def test_when_a_follower_ships_before_its_interval_is_over(node, config, change, is_hurried):
+def test_a_follower_ships_before_its_interval_is_over_only_for_a_successor(node, config, change, is_hurried):
     start(node, **config)
     node.run_s(0.1)
     node.pay()
@@ -172,7 +171,14 @@ def test_when_a_follower_ships_before_its_interval_is_over(node, config, change,
     assert (shipped_end(node) == 3) == is_hurried
 
 
-@pytest.mark.parametrize(("has_snapshot", "count", "states"), [(False, 1, 1), (False, 3, 2), (True, 3, 1)])
+@table(
+    "has_snapshot, count, states",
+    {
+        "a short log": case(has_snapshot=False, count=1, states=1),
+        "a long log": case(has_snapshot=False, count=3, states=2),
+        "a long log that the snapshot outweighs": case(has_snapshot=True, count=3, states=1),
+    },
+)
 def test_a_state_is_saved_once_the_log_outweighs_a_limit_and_the_snapshot(
     node, monkeypatch, has_snapshot, count, states
 ):
@@ -261,8 +267,11 @@ def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is
 
     history = node.backups.history(CLUSTER)
     (state,), (block,) = history.states, history.blocks
-    assert (state.index, state.link, state.digest) == (4, block.after, node.ledger.state_digest())
-    assert (state.lease_s, state.peers["n3"]) == (30, "new3:1")
+    assert state.index == 4
+    assert state.link == block.after
+    assert state.digest == node.ledger.state_digest()
+    assert state.lease_s == 30
+    assert state.peers["n3"] == "new3:1"
     assert node.backups.read(block)[1] == [(1, 11), (4, 44)]
     assert TrustRecord(node.backups.store, CLUSTER, OWN).differs_from("2" * 64)
     assert f"states/{END_MARKER}" in node.objects
@@ -274,14 +283,15 @@ def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is
 
 @pytest.mark.parametrize("is_after_election", [False, True])
 @table(
-    "last, leads, error, fork",
+    "last, error, fork",
     {
-        "another entry than a follower has": (4, False, None, "log entry 4"),
-        "an entry that a follower may yet get": (6, False, None, ""),
-        "an entry that a leader has yet to apply": (5, True, None, ""),
-        "an entry that a leader lacks": (6, True, None, "log entry 6"),
-        "an entry that a deposed leader lacks": (6, True, NotLeaderError("n2"), ""),
+        "another entry than a follower has": case(4, None, "log entry 4", leads=False),
+        "an entry that a follower may yet get": case(6, None, "", leads=False),
+        "an entry that a leader has yet to apply": (5, None, ""),
+        "an entry that a leader lacks": (6, None, "log entry 6"),
+        "an entry that a deposed leader lacks": (6, NotLeaderError("n2"), ""),
     },
+    leads=True,
 )
 def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_election, last, leads, error, fork):
     shipper = start(node, leads=leads, lease_s=30)
@@ -304,7 +314,8 @@ def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_e
     if fork:
         del node.objects[blocks[-1]]
         node.run_s(1)
-        assert (shipper.is_confirmed, shipper.fork) == (True, "")
+        assert shipper.is_confirmed is True
+        assert shipper.fork == ""
 
 
 def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
@@ -332,7 +343,11 @@ def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
 @pytest.mark.parametrize("lease_s", [None, 30])
 @table(
     "blocks, is_covered",
-    {"whole": ([(1, 3), (4, 5)], True), "a gap": ([(1, 3), (5, 5)], False), "too short": ([(1, 4)], False)},
+    {
+        "whole": case(blocks=[(1, 3), (4, 5)], is_covered=True),
+        "a gap": case(blocks=[(1, 3), (5, 5)], is_covered=False),
+        "too short": case(blocks=[(1, 4)], is_covered=False),
+    },
 )
 def test_only_a_log_without_gaps_ends_a_wait_or_renews_a_lease(node, lease_s, blocks, is_covered):
     node.pay(3)
@@ -360,13 +375,20 @@ def test_a_block_beyond_entries_that_were_never_shipped_counts_only_with_a_snaps
     shipper = start(node, leads=True, lease_s=30)
 
     node.run_s(1)
-    assert (shipped_end(node), shipper.backed_up_at) == (22, None)
+    assert shipped_end(node) == 22
+    assert shipper.backed_up_at is None
     node.before.clear()
     node.run_s(2)
     assert shipper.backed_up_at is not None
 
 
-@pytest.mark.parametrize(("is_own", "age_s"), [(True, 0), (False, 2)])
+@table(
+    "is_own, age_s",
+    {
+        "its own log": case(is_own=True, age_s=0),
+        "another log": case(is_own=False, age_s=2),
+    },
+)
 def test_a_block_of_another_log_renews_no_lease(node, is_own, age_s):
     shipper = start(node, leads=True, lease_s=30)
     node.run_s(0.2)
@@ -389,7 +411,8 @@ def test_what_a_follower_has_shipped_proves_nothing_about_what_was_acknowledged(
 
     node.run_s(1.5)
 
-    assert (shipper.shipped_index, shipper.backed_up_at) == (2, None)
+    assert shipper.shipped_index == 2
+    assert shipper.backed_up_at is None
 
 
 @pytest.mark.parametrize("folder", ["log-", "snapshots-", "tables-", "history/"])
@@ -402,7 +425,8 @@ def test_a_state_is_saved_only_after_all_that_it_needs(node, folder):
     shipper = start(node)
 
     node.run_s(2)
-    assert (stored(node, "states"), shipper.shipped_index) == ([], 0)
+    assert stored(node, "states") == []
+    assert shipper.shipped_index == 0
     assert "SlowDown" in shipper.info.problem
 
     node.before.clear()
@@ -639,14 +663,16 @@ def test_a_target_with_another_key_gets_nothing(node, name):
 @table(
     "keep_days, change, is_kept",
     {
-        "too old": (7, nothing, False),
-        "young enough": (11, nothing, True),
-        "no limit": (None, nothing, True),
-        "its loss is open": (7, lambda node: node.change_epoch(tracks_loss=True), True),
-        "this backup is not proven": (7, lambda node: node.before.update({"put states/v": unavailable}), True),
+        "too old": case(keep_days=7, change=nothing, is_kept=False),
+        "young enough": case(keep_days=11, change=nothing, is_kept=True),
+        "no limit": case(keep_days=None, change=nothing, is_kept=True),
+        "its loss is open": case(keep_days=7, change=lambda node: node.change_epoch(tracks_loss=True), is_kept=True),
+        "this backup is not proven": case(
+            keep_days=7, change=lambda node: node.before.update({"put states/v": unavailable}), is_kept=True
+        ),
     },
 )
-def test_when_a_node_removes_the_backup_of_its_predecessor(node, keep_days, change, is_kept):
+def test_a_predecessors_backup_is_removed_only_when_it_is_old_and_no_longer_needed(node, keep_days, change, is_kept):
     old = node.put_state(OLD, age_s=10 * DAY_S)
     node.record(OLD).claim(OWN)
     node.put_state(OWN, index=2)

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +17,7 @@ from raftpay.backup.stores.store import FolderStore, ObjectStore, abandoned_part
 from raftpay.backup.stores.threads import sequential_mode
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.disk import RealDisk, RealFile
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 SERVICE, OTHER, GROUP = 20001, 20002, 20000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
@@ -51,12 +50,17 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> ObjectStore:
 
 
 def test_an_object_is_never_replaced(store: ObjectStore) -> None:
-    assert (store.has("log/1"), store.get("log/1"), store.list("log")) == (False, None, {})
+    assert store.has("log/1") is False
+    assert store.get("log/1") is None
+    assert store.list("log") == {}
 
-    assert (store.put_new("log/1", b"first"), store.put_new("log/1", b"again")) == (True, False)
+    assert store.put_new("log/1", b"first") is True
+    assert store.put_new("log/1", b"again") is False
     assert store.put_new("log/0", b"")
 
-    assert (store.has("log/1"), store.get("log/1"), store.get("log/0")) == (True, b"first", b"")
+    assert store.has("log/1") is True
+    assert store.get("log/1") == b"first"
+    assert store.get("log/0") == b""
     assert list(store.list("log").items()) == [("0", 0), ("1", 5)]
     assert list(store.list("log", after="0")) == ["1"]
     store.remove("log/1")
@@ -219,7 +223,8 @@ def test_what_only_has_the_name_of_an_object_does_not_count_as_stored(tmp_path: 
     (tmp_path / "log/1").touch()
 
     for name in ("log/folder", "log/link", "log/1/a"):
-        assert (store.has(name), store.get(name)) == (False, None)
+        assert store.has(name) is False
+        assert store.get(name) is None
         with pytest.raises(StorageError, match="a backup needs its name: move it away"):
             store.put_new(name, b"data")
     assert sorted(os.listdir(tmp_path / "log")) == ["1", "folder", "link"]
@@ -385,23 +390,26 @@ def test_an_object_is_durable_before_it_has_its_name_and_its_name_before_anybody
     assert not store.list("parts")
 
 
-@table(
-    "folder, cause, refusal",
-    {
-        "it has expired since": ("log", FileNotFoundError(), None),
-        "the whole target is gone": ("", FileNotFoundError(), StorageError("fsync")),
-        "the disk fails": ("log", OSError(), StorageError("fsync")),
-    },
-)
-def test_a_folder_that_cannot_be_synced(tmp_path, monkeypatch, folder, cause, refusal):
+def fail_fsync_of(monkeypatch, folder, cause):
     def fsync_folder(_disk, name):
         if name == folder:
             raise StorageError("fsync") from cause
 
     monkeypatch.setattr(RealDisk, "fsync_folder", fsync_folder)
 
-    with expecting(refusal):
-        assert FolderStore(tmp_path).put_new("log/a", b"")
+
+def test_a_write_succeeds_if_its_folder_has_expired_before_the_fsync(tmp_path, monkeypatch):
+    fail_fsync_of(monkeypatch, "log", FileNotFoundError())
+
+    assert FolderStore(tmp_path).put_new("log/a", b"")
+
+
+@table("folder, cause", {"the whole target is gone": ("", FileNotFoundError()), "the disk fails": ("log", OSError())})
+def test_a_write_fails_if_a_folder_cannot_be_synced_for_any_other_reason(tmp_path, monkeypatch, folder, cause):
+    fail_fsync_of(monkeypatch, folder, cause)
+
+    with pytest.raises(StorageError, match="fsync"):
+        FolderStore(tmp_path).put_new("log/a", b"")
 
 
 @pytest.mark.parametrize(
@@ -430,34 +438,62 @@ def test_objects_that_were_moved_and_linked_are_listed(tmp_path):
     assert store.list("log") == {"1/a": 4, "b": 4}
 
 
-@table(
-    "is_there, answers, refusal, stays",
-    {
-        "one wins": (False, [True, False, False, False, False], None, True),
-        "the losers get errors": (False, [True, *[StorageError("429")] * 3, False], None, True),
-        "another node was faster": (False, [False] * 5, None, True),
-        "nobody can write": (False, [StorageError("denied")], StorageError("denied"), False),
-        "two win a race": (False, [True, True, False, False, False], ConfigError("2 of 5"), False),
-        "all win a race": (False, [True, True, True, True, False], ConfigError("4 of 5"), False),
-        "a later writer wins too": (False, [True, False, False, False, True], ConfigError("2 of 5"), False),
-        "it was tested before": (True, [False], None, True),
-        "and overwrites now": (True, [True, True], ConfigError("2 of 2"), True),
-    },
-)
-def test_which_answers_to_rival_writers_a_store_may_give(is_there, answers, refusal, stays):
-    def put_new(name, _data):
-        if isinstance(answer := next(remaining), Exception):
+class RacedStore:
+    """Gives each writer the next of these answers: whether it has created the object, or an error."""
+
+    def __init__(self, answers, *, has_probe):
+        self.answers = list(answers)
+        self.names = {"probe/create-only"} if has_probe else set()
+        self.has = self.names.__contains__
+        self.remove = self.names.remove
+
+    def put_new(self, name, _data):
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
             raise answer
-        names.add(name)
+        self.names.add(name)
         return answer
 
-    remaining = iter(answers)
-    names = {"probe/create-only"} if is_there else set()
 
-    with sequential_mode(), expecting(refusal):
-        check_put_new(SimpleNamespace(put_new=put_new, has=names.__contains__, remove=names.remove))
+@table(
+    "answers",
+    {
+        "one wins": [True, False, False, False, False],
+        "the losers get errors": [True, *[StorageError("429")] * 3, False],
+        "another node was faster": [False] * 5,
+        "it was tested before": case([False], has_probe=True),
+    },
+    has_probe=False,
+)
+def test_a_store_that_lets_at_most_one_rival_writer_win_passes_and_keeps_the_probe(has_probe, answers):
+    store = RacedStore(answers, has_probe=has_probe)
 
-    assert (bool(names), list(remaining)) == (stays, [])
+    with sequential_mode():
+        check_put_new(store)
+
+    assert store.names
+    assert store.answers == []
+
+
+@table(
+    "answers, error",
+    {
+        "nobody can write": ([StorageError("denied")], StorageError("denied")),
+        "two win a race": ([True, True, False, False, False], ConfigError("2 of 5")),
+        "all win a race": ([True, True, True, True, False], ConfigError("4 of 5")),
+        "a later writer wins too": ([True, False, False, False, True], ConfigError("2 of 5")),
+        "it was tested before, but overwrites now": case([True, True], ConfigError("2 of 2"), has_probe=True),
+    },
+    has_probe=False,
+)
+def test_a_store_that_overwrites_or_cannot_be_written_is_refused_and_left_as_it_was(has_probe, answers, error):
+    store = RacedStore(answers, has_probe=has_probe)
+
+    with sequential_mode(), raises_like(error):
+        check_put_new(store)
+
+    assert bool(store.names) == has_probe
+    assert store.answers == []
 
 
 @as_root
@@ -481,15 +517,7 @@ def test_an_unmounted_volume_is_neither_opened_nor_scanned_as_empty(tmp_path):
             use(tmp_path / "unmounted")
 
 
-@table(
-    "causes, refusal",
-    {
-        "its folder has vanished": ([FileNotFoundError()] * 7, None),
-        "it keeps vanishing": ([FileNotFoundError()] * 8, StorageError("creating")),
-        "the disk fails": ([OSError()], StorageError("creating")),
-    },
-)
-def test_when_a_file_that_cannot_be_created_is_tried_again(tmp_path, monkeypatch, causes, refusal):
+def fail_to_create(monkeypatch, causes):
     def create_or_fail(disk, name):
         if cause := next(remaining, None):
             raise StorageError("creating") from cause
@@ -498,8 +526,20 @@ def test_when_a_file_that_cannot_be_created_is_tried_again(tmp_path, monkeypatch
     remaining = iter(causes)
     create = RealDisk.create
     monkeypatch.setattr(RealDisk, "create", create_or_fail)
-    with expecting(refusal):
-        assert FolderStore(tmp_path).put_new("log/a", b"")
+
+
+def test_a_file_whose_folder_has_vanished_is_created_again_up_to_seven_times(tmp_path, monkeypatch):
+    fail_to_create(monkeypatch, [FileNotFoundError()] * 7)
+
+    assert FolderStore(tmp_path).put_new("log/a", b"")
+
+
+@table("causes", {"it keeps vanishing": [FileNotFoundError()] * 8, "the disk fails": [OSError()]})
+def test_a_file_that_cannot_be_created_fails_the_write(tmp_path, monkeypatch, causes):
+    fail_to_create(monkeypatch, causes)
+
+    with pytest.raises(StorageError, match="creating"):
+        FolderStore(tmp_path).put_new("log/a", b"")
 
 
 @pytest.mark.parametrize("rival", [os.link, os.symlink])

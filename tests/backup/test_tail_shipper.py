@@ -11,7 +11,7 @@ from raftpay.errors import DamagedFileError, StorageError
 from raftpay.replica.backup_mode import end_event
 from tests.backup.shipping import count_requests, stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, unavailable
-from tests.tables import nothing, says, table
+from tests.tables import case, nothing, says, table
 
 UPLOAD = "put log-pay-1-b.tail/0"
 
@@ -77,7 +77,7 @@ def foreign(index, **options):
         "no listing": (lambda node: node.before.update({"pages end-": unavailable}), 3, "listing"),
     },
 )
-def test_what_a_new_leader_releases(node, tail, change, applied, problem):
+def test_a_new_leader_releases_entries_only_once_its_own_backup_has_them(node, tail, change, applied, problem):
     change(node)
 
     assert ship(node, tail) == applied
@@ -100,13 +100,20 @@ def test_what_a_new_leader_releases(node, tail, change, applied, problem):
         "the mode ends": lambda node: node.apply(end_event("admin")),
     },
 )
-def test_what_happens_before_the_last_answer_prevents_the_release(node, tail, request_, event):
+def test_a_change_of_authority_before_the_last_answer_prevents_the_release(node, tail, request_, event):
     node.before[request_] = lambda: event(node)
 
     assert ship(node, tail) == 3
 
 
-@pytest.mark.parametrize(("is_tail", "has_state", "applied"), [(True, True, 3), (False, True, 5), (False, False, 5)])
+@table(
+    "is_tail, has_state, applied",
+    {
+        "a block in the tail": case(is_tail=True, has_state=True, applied=3),
+        "a block in the log": case(is_tail=False, has_state=True, applied=5),
+        "a block in a log without a state": case(is_tail=False, has_state=False, applied=5),
+    },
+)
 def test_after_a_takeover_only_what_another_node_has_applied_is_released(node, tail, is_tail, has_state, applied):
     node.ship(4, 5, is_tail=is_tail)
     node.record(OWN).claim(RIVAL)
@@ -133,10 +140,17 @@ def test_a_block_that_overtakes_another_waits_for_it(node, tail, fails):
     node.run_s(1)
     assert node.raft.applied_index == (3 if fails else 6)
     assert ship(node, tail) == node.backups.history(CLUSTER).end == 6
-    assert (tail.problem, tail.has_failed_to_store) == ("", False)
+    assert tail.problem == ""
+    assert tail.has_failed_to_store is False
 
 
-@pytest.mark.parametrize(("recorded_s", "renews"), [(2, True), (1, False)])
+@table(
+    "recorded_s, renews",
+    {
+        "it shows this lease": case(recorded_s=2, renews=True),
+        "it shows a shorter lease": case(recorded_s=1, renews=False),
+    },
+)
 def test_a_listing_renews_the_lease_from_its_start_and_only_if_it_shows_that_lease(node, tail, recorded_s, renews):
     node.record(OWN).watch(recorded_s)
     node.before["pages end-"] = lambda: node.delay_request(1)
@@ -175,7 +189,8 @@ def test_the_journal_must_reach_back_to_the_end_of_the_backup(node, tail, gap):
     node.raft.release(last - 1)
     node.journal.compact_to(last - 1)
 
-    assert (ship(node, tail), node.wants_snapshot) == (last - gap, bool(gap))
+    assert ship(node, tail) == last - gap
+    assert node.wants_snapshot == bool(gap)
 
 
 @pytest.mark.parametrize(
@@ -192,7 +207,9 @@ def test_damage_is_left_to_the_scrubber_and_a_bug_stops_the_leader(node, tail, e
     node.scrubber = SimpleNamespace(check_now=check_now)
     node.journal.entries = fail
 
-    assert (ship(node, tail), names, len(node.raft.failures)) == (3, checked, not checked)
+    assert ship(node, tail) == 3
+    assert names == checked
+    assert len(node.raft.failures) == (not checked)
     node.raft.failures.clear()
 
 
@@ -239,7 +256,13 @@ def test_a_leader_that_is_deposed_while_it_uploads_begins_nothing_more(node, tai
     assert not requests
 
 
-@pytest.mark.parametrize(("has_block", "applied"), [(True, 4), (False, 3)])
+@table(
+    "has_block, applied",
+    {
+        "there is a block": case(has_block=True, applied=4),
+        "there is no block": case(has_block=False, applied=3),
+    },
+)
 def test_after_a_takeover_a_block_before_the_newest_state_shows_what_was_applied(node, tail, has_block, applied):
     lose(node, "log-pay-1-b.2/0")
     if has_block:

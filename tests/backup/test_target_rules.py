@@ -18,7 +18,7 @@ from raftpay.storage.journal import Entry
 from tests.backup.saving import history
 from tests.backup.shipping import count_requests
 from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, unavailable
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 CONTRADICTION = StorageError("contradictory answers")
 DIGEST = "d" * 64
@@ -60,21 +60,32 @@ def test_a_store_that_replaces_objects_gets_no_backup(node):
         node.target.open_to_write()
 
 
+def test_a_state_of_its_own_lets_a_writer_overlook_a_damaged_note_of_the_key(node):
+    node.put_state(OWN)
+    node.objects[KEY] = b"rot"
+
+    node.target.open().bind_key()
+
+
 @table(
-    "noted, losing_request, refusal",
+    "noted, losing_request, error",
     {
-        "the note is damaged": (b"rot", None, None),
-        "it names another key": (b"age1" + b"q" * 58, None, ConfigError("encrypted for age1q")),
-        "it is damaged, and the state has just expired": (b"rot", "get states/", ConfigError("encrypted for rot")),
-        "it does not stay": (b"", "get key/", ConfigError("says so")),
+        "the note names another key": (b"age1" + b"q" * 58, None, ConfigError("encrypted for age1q")),
+        "the note is damaged, and the state has just expired": (
+            b"rot",
+            "get states/",
+            ConfigError("encrypted for rot"),
+        ),
+        "the note vanishes after it is written": (b"", "get key/", ConfigError("says so")),
     },
 )
-def test_a_state_of_its_own_lets_a_writer_overlook_only_a_damaged_note_of_the_key(node, noted, losing_request, refusal):
+def test_a_writer_refuses_a_target_that_does_not_confirm_its_key(node, noted, losing_request, error):
     node.put_state(OWN)
     node.objects[KEY] = noted
     if losing_request:
         node.before[losing_request] = node.objects.clear
-    with expecting(refusal):
+
+    with raises_like(error):
         node.target.open().bind_key()
 
 
@@ -92,34 +103,55 @@ def test_a_writer_finds_only_its_own_recent_probes(node):
 # ---- successors
 
 
-@table(
-    "listed, reads, outcome",
-    {
-        "neither shows one": (["lease-2"], [False], 0),
-        "both do": (["heir", "lease-2"], [True], RIVAL),
-        "only the read does": (["lease-2"], [True], RIVAL),
-        "it was recorded between the two": (["heir", "lease-2"], [False, True], RIVAL),
-        "it cannot be read": (["heir", "lease-2"], [False, False], CONTRADICTION),
-        "the lease does not appear": ([], [False, False], CONTRADICTION),
-        "which does not matter after a takeover": (["heir"], [True, True], RIVAL),
-    },
-)
-def test_what_a_leader_concludes_from_a_listing_and_from_reads_of_its_successor(listed, reads, outcome):
+def record_with(listed, reads):
+    """Return a record whose folder lists these names. `reads` says of each read whether it finds the successor."""
     replies = iter(reads)
     store = SimpleNamespace(
         list=lambda _folder: listed,
         get=lambda _name: with_checksum(b"c") if next(replies) else None,
         put_new=lambda *_: True,
     )
-    with expecting(outcome):
-        assert SuccessorRecord(store, CLUSTER, OWN).watch(2) == outcome
+    return SuccessorRecord(store, CLUSTER, OWN)
+
+
+@table(
+    "listed, reads, successor",
+    {
+        "neither the listing nor the read shows one": (["lease-2"], [False], 0),
+        "the listing and the read show one": (["heir", "lease-2"], [True], RIVAL),
+        "only the read shows one": (["lease-2"], [True], RIVAL),
+        "it was recorded between the two": (["heir", "lease-2"], [False, True], RIVAL),
+        "the listing shows a successor, but not the lease": (["heir"], [True, True], RIVAL),
+    },
+)
+def test_a_leader_has_a_successor_as_soon_as_a_read_finds_one(listed, reads, successor):
+    assert record_with(listed, reads).watch(2) == successor
+
+
+@table(
+    "listed, reads",
+    {
+        "a listed successor cannot be read": (["heir", "lease-2"], [False, False]),
+        "the lease does not appear": ([], [False, False]),
+    },
+)
+def test_a_leader_concludes_nothing_from_a_target_that_contradicts_itself(listed, reads):
+    with raises_like(CONTRADICTION):
+        record_with(listed, reads).watch(2)
 
 
 def test_a_takeover_stops_a_leader_even_without_the_synchronous_marker(node):
     assert not node.record(OWN).may_release(Promises([], [], has_successor=True), 2, URL)
 
 
-@pytest.mark.parametrize(("url", "counts"), [(URL, True), (f"{URL}/", True), ("s3://copy/pay", False)])
+@table(
+    "url, counts",
+    {
+        "the same URL": case(url=URL, counts=True),
+        "the same URL with a slash": case(url=f"{URL}/", counts=True),
+        "another bucket": case(url="s3://copy/pay", counts=False),
+    },
+)
 def test_a_synchronous_marker_does_not_count_in_a_copy_of_the_bucket(node, url, counts):
     record = node.record(OWN)
     record.mark_synchronous(2, URL)
@@ -152,18 +184,29 @@ def test_the_backup_of_another_cluster_is_never_the_default(node):
 # ---- lists of table files
 
 
-@table(
-    "index, refusal",
-    {"its own": (1, StorageError("is damaged. Move it out")), "that of the snapshot before": (2, None)},
-)
-def test_a_node_that_may_not_delete_relies_on_no_damaged_list_of_table_files(node, index, refusal):
+def damage_list_of_table_files(node):
+    """Return the target's table files, which the node may not delete, and the snapshot whose list is damaged."""
     tables = node.target.open().tables(CLUSTER, OWN)
     first = SnapshotObject(1, 1, DIGEST)
     node.objects[tables.register(first, [DIGEST], None)[0]] = b"damaged"
     node.before["delete"] = unavailable
-    with expecting(refusal):
-        _, names = tables.register(SnapshotObject(index, 1, DIGEST), [DIGEST], first)
-        assert names[DIGEST].endswith(f"{index:020d}-{DIGEST}")
+    return tables, first
+
+
+def test_a_snapshot_whose_damaged_list_of_table_files_cannot_be_deleted_is_refused(node):
+    tables, first = damage_list_of_table_files(node)
+
+    with pytest.raises(StorageError, match=r"is damaged\. Move it out"):
+        tables.register(first, [DIGEST], first)
+
+
+def test_a_snapshot_does_not_rely_on_the_damaged_list_of_the_one_before(node):
+    tables, first = damage_list_of_table_files(node)
+    second = SnapshotObject(2, 1, DIGEST)
+
+    _, names = tables.register(second, [DIGEST], first)
+
+    assert names[DIGEST].endswith(f"{second.index:020d}-{DIGEST}")
 
 
 # ---- what other releases must agree on

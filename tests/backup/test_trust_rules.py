@@ -11,7 +11,7 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, TrustRecord
 from raftpay.errors import ConfigError, CorruptionError, Rejected
 from tests.lone_node import CLUSTER, OWN
-from tests.tables import expecting, table
+from tests.tables import case, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -37,7 +37,8 @@ def test_a_block_expires_only_if_a_snapshot_or_a_newer_block_has_its_entries(nod
 
     assert [(block.first, block.last) for block in node.backups.history(CLUSTER).blocks] == left
     sizes = [len(data) for name, data in before.items() if name not in node.objects]
-    assert (count, size_bytes) == (len(sizes), sum(sizes))
+    assert count == len(sizes)
+    assert size_bytes == sum(sizes)
 
 
 def ledger(bootstrap_id, first_ns, last_ns, *, successor=0, is_unopened=False):
@@ -59,22 +60,32 @@ def ledger(bootstrap_id, first_ns, last_ns, *, successor=0, is_unopened=False):
             2,
         ),
         "one that began as the other ended": ([ledger(1, 1, 2), ledger(2, 2, 4)], 2),
-        "neither of two that ran side by side": ([ledger(1, 1, 3), ledger(2, 2, 4)], Rejected("at the same time")),
     },
 )
-def test_which_ledger_of_a_target_is_restored(ledgers, chosen):
-    with expecting(chosen):
-        assert active_history(ledgers).bootstrap_id == chosen
+def test_the_ledger_that_was_live_last_is_restored(ledgers, chosen):
+    assert active_history(ledgers).bootstrap_id == chosen
 
 
-@pytest.mark.parametrize(("spare_last", "refusal"), [(4, None), (3, CorruptionError("--to-index"))])
-def test_another_block_replaces_a_damaged_one_only_if_it_reaches_as_far(node, spare_last, refusal):
+def test_neither_of_two_ledgers_that_ran_side_by_side_is_chosen():
+    with pytest.raises(Rejected, match="at the same time"):
+        active_history([ledger(1, 1, 3), ledger(2, 2, 4)])
+
+
+def read_past_damaged_block(node, spare_last):
+    """Read entries 1 to 4, whose block is damaged. Another block has those up to `spare_last`."""
     node.put_state(OWN, index=4)
     node.objects[node.put_log(OWN, 1, 4, age_s=1).name] = b"damaged"
     node.put_log(OWN, 1, spare_last)
+    return list(node.backups.entries(node.backups.history(CLUSTER).recipe(4)))
 
-    with expecting(refusal):
-        assert len(list(node.backups.entries(node.backups.history(CLUSTER).recipe(4)))) == 4
+
+def test_a_block_that_reaches_as_far_replaces_a_damaged_one(node):
+    assert len(read_past_damaged_block(node, spare_last=4)) == 4
+
+
+def test_a_shorter_block_does_not_replace_a_damaged_one(node):
+    with pytest.raises(CorruptionError, match="--to-index"):
+        read_past_damaged_block(node, spare_last=3)
 
 
 @pytest.mark.parametrize("finished", [0, 1])
@@ -94,8 +105,14 @@ def test_of_two_uploads_of_a_snapshot_the_one_that_has_finished_counts(node, fin
     assert tables.used_by(snapshot) == names
 
 
-@pytest.mark.parametrize(
-    ("marked", "term", "counts"), [(2, 2, True), (2, 3, False), (ANY_TERM, 3, True), (ANY_TERM, 0, False)]
+@table(
+    "marked, term, counts",
+    {
+        "the same term": case(marked=2, term=2, counts=True),
+        "a later term": case(marked=2, term=3, counts=False),
+        "a marker for any term": case(marked=ANY_TERM, term=3, counts=True),
+        "a backup that is not synchronous": case(marked=ANY_TERM, term=0, counts=False),
+    },
 )
 def test_a_synchronous_marker_counts_for_its_term_and_never_in_a_copy_of_the_folder(tmp_path, marked, term, counts):
     folder = tmp_path / "target"

@@ -19,7 +19,7 @@ from raftpay.storage.atomic_files import run_steps
 from tests.backup.saving import fill_segment, object_of
 from tests.backup.shipping import stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, command
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -33,40 +33,72 @@ def back_up(node, tmp_path):
     return take
 
 
-@table(
-    "applied, compacts, start",
-    {
-        "after both snapshots": (21, True, 20),
-        "at the newest": (20, False, 20),
-        "the newest was taken after the node had answered": (19, False, 4),
-        "both were": (3, False, 0),
-        "and the log was compacted": (19, True, CorruptionError("expected 5 to 19")),
-        "the journal does not show the entry yet": (23, False, CorruptionError("expected 21 to 23")),
-    },
-)
-def test_a_state_begins_with_the_newest_snapshot_that_is_not_ahead_of_it(node, back_up, applied, compacts, start):
+def take_two_snapshots(node, *, compacts):
+    """They end at entries 4 and 20, and the log at 22."""
     for count in (2, 16):
         node.pay(count)
         node.take_snapshot(compacts=compacts)
     node.pay(2)
 
-    with expecting(start):
-        assert back_up(applied).start == start
 
-    assert len(node.backups.newest_states(CLUSTER, OWN)) == isinstance(start, int)
+@table(
+    "applied, start",
+    {
+        "after both snapshots": case(21, 20, compacts=True),
+        "at the newest": (20, 20),
+        "the newest was taken after the node had answered": (19, 4),
+        "both were taken after the node had answered": (3, 0),
+    },
+    compacts=False,
+)
+def test_a_state_begins_with_the_newest_snapshot_that_is_not_ahead_of_it(node, back_up, applied, compacts, start):
+    take_two_snapshots(node, compacts=compacts)
+
+    assert back_up(applied).start == start
+    assert len(node.backups.newest_states(CLUSTER, OWN)) == 1
     assert f"states/{END_MARKER}" in node.objects
 
 
-@pytest.mark.parametrize("dropped", [0, 1])
-def test_the_journal_must_have_the_first_entry_after_the_snapshot(node, back_up, dropped):
+@table(
+    "applied, compacts, error",
+    {
+        "the log was compacted after the node had answered": case(
+            19, compacts=True, error=CorruptionError("expected 5 to 19")
+        ),
+        "the journal does not show the entry yet": case(23, compacts=False, error=CorruptionError("expected 21 to 23")),
+    },
+)
+def test_no_state_is_saved_if_the_journal_lacks_one_of_its_entries(node, back_up, applied, compacts, error):
+    take_two_snapshots(node, compacts=compacts)
+
+    with raises_like(error):
+        back_up(applied)
+
+    assert len(node.backups.newest_states(CLUSTER, OWN)) == 0
+    assert f"states/{END_MARKER}" in node.objects
+
+
+def compact_past_snapshot(node, dropped):
+    """Take a snapshot and return its index. The journal loses this many entries after it."""
     node.pay(20, is_applied=False)
     start = node.journal.segments[0].last_index - dropped
     node.raft.release(start)
     node.take_snapshot()
     node.journal.compact_to(start + dropped)
+    return start
 
-    with expecting(CorruptionError(f"expected {start + 1} to") if dropped else None):
-        assert back_up(22).start == start
+
+def test_the_journal_may_begin_right_after_the_snapshot(node, back_up):
+    start = compact_past_snapshot(node, dropped=0)
+
+    assert back_up(22).start == start
+
+
+def test_the_journal_must_have_the_first_entry_after_the_snapshot(node, back_up):
+    start = compact_past_snapshot(node, dropped=1)
+
+    with pytest.raises(CorruptionError, match=f"expected {start + 1} to"):
+        back_up(22)
 
 
 @pytest.mark.parametrize(("bytes_max", "ends"), [(1, [3, 4, 5, 6, 7, 8, 10]), (9999, [3, 5, 6, 8, 10])])
@@ -105,19 +137,13 @@ def test_a_file_that_lacks_a_piece_is_uploaded_again_and_no_other(node, monkeypa
     upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, info)
 
     assert len(pieces) > 1
-    assert (node.objects, sorted(node.route.changes)) == (whole, pieces)
+    assert node.objects == whole
+    assert sorted(node.route.changes) == pieces
 
 
-@table(
-    "now_there, is_restarted, refusal",
-    {
-        "an empty mount point": (None, False, StorageError("Mount its volume")),
-        "the same after a restart": (None, True, StorageError("Mount its volume")),
-        "another cluster's backup": (RIVAL, True, StorageError("Mount its volume")),
-        "a copy of the backup": (OWN, False, None),
-    },
-)
-def test_another_folder_at_the_same_path_must_have_this_backup(node, tmp_path, now_there, is_restarted, refusal):
+def target_after_folder_swap(node, tmp_path, now_there, *, is_restarted):
+    """`now_there` is the cluster whose backup the new folder has, if any."""
+
     def start():
         return BackupTarget(node, CLUSTER, BackupConfig(folder.as_uri()), environment)
 
@@ -131,20 +157,29 @@ def test_another_folder_at_the_same_path_must_have_this_backup(node, tmp_path, n
     folder.mkdir()
     if now_there:
         BackupRepository(FolderStore(folder)).add(node.put_state(now_there))
+    return start() if is_restarted else target
 
-    with expecting(refusal):
-        (start() if is_restarted else target).open()
+
+def test_a_copy_of_the_backup_may_take_the_place_of_its_folder(node, tmp_path):
+    target_after_folder_swap(node, tmp_path, OWN, is_restarted=False).open()
 
 
 @table(
-    "errors, refusal",
+    "now_there, is_restarted",
     {
-        "a file has changed four times": ([StorageError("changed")] * 4, None),
-        "five times": ([StorageError("changed")] * 5, StorageError("changed")),
-        "the target is full": ([DiskFullError("full")], DiskFullError("full")),
+        "an empty mount point": case(now_there=None, is_restarted=False),
+        "an empty mount point after a restart": case(now_there=None, is_restarted=True),
+        "another cluster's backup": case(now_there=RIVAL, is_restarted=True),
     },
 )
-def test_how_often_a_backup_is_tried(node, tmp_path, errors, refusal):
+def test_another_folder_at_the_same_path_must_have_this_backup(node, tmp_path, now_there, is_restarted):
+    target = target_after_folder_swap(node, tmp_path, now_there, is_restarted=is_restarted)
+
+    with pytest.raises(StorageError, match="Mount its volume"):
+        target.open()
+
+
+def back_up_despite(node, tmp_path, errors):
     def applied():
         if error := next(remaining, None):
             raise error.with_traceback(None)
@@ -152,8 +187,23 @@ def test_how_often_a_backup_is_tried(node, tmp_path, errors, refusal):
 
     remaining = iter(errors)
     node.pay()
-    with expecting(refusal):
-        assert take_backup(node.copy_to(tmp_path / "n1"), node.backups, applied).index == 3
+    return take_backup(node.copy_to(tmp_path / "n1"), node.backups, applied)
+
+
+def test_a_backup_is_tried_again_if_a_file_changes_up_to_four_times(node, tmp_path):
+    assert back_up_despite(node, tmp_path, [StorageError("changed")] * 4).index == 3
+
+
+@table(
+    "errors, error",
+    {
+        "a file has changed five times": ([StorageError("changed")] * 5, StorageError("changed")),
+        "the target is full": ([DiskFullError("full")], DiskFullError("full")),
+    },
+)
+def test_a_backup_gives_up_when_another_try_is_unlikely_to_help(node, tmp_path, errors, error):
+    with raises_like(error):
+        back_up_despite(node, tmp_path, errors)
 
 
 @pytest.fixture
@@ -164,20 +214,30 @@ def snapshot(node):
     return node.take_snapshot()
 
 
-@table(
-    "is_fetching, folder, refusal",
-    {
-        "a segment that it has yet to fetch": (True, "archive/", None),
-        "a segment that it has lost": (False, "archive/", DamagedFileError("", "is missing or damaged")),
-        "a table file": (True, "tables/", DamagedFileError("", "is missing or damaged")),
-    },
-)
-def test_which_file_a_node_may_lack_if_the_backup_has_it(node, snapshot, is_fetching, folder, refusal):
+def lose_backed_up_file(node, snapshot, folder, *, is_fetching):
     upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
     if is_fetching:
         run_steps(mark_partial(node.disk, node.archive.files))
     node.disk.remove(next(file.name for file in snapshot.header.files if file.name.startswith(folder)))
-    with expecting(refusal):
+
+
+def test_a_node_may_lack_a_segment_that_it_has_yet_to_fetch_from_the_backup(node, snapshot):
+    lose_backed_up_file(node, snapshot, "archive/", is_fetching=True)
+
+    upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+
+
+@table(
+    "is_fetching, folder",
+    {
+        "a segment that it has lost": case(is_fetching=False, folder="archive/"),
+        "a table file": case(is_fetching=True, folder="tables/"),
+    },
+)
+def test_any_other_missing_file_is_reported_although_the_backup_has_it(node, snapshot, is_fetching, folder):
+    lose_backed_up_file(node, snapshot, folder, is_fetching=is_fetching)
+
+    with pytest.raises(DamagedFileError, match="is missing or damaged"):
         upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
 
 

@@ -1,5 +1,6 @@
 """When a call to the store is repeated or given up, and what a job does about its failures, on a simulated clock."""
 
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker, sleep_unless
 from raftpay.errors import ConfigError, DamagedFileError, StorageError
 from raftpay.storage.background import pause
-from tests.tables import expecting, says, table
+from tests.tables import case, raises_like, says, table
 
 HANGS = (9999, "too late")
 THROTTLED = (0, StorageError("429"))
@@ -31,21 +32,9 @@ def call(node, worker, attempts, **options):
     return began_s, task
 
 
-@table(
-    "attempts, size_bytes, times_s, outcome",
-    {
-        "in time": ([(3, "first")], 0, [0], "first"),
-        "it fails": ([THROTTLED], 0, [0], StorageError("429")),
-        "a wrong setting": ([(0, ConfigError("no folder"))], 0, [0], StorageError("no folder")),
-        "it hangs twice": ([HANGS, HANGS, (0, "third")], 0, [0, 4, 12], "third"),
-        "its repeat is slower": ([(5, "first"), (5, "second")], 0, [0, 4], "first"),
-        "its repeat hangs": ([(5, "first"), HANGS], 0, [0, 4], "first"),
-        "its repeat fails": ([(5, "first"), THROTTLED], 0, [0, 4], "first"),
-        "it must be lost": ([HANGS, *[THROTTLED] * 5], 0, [0, 4, 12, 28, 60, 124], StorageError("429")),
-        "a large upload": ([(30, "first")], 1 << 20, [0], "first"),
-    },
-)
-def test_a_late_call_is_repeated_and_holds_up_no_later_one(node, attempts, size_bytes, times_s, outcome):
+@contextmanager
+def checked_worker(node):
+    """Afterwards the worker must take another call at once, and leave no thread behind when it stops."""
     threads = set()
 
     def new_thread(loop):
@@ -54,15 +43,47 @@ def test_a_late_call_is_repeated_and_holds_up_no_later_one(node, attempts, size_
         return thread
 
     worker = TimedWorker(node, new_thread, CallTimes())
+    yield worker
 
-    began_s, task = call(node, worker, attempts, size_bytes=size_bytes)
-
-    with expecting(outcome):
-        assert task.result() == outcome
-    assert began_s == times_s
     assert call(node, worker, [(0, "next")])[0] == [0]
     node.result_of(worker.stop())
     assert not threads
+
+
+@table(
+    "attempts, size_bytes, times_s, answer",
+    {
+        "in time": ([(3, "first")], 0, [0], "first"),
+        "it hangs twice": ([HANGS, HANGS, (0, "third")], 0, [0, 4, 12], "third"),
+        "its repeat is slower": ([(5, "first"), (5, "second")], 0, [0, 4], "first"),
+        "its repeat hangs": ([(5, "first"), HANGS], 0, [0, 4], "first"),
+        "its repeat fails": ([(5, "first"), THROTTLED], 0, [0, 4], "first"),
+        "a large upload": ([(30, "first")], 1 << 20, [0], "first"),
+    },
+)
+def test_a_late_call_is_repeated_and_holds_up_no_later_one(node, attempts, size_bytes, times_s, answer):
+    with checked_worker(node) as worker:
+        began_s, task = call(node, worker, attempts, size_bytes=size_bytes)
+
+        assert task.result() == answer
+        assert began_s == times_s
+
+
+@table(
+    "attempts, times_s, error",
+    {
+        "it fails": ([THROTTLED], [0], StorageError("429")),
+        "a wrong setting": ([(0, ConfigError("no folder"))], [0], StorageError("no folder")),
+        "it hangs, and every repeat fails": ([HANGS, *[THROTTLED] * 5], [0, 4, 12, 28, 60, 124], StorageError("429")),
+    },
+)
+def test_a_call_whose_attempts_fail_raises_and_holds_up_no_later_one(node, attempts, times_s, error):
+    with checked_worker(node) as worker:
+        began_s, task = call(node, worker, attempts, size_bytes=0)
+
+        with raises_like(error):
+            task.result()
+        assert began_s == times_s
 
 
 @pytest.mark.parametrize(("takes_s", "failures"), [(9, 0), (30, 2), (130, 6)])
@@ -84,7 +105,13 @@ def test_a_call_counts_as_hung_only_while_it_is_late(node):
     assert not calls.has_hung_call
 
 
-@pytest.mark.parametrize(("is_awaited", "slept_s"), [(False, 1), (True, 0)])
+@table(
+    "is_awaited, slept_s",
+    {
+        "nobody waits": case(is_awaited=False, slept_s=1),
+        "somebody waits": case(is_awaited=True, slept_s=0),
+    },
+)
 def test_a_sleep_ends_early_for_somebody_who_waits(node, is_awaited, slept_s):
     node.result_of(sleep_unless(1, lambda: is_awaited))
 
@@ -94,11 +121,13 @@ def test_a_sleep_ends_early_for_somebody_who_waits(node, is_awaited, slept_s):
 @table(
     "errors, problem, is_lasting, checked",
     {
-        "it has recovered": ([StorageError("away")] * 6 + [None], "", False, []),
-        "a brief failure": ([None] * 6 + [StorageError("away")], "away", False, []),
-        "a lasting failure": ([StorageError("away")] * 7, "away", True, []),
-        "a damaged local file": ([DamagedFileError("file", "damaged")], "damaged", False, ["file"]),
-        "a bug": ([KeyError(), None], "internal error", True, []),
+        "it has recovered": case([StorageError("away")] * 6 + [None], "", is_lasting=False, checked=[]),
+        "a brief failure": case([None] * 6 + [StorageError("away")], "away", is_lasting=False, checked=[]),
+        "a lasting failure": case([StorageError("away")] * 7, "away", is_lasting=True, checked=[]),
+        "a damaged local file": case(
+            [DamagedFileError("file", "damaged")], "damaged", is_lasting=False, checked=["file"]
+        ),
+        "a bug": case([KeyError(), None], "internal error", is_lasting=True, checked=[]),
     },
 )
 def test_only_a_bug_or_a_stop_ends_a_job(node, errors, problem, is_lasting, checked):
@@ -119,4 +148,6 @@ def test_only_a_bug_or_a_stop_ends_a_job(node, errors, problem, is_lasting, chec
     node.run_s(1)
 
     assert says(worker.problem, problem)
-    assert (bool(worker.lasting_problem), worker.is_broken, names) == (is_lasting, "internal" in problem, checked)
+    assert bool(worker.lasting_problem) == is_lasting
+    assert worker.is_broken == ("internal" in problem)
+    assert names == checked

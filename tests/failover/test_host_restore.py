@@ -28,7 +28,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.raft.engine_group import Clock, Lab
 from tests.replica.data_directory import CLUSTER, LAST, OPTIONS, node
-from tests.tables import expecting
+from tests.tables import case, table
 
 STANDBY = StandbyConfig("s3://backups/pay")
 
@@ -74,7 +74,8 @@ def test_all_hosts_get_one_cluster_and_a_host_that_is_restored_again_is_a_new_no
 
     ((_, index, encoded),) = {one[:3] for one in (*found.values(), on_disk(file, "n3"))}
     members = decode_members(encoded)
-    assert (index, voters(members)) == (42, ["n2"])
+    assert index == 42
+    assert voters(members) == ["n2"]
     assert [member.incarnation for member in members.values()] == [0, found["n2"][3], 0]
     assert on_disk(file, "n3")[3] != found["n3"][3]
 
@@ -87,16 +88,28 @@ def test_a_spare_is_not_the_first_host(file: Path) -> None:
         HostRestore(config, "n3", None, is_copy=False, point="")
 
 
-@pytest.mark.parametrize(
-    ("standby", "is_copy", "is_same"), [(None, False, True), (STANDBY, False, False), (STANDBY, True, True)]
-)
-def test_a_host_that_would_be_a_standby_does_not_join_one_that_is_none(file, standby, is_copy, is_same) -> None:
+def members_after_joining(file, standby, *, is_copy):
+    """n1, whose file has this standby section, joins n2, whose file has none."""
     config = load(file)
     ticket = HostRestore(config, "n2", None, is_copy=is_copy, point="").ticket(7, 10)
+    host = HostRestore(replace(config, standby=standby), "n1", ticket, is_copy=is_copy, point="")
+    return host.members(7, 10)
 
-    with expecting(None if is_same else ConfigError("would not restore the same")):
-        host = HostRestore(replace(config, standby=standby), "n1", ticket, is_copy=is_copy, point="")
-        assert voters(host.members(7, 10)) == ["n2"]
+
+@table(
+    "standby, is_copy",
+    {
+        "no file names a source": case(standby=None, is_copy=False),
+        "a test copy ignores its source": case(standby=STANDBY, is_copy=True),
+    },
+)
+def test_hosts_that_would_not_be_standbys_join_each_other(file, standby, is_copy):
+    assert voters(members_after_joining(file, standby, is_copy=is_copy)) == ["n2"]
+
+
+def test_a_host_that_would_be_a_standby_does_not_join_one_that_is_none(file):
+    with pytest.raises(ConfigError, match="would not restore the same"):
+        members_after_joining(file, STANDBY, is_copy=False)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +122,9 @@ def test_a_spare_is_restored_without_a_vote_and_with_its_zone(file, has_spare, n
 
     member = HostRestore(config, "n3", ticket, is_copy=False, point="").members(7, 10)["n3"]
 
-    assert (voters(first_members(config)), member.is_spare, member.zone) == (names, has_spare, zone)
+    assert voters(first_members(config)) == names
+    assert member.is_spare == has_spare
+    assert member.zone == zone
 
 
 def test_a_second_restore_without_the_ticket_is_another_cluster(file: Path, url: str) -> None:
@@ -140,7 +155,8 @@ def test_a_host_that_would_restore_something_else_writes_nothing(file: Path, url
 
     for config, options, message in attempts:
         done = restore(config, url, "--node", *options)
-        assert (done.exit_code, message in done.output) == (ExitCode.USAGE, True), done.output
+        assert done.exit_code == ExitCode.USAGE, done.output
+        assert message in done.output, done.output
     assert not any(one.data.exists() for one in load(file).nodes.values())
 
 

@@ -14,14 +14,16 @@ def test_a_lease_is_withdrawn_once_the_target_shows_a_backup_and_only_then_is_th
     worker = withdraw_lease(node, CLUSTER, URL, node.environment)
     node.run_s(1)
     assert "Is it mounted?" in worker.problem
-    assert (node.objects, record_leased_target(node.disk, "")) == ({}, [URL])
+    assert node.objects == {}
+    assert record_leased_target(node.disk, "") == [URL]
 
     node.put_state(OWN)
     for lease_s in before:
         node.record(OWN).watch(lease_s)
     node.run_s(5)
 
-    assert (node.record(OWN).leases_s(), record_leased_target(node.disk, "")) == (after, [])
+    assert node.record(OWN).leases_s() == after
+    assert record_leased_target(node.disk, "") == []
     assert f"{node.record(OWN).folder}/{END_MARKER}" in node.objects
 
 

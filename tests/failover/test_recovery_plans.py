@@ -60,7 +60,7 @@ from tests.failover.disks import (
 )
 from tests.lone_node import ACCOUNTS, CLUSTER, OWN, PARTS, command, lose_history
 from tests.replica import data_directory
-from tests.tables import expecting, says, table
+from tests.tables import case, raises_like, says, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -74,40 +74,60 @@ MAJORITY = Rejected("a majority of the voters. If any is an older copy")
 @table(
     "logs, sides",
     {
-        "the longer": (["111|", "111|11"], [("n2", 3)]),
+        "the longer log": (["111|", "111|11"], [("n2", 3)]),
         "the later term": (["1|1111", "11|22"], [("n2", 2)]),
         "another knows more to be committed": (["11|111", "1111|"], [("n1", 4)]),
         # Raft paper 5.4.2: a later leader has committed the entry of term 2, and none of its own entries is left.
         "the later term lacks a committed entry": (["11|33", "112|"], [("n2", 3)]),
-        "both have committed another entry": (["112|", "1133|", "113|"], [("n2", 4), ("n1", 3)]),
     },
 )
 def test_the_best_disk_of_each_side_has_every_entry_that_any_knows_to_be_committed(tmp_path, logs, sides):
     paths = write_disks(tmp_path, logs)
 
     assert [(side.best.node, side.committed_index) for side in survey_sides(paths)] == sides
-    with expecting(Rejected("the log has forked") if len(sides) > 1 else None):
+    assert survey_disks(paths).best.node == sides[0][0]
+
+
+def test_disks_that_have_committed_different_entries_are_two_sides_of_a_fork(tmp_path):
+    paths = write_disks(tmp_path, ["112|", "1133|", "113|"])
+
+    assert [(side.best.node, side.committed_index) for side in survey_sides(paths)] == [("n2", 4), ("n1", 3)]
+    with pytest.raises(Rejected, match="the log has forked"):
         survey_disks(paths)
 
 
 @table(
-    "disks, to_index, refusal",
+    "disks, to_index",
     {
-        "one voter": ({"n1": 1}, None, None),
-        "two voters": ({"n1": 1, "n2": 2}, None, MAJORITY),
-        "two voters, to their last entry": ({"n1": 1, "n2": 2}, 4, MAJORITY),
-        "two voters, to an earlier entry": ({"n1": 1, "n2": 2}, 3, None),
-        "a voter and a learner": ({"n1": 1, "n4": 4}, None, None),
-        "a voter and a replaced disk": ({"n1": 1, "n2": 77}, None, None),
-        "two copies of one disk": ({"n1": 1, "copy/n1": 1}, None, None),
-        "beyond the log": ({"n1": 1}, 5, Rejected("found 5, expected 0 to 4")),
+        "one voter": ({"n1": 1}, None),
+        "two voters, to an earlier entry": ({"n1": 1, "n2": 2}, 3),
+        "a voter and a learner": ({"n1": 1, "n4": 4}, None),
+        "a voter and a replaced disk": ({"n1": 1, "n2": 77}, None),
+        "two copies of one disk": ({"n1": 1, "copy/n1": 1}, None),
     },
 )
-def test_disks_that_could_elect_a_leader_are_not_recovered(tmp_path, disks, to_index, refusal):
+def test_disks_are_recovered_if_they_are_no_majority_or_entries_are_to_be_dropped(tmp_path, disks, to_index):
     paths = [write_disk(tmp_path / name, "1111|", incarnation=incarnation) for name, incarnation in disks.items()]
 
-    with expecting(refusal):
-        assert make_plan(paths, SIZES, to_index=to_index).to_index == to_index
+    assert make_plan(paths, SIZES, to_index=to_index).to_index == to_index
+
+
+@table(
+    "disks, to_index",
+    {"two voters": ({"n1": 1, "n2": 2}, None), "two voters, to their last entry": ({"n1": 1, "n2": 2}, 4)},
+)
+def test_disks_that_could_elect_a_leader_are_not_recovered(tmp_path, disks, to_index):
+    paths = [write_disk(tmp_path / name, "1111|", incarnation=incarnation) for name, incarnation in disks.items()]
+
+    with raises_like(MAJORITY):
+        make_plan(paths, SIZES, to_index=to_index)
+
+
+def test_no_plan_reaches_beyond_the_log(tmp_path):
+    path = write_disk(tmp_path / "n1", "1111|", incarnation=1)
+
+    with pytest.raises(Rejected, match="found 5, expected 0 to 4"):
+        make_plan([path], SIZES, to_index=5)
 
 
 def test_a_majority_that_stops_at_an_entry_is_told_how_to_leave_it_out(tmp_path):
@@ -119,7 +139,14 @@ def test_a_majority_that_stops_at_an_entry_is_told_how_to_leave_it_out(tmp_path)
     assert make_plan(paths, SIZES, to_index=3).caution == ""
 
 
-@pytest.mark.parametrize(("fork_index", "is_same_disk", "side_count"), [(0, True, 1), (3, True, 2), (3, False, 1)])
+@table(
+    "fork_index, is_same_disk, side_count",
+    {
+        "no fork is noted": case(fork_index=0, is_same_disk=True, side_count=1),
+        "a fork from this disk is noted": case(fork_index=3, is_same_disk=True, side_count=2),
+        "a fork from another disk is noted": case(fork_index=3, is_same_disk=False, side_count=1),
+    },
+)
 def test_logs_that_no_longer_overlap_have_forked_if_a_node_has_noted_that(
     node, tmp_path, fork_index, is_same_disk, side_count
 ):
@@ -139,16 +166,28 @@ def test_logs_that_overlap_and_agree_are_one_side_whatever_a_node_has_noted(tmp_
     assert len(survey_sides(paths)) == 1
 
 
-@pytest.mark.parametrize(("to_index", "refusal"), [(3, Rejected("expected 4 to 6")), (4, None), (6, None)])
-def test_a_disk_is_replayed_from_its_snapshot_on(node, tmp_path, to_index, refusal):
+@pytest.fixture
+def snapshot_at_4(node, tmp_path):
+    """The survey of a disk with a snapshot at entry 4, and a log up to 6."""
     node.pay(2)
     node.take_snapshot()
     node.journal.committed_index = node.pay()
     node.pay()
-    found = survey_disks([node.copy_to(tmp_path / "n1")])
+    return survey_disks([node.copy_to(tmp_path / "n1")])
 
-    with expecting(refusal), surviving_ledger(found, node.options.sizes, to_index=to_index) as state:
+
+@pytest.mark.parametrize("to_index", [4, 6])
+def test_a_disk_is_replayed_from_its_snapshot_on(node, snapshot_at_4, to_index):
+    with surviving_ledger(snapshot_at_4, node.options.sizes, to_index=to_index) as state:
         assert state.replica.ledger.transfer_count == to_index - 2
+
+
+def test_a_disk_cannot_go_back_before_its_snapshot(node, snapshot_at_4):
+    with (
+        pytest.raises(Rejected, match="expected 4 to 6"),
+        surviving_ledger(snapshot_at_4, node.options.sizes, to_index=3),
+    ):
+        pass
 
 
 def test_half_of_the_voters_are_no_majority(tmp_path):
@@ -236,10 +275,10 @@ def test_a_plan_warns_of_disks_that_do_not_have_the_live_ledger(tmp_path, epoch,
 @table(
     "disk, backup, without, to_index, reach",
     {
-        "the same": ("1111|", "1111", None, None, COVERED),
-        "shorter": ("1111|", "111", None, None, COVERED),
+        "the backup has the same log": ("1111|", "1111", None, None, COVERED),
+        "the backup is shorter": ("1111|", "111", None, None, COVERED),
         "it confirms entries in doubt": ("11|12", "1112", None, None, COVERED),
-        "longer": ("1111|", "11111", None, None, FURTHER),
+        "the backup is longer": ("1111|", "11111", None, None, FURTHER),
         "the disk is a deposed leader's": ("111|111", "1112", None, None, FURTHER),
         "the disk has forked": ("11133|", "1112", None, None, FURTHER),
         "up to the chosen entry": ("11111|", "1111", None, 4, COVERED),
@@ -251,7 +290,9 @@ def test_a_plan_warns_of_disks_that_do_not_have_the_live_ledger(tmp_path, epoch,
         "a gap before entries that the plan leaves out": ("11111|", "11111", 4, 3, FURTHER),
     },
 )
-def test_how_far_a_backup_reaches_beyond_the_disks(tmp_path, disk, backup, without, to_index, reach):
+def test_a_backup_counts_as_covered_only_if_the_plan_is_known_to_have_all_its_entries(
+    tmp_path, disk, backup, without, to_index, reach
+):
     found = survey_disks(write_disks(tmp_path, [disk]))
     write_backup(tmp_path / "backup", backup, without=without)
 
@@ -342,7 +383,9 @@ def test_after_a_rollback_the_ledger_has_all_of_the_backup_and_readers_rewind_to
 
     assert [check.reach for check in check_backups(plan, [(tmp_path / "backup").as_uri()], None)] == [reach]
     # The two accounts are events too, so there are as many events as entries.
-    assert (epoch.index, sum(epoch.fork), len(plan.others)) == (last, shared, others)
+    assert epoch.index == last
+    assert sum(epoch.fork) == shared
+    assert len(plan.others) == others
     assert time_of(shared) - 1 <= epoch.time <= time_of(shared)
     assert read_restore_point(RealDisk(tmp_path / "new/n1")) == "--rolled-back"
 
@@ -369,10 +412,10 @@ def test_a_file_that_is_no_plan_is_named(tmp_path, text):
 @table(
     "forked_from, to_index, has_backup_more, point, shared",
     {
-        "plain": ((), None, False, "", 3),
-        "the backup is ignored": ((), None, True, "--ignore-backup", 3),
-        "to an entry": ((), 4, True, "--to-index 4", 3),
-        "the other side of a fork is gone": (["n2"], None, False, "", 0),
+        "an ordinary recovery": case((), None, has_backup_more=False, point="", shared=3),
+        "the backup is ignored": case((), None, has_backup_more=True, point="--ignore-backup", shared=3),
+        "to an entry": case((), 4, has_backup_more=True, point="--to-index 4", shared=3),
+        "the other side of a fork is gone": case(["n2"], None, has_backup_more=False, point="", shared=0),
     },
 )
 def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index, has_backup_more, point, shared):
@@ -381,8 +424,11 @@ def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index,
     epoch = recover(tmp_path, plan, has_backup_more=has_backup_more)
 
     disk = RealDisk(tmp_path / "new/n1")
-    assert (epoch.is_open, epoch.time, sum(epoch.fork)) == (False, time_of(3), shared)
-    assert (read_restore_point(disk), may_be_standby(disk)) == (point, False)
+    assert epoch.is_open is False
+    assert epoch.time == time_of(3)
+    assert sum(epoch.fork) == shared
+    assert read_restore_point(disk) == point
+    assert may_be_standby(disk) is False
 
 
 def test_readers_rewind_to_the_start_if_the_upgrade_that_ordered_the_events_is_in_doubt(node, tmp_path):

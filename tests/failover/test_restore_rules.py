@@ -21,7 +21,7 @@ from raftpay.storage.marker_files import (
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.failover.disks import MEMBERS, new_cluster, opened
 from tests.lone_node import CLUSTER, OLD, URL
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
@@ -36,11 +36,17 @@ def rebuilt(node, index=10, **fields):
 @table(
     "settings, options, keeps_lineage, keeps_cursors, may_follow",
     {
-        "a restore": ("", {}, False, True, True),
-        "to a point in time": ("", {"point": "--to-index 10"}, False, True, False),
-        "a standby": (STANDBY, {}, True, False, True),
-        "a test copy with a standby's file": (STANDBY, {"is_copy": True}, False, False, True),
-        "a recovery with a standby's file": (STANDBY, {"is_recovered": True}, False, True, False),
+        "a restore": case(settings="", options={}, keeps_lineage=False, keeps_cursors=True, may_follow=True),
+        "to a point in time": case(
+            settings="", options={"point": "--to-index 10"}, keeps_lineage=False, keeps_cursors=True, may_follow=False
+        ),
+        "a standby": case(settings=STANDBY, options={}, keeps_lineage=True, keeps_cursors=False, may_follow=True),
+        "a test copy with a standby's file": case(
+            settings=STANDBY, options={"is_copy": True}, keeps_lineage=False, keeps_cursors=False, may_follow=True
+        ),
+        "a recovery with a standby's file": case(
+            settings=STANDBY, options={"is_recovered": True}, keeps_lineage=False, keeps_cursors=True, may_follow=False
+        ),
     },
 )
 def test_every_new_ledger_is_closed_and_only_a_standby_keeps_the_lineage(
@@ -54,7 +60,10 @@ def test_every_new_ledger_is_closed_and_only_a_standby_keeps_the_lineage(
     assert read_identity(config.node("n3").data) == (CLUSTER, "n3")
     with opened(config.node("n3").data, node.options.sizes) as replica:
         epoch = replica.machine.epoch
-        assert (epoch.is_open, epoch.origin_id, epoch.index, epoch.time) == (False, OLD, 10, 1234)
+        assert epoch.is_open is False
+        assert epoch.origin_id == OLD
+        assert epoch.index == 10
+        assert epoch.time == 1234
         assert epoch.is_copy == ("is_copy" in options)
         assert epoch.lineage == (0 if keeps_lineage else replica.hard_state.bootstrap_id)
         assert epoch.fork == (node.ledger.changes.end if keeps_cursors else None)
@@ -62,7 +71,14 @@ def test_every_new_ledger_is_closed_and_only_a_standby_keeps_the_lineage(
         assert read_origin_nodes(replica.disk)["n2"] == "127.0.0.1:2"
 
 
-@pytest.mark.parametrize(("is_synchronous", "is_from_disks"), [(True, False), (True, True), (False, False)])
+@table(
+    "is_synchronous, is_from_disks",
+    {
+        "a synchronous backup": case(is_synchronous=True, is_from_disks=False),
+        "a recovery from disks": case(is_synchronous=True, is_from_disks=True),
+        "an ordinary backup": case(is_synchronous=False, is_from_disks=False),
+    },
+)
 def test_only_the_restore_of_a_synchronous_backup_may_prove_to_be_complete(node, is_synchronous, is_from_disks):
     if is_synchronous:
         node.begin_synchronous_backup()
@@ -81,11 +97,13 @@ def test_a_filled_disk_outlasts_a_power_cut(node):
     fill_disks({"n2": disk}, node.raft.members, rebuilt(node, history_source=(URL, b"key")), is_standby=False)
     disk.crash()
 
-    assert (read_history_source(disk), read_history_key(disk)) == (URL, b"key")
+    assert read_history_source(disk) == URL
+    assert read_history_key(disk) == b"key"
     with closing(StoredReplica.open(disk, node.options)) as replica:
         assert replica.ledger.state_digest() == node.ledger.state_digest()
         assert replica.hard_state.bootstrap_id == bootstrap_id(encode_members(node.raft.members))
-        assert (replica.hard_state.term, replica.hard_state.incarnation) == (4, 2)
+        assert replica.hard_state.term == 4
+        assert replica.hard_state.incarnation == 2
 
 
 @table(
@@ -102,22 +120,26 @@ def test_a_refused_restore_writes_into_no_directory(node, tmp_path, cluster_id, 
     for name in files:
         (config.node("n3").data / name).touch()
 
-    with expecting(refusal):
+    with raises_like(refusal):
         restore_into(CLUSTER, nullcontext(rebuilt(node, index)), config, 0)
 
     assert [file.name for file in tmp_path.glob("new/*/*") if file.name != "lock"] == files
 
 
 @table(
-    "exists, is_mounted, may_write_beside, is_inside",
+    "may_write_beside, is_inside",
     {
-        "an ordinary directory": (True, False, True, False),
-        "a volume": (True, True, True, True),
-        "a read-only parent": (True, False, False, True),
-        "no directory yet": (False, False, False, False),
+        "an ordinary directory": case(may_write_beside=True, is_inside=False),
+        "a volume": case(is_mounted=True, may_write_beside=True, is_inside=True),
+        "a read-only parent": case(may_write_beside=False, is_inside=True),
+        "no directory yet": case(exists=False, may_write_beside=False, is_inside=False),
     },
+    exists=True,
+    is_mounted=False,
 )
-def test_where_a_ledger_is_rebuilt(tmp_path, monkeypatch, exists, is_mounted, may_write_beside, is_inside):
+def test_a_ledger_is_rebuilt_beside_its_directory_unless_only_the_inside_will_do(
+    tmp_path, monkeypatch, exists, is_mounted, may_write_beside, is_inside
+):
     data = tmp_path if exists else tmp_path / "n1"
     monkeypatch.setattr("os.path.ismount", lambda _path: is_mounted)
     monkeypatch.setattr("os.access", lambda _path, _mode: may_write_beside)

@@ -12,7 +12,7 @@ from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.epochs import Epoch, encode_followed
 from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, ScriptedRaft, command, not_found, unavailable
-from tests.tables import expecting, nothing, says, table
+from tests.tables import case, nothing, raises_like, says, table
 
 WAITING = OutcomeUnknown("was told to close its ledger")
 CLOSED_FOR_US = Epoch(is_open=False, successor=OWN)
@@ -124,7 +124,7 @@ def test_a_standby_that_cannot_follow_does_not_close_the_primary(node, take_over
     trouble(node)
     node.run_s(2)
 
-    with expecting(refusal):
+    with raises_like(refusal):
         take_over(accepts_loss=True)
 
     assert node.machine.epoch.index == index
@@ -137,7 +137,8 @@ def test_a_whole_copy_replaces_a_damaged_block(node, standby):
     node.put_log(OLD, 11, 12)
     node.run_s(1)
 
-    assert (standby.info.index, standby.problem) == (12, "")
+    assert standby.info.index == 12
+    assert standby.problem == ""
 
 
 def test_a_new_leader_knows_the_age_of_its_ledger_before_a_block_arrives(node, standby):
@@ -153,63 +154,98 @@ def test_entries_that_another_leader_has_copied_meanwhile_are_no_fork(node, stan
     node.put_log(OLD, 13, 13, before=node.put_log(OLD, 12, 12, payload=command(2)).after)
     node.run_s(1)
 
-    assert (standby.info.index, standby.problem) == (13, "")
+    assert standby.info.index == 13
+    assert standby.problem == ""
 
 
 @table(
-    "age_s, accepts_loss, change, outcome",
+    "age_s, change",
     {
-        "up to date": (14, False, nothing, WAITING),
-        "behind": (16, False, nothing, NotCommitted("behind")),
-        "behind, with a loss accepted": (16, True, nothing, WAITING),
-        "behind a synchronous backup": (16, False, lambda node: node.begin_synchronous_backup(), WAITING),
-        "behind, but an earlier leader has begun": (16, False, lambda node: node.record(OLD).claim(OWN), WAITING),
+        "up to date": (14, nothing),
+        "behind, with a loss accepted": case(16, nothing, accepts_loss=True),
+        "behind a synchronous backup": (16, lambda node: node.begin_synchronous_backup()),
+        "behind, but an earlier leader has begun": (16, lambda node: node.record(OLD).claim(OWN)),
         "behind, and only the tail says that the backup is synchronous": (
             16,
-            False,
             lambda node: node.put_log(
                 OLD, 12, 12, payload=command(1, begin_event("admin", epoch_number=1, term=2)), age_s=16, is_tail=True
             ),
-            WAITING,
         ),
     },
+    accepts_loss=False,
 )
-def test_a_switch_begins_only_if_the_pause_will_be_short(node, take_over, age_s, accepts_loss, change, outcome):
+def test_a_takeover_begins_if_the_pause_will_be_short_or_cannot_be_avoided(
+    node, take_over, age_s, accepts_loss, change
+):
     node.put_log(OLD, 11, 11, age_s=age_s - 2)
     change(node)
     node.run_s(2)
 
-    with expecting(outcome):
+    with raises_like(WAITING):
         take_over(accepts_loss)
 
-    assert node.record(OLD).successor() == (OWN if outcome is WAITING else 0)
+    assert node.record(OLD).successor() == OWN
     if accepts_loss:
         assert f"log-pay-1-a.tail/{END_MARKER}" in node.objects
 
 
-@table(
-    "marked_url, accepts_loss, wait_s, outcome",
-    {
-        "a switch waits for the closing entry": (None, False, 6, WAITING),
-        "a promotion waits for the lease, and three seconds": (None, True, 5.1, False),
-        "a synchronous backup waits for the lease": (URL, False, 2.1, True),
-        "a copy of it proves nothing": ("s3://original", False, 6, OutcomeUnknown("needs --accept-loss")),
-        "a copy of it may have lost payments": ("s3://original", True, 5.1, False),
-    },
-)
-def test_how_long_a_standby_waits_for_a_silent_primary(node, take_over, marked_url, accepts_loss, wait_s, outcome):
+def test_a_switch_does_not_begin_while_the_standby_is_behind(node, take_over):
+    node.put_log(OLD, 11, 11, age_s=14)
+    node.run_s(2)
+
+    with pytest.raises(NotCommitted, match="behind"):
+        take_over(accepts_loss=False)
+
+    assert node.record(OLD).successor() == 0
+
+
+def wait_for_silent_primary(node, take_over, marked_url, wait_s, *, accepts_loss):
+    """Check that a takeover still waits just before `wait_s`, and let that time pass."""
     node.record(OLD).watch(2)
     if marked_url:
         node.begin_synchronous_backup()
         node.record(OLD).mark_synchronous(2, marked_url)
 
     for seconds in (wait_s - 0.03, 0.2):
-        with expecting(WAITING):
+        with raises_like(WAITING):
             take_over(accepts_loss)
         node.run_s(seconds)
 
-    with expecting(outcome):
-        assert take_over(accepts_loss) is outcome
+
+@table(
+    "marked_url, accepts_loss, wait_s, is_complete",
+    {
+        "a promotion waits for the lease, and three seconds": case(
+            None, accepts_loss=True, wait_s=5.1, is_complete=False
+        ),
+        "a synchronous backup waits for the lease": case(URL, accepts_loss=False, wait_s=2.1, is_complete=True),
+        "a copy of a synchronous backup may have lost payments": case(
+            "s3://original", accepts_loss=True, wait_s=5.1, is_complete=False
+        ),
+    },
+)
+def test_a_standby_takes_over_from_a_silent_primary_only_after_its_lease(
+    node, take_over, marked_url, accepts_loss, wait_s, is_complete
+):
+    wait_for_silent_primary(node, take_over, marked_url, wait_s, accepts_loss=accepts_loss)
+
+    assert take_over(accepts_loss) is is_complete
+
+
+@table(
+    "marked_url, error",
+    {
+        "a switch waits for the closing entry": (None, WAITING),
+        "a copy of a synchronous backup proves nothing": ("s3://original", OutcomeUnknown("needs --accept-loss")),
+    },
+)
+def test_a_switch_from_a_silent_primary_does_not_finish_while_payments_may_be_missing(
+    node, take_over, marked_url, error
+):
+    wait_for_silent_primary(node, take_over, marked_url, wait_s=6, accepts_loss=False)
+
+    with raises_like(error):
+        take_over(accepts_loss=False)
 
 
 def mark_synchronous(node):
@@ -225,7 +261,7 @@ def begin_synchronous_backup_here(node):
     "change, reason",
     {
         "an ordinary backup": (nothing, "its last entries have not arrived yet$"),
-        "a synchronous one": (begin_synchronous_backup_here, "its last entries have not arrived yet$"),
+        "a synchronous backup": (begin_synchronous_backup_here, "its last entries have not arrived yet$"),
         "a gap": (lambda node: node.put_log(OLD, 12, 12), "no other one can: .* --replace b`$"),
     },
 )
@@ -240,7 +276,7 @@ def test_a_takeover_in_progress_says_what_it_waits_for(node, take_over, change, 
 
 def test_a_takeover_that_is_recorded_can_finish_in_a_target_that_takes_no_more_writes(node, take_over):
     begin_synchronous_backup_here(node)
-    with expecting(WAITING):
+    with raises_like(WAITING):
         take_over()
 
     node.before["put"] = unavailable
@@ -255,7 +291,7 @@ def test_the_log_must_be_read_to_its_end_after_the_lease_has_ended(node, take_ov
     node.record(OLD).mark_synchronous(2, URL)
     if is_synchronous:
         node.begin_synchronous_backup()
-    with expecting(WAITING):
+    with raises_like(WAITING):
         take_over(accepts_loss=True)
     node.run_s(1)
     node.before["pages log-"] = unavailable
@@ -263,7 +299,7 @@ def test_the_log_must_be_read_to_its_end_after_the_lease_has_ended(node, take_ov
     node.put_log(OLD, 12, 12, is_tail=True)
     node.run_s(6)
 
-    with expecting(WAITING):
+    with raises_like(WAITING):
         take_over(accepts_loss=True)
     node.before.clear()
     node.run_s(1.1)
@@ -272,12 +308,24 @@ def test_the_log_must_be_read_to_its_end_after_the_lease_has_ended(node, take_ov
     assert node.machine.epoch.index == 12
 
 
+@table("change", {"the closing entry has arrived": nothing, "the target is lost after the closing entry": lose_target})
+def test_a_standby_opens_once_the_primary_has_closed_for_it(node, take_over, change):
+    node.change_epoch(origin=CLOSED_FOR_US)
+    node.record(OLD).claim(OWN)
+    change(node)
+
+    assert take_over() is True
+
+
 @table(
-    "origin, successors, change, outcome",
+    "origin, successors, change, error",
     {
-        "the closing entry has arrived": (CLOSED_FOR_US, {OLD: OWN}, nothing, True),
-        "and then the target is lost": (CLOSED_FOR_US, {OLD: OWN}, lose_target, True),
-        "and then this cluster is replaced": (CLOSED_FOR_US, {OLD: OWN, OWN: RIVAL}, nothing, Rejected("id c")),
+        "this cluster is replaced after the closing entry": (
+            CLOSED_FOR_US,
+            {OLD: OWN, OWN: RIVAL},
+            nothing,
+            Rejected("id c"),
+        ),
         "a rival came first": (Epoch(), {OLD: RIVAL}, nothing, Rejected("id c")),
         "the primary has closed for a rival": (Epoch(successor=RIVAL), {}, lose_target, OutcomeUnknown("may have")),
         "only a listing shows the rival": (
@@ -288,14 +336,14 @@ def test_the_log_must_be_read_to_its_end_after_the_lease_has_ended(node, take_ov
         ),
     },
 )
-def test_only_the_last_successor_opens(node, take_over, origin, successors, change, outcome):
+def test_only_the_last_successor_opens(node, take_over, origin, successors, change, error):
     node.change_epoch(origin=origin)
     for earlier, later in successors.items():
         node.record(earlier).claim(later)
     change(node)
 
-    with expecting(outcome):
-        assert take_over() is outcome
+    with raises_like(error):
+        take_over()
 
 
 @pytest.mark.parametrize("epoch", [{"is_copy": True}, {"is_open": True}, {"successor": RIVAL}], ids=str)
@@ -350,7 +398,7 @@ def hang(node):
         ),
     },
 )
-def test_what_the_status_says_after_a_minute_without_an_answer(node, source, then, problem):
+def test_after_a_minute_without_an_answer_the_status_names_the_most_specific_problem(node, source, then, problem):
     node.restore(lineage=0)
     source(node)
     standby = follow(node)
@@ -380,15 +428,21 @@ def test_a_source_without_new_entries_must_have_some_backup_of_the_primary(node,
 @table(
     "change, age_s, is_taking_over, index",
     {
-        "a fresh log": (nothing, 0, False, 10),
-        "a stale log": (nothing, 16, False, 11),
-        "a stale log that is known to be synchronous": (lambda node: node.begin_synchronous_backup(), 16, False, 10),
-        "a takeover": (nothing, 0, True, 10),
-        "a takeover, synchronous by the log": (lambda node: node.begin_synchronous_backup(), 0, True, 11),
-        "a takeover, synchronous by the target": (mark_synchronous, 0, True, 11),
+        "a fresh log": case(change=nothing, age_s=0, is_taking_over=False, index=10),
+        "a stale log": case(change=nothing, age_s=16, is_taking_over=False, index=11),
+        "a stale log that is known to be synchronous": case(
+            change=lambda node: node.begin_synchronous_backup(), age_s=16, is_taking_over=False, index=10
+        ),
+        "a takeover": case(change=nothing, age_s=0, is_taking_over=True, index=10),
+        "a takeover, synchronous by the log": case(
+            change=lambda node: node.begin_synchronous_backup(), age_s=0, is_taking_over=True, index=11
+        ),
+        "a takeover, synchronous by the target": case(change=mark_synchronous, age_s=0, is_taking_over=True, index=11),
     },
 )
-def test_when_the_tail_of_a_synchronous_backup_is_copied(node, change, age_s, is_taking_over, index):
+def test_the_tail_is_copied_only_in_a_synchronous_takeover_or_if_the_log_is_stale_without_a_known_reason(
+    node, change, age_s, is_taking_over, index
+):
     node.restore(lineage=0)
     node.put_log(OLD, 1, 10, age_s=age_s)
     change(node)
@@ -396,7 +450,7 @@ def test_when_the_tail_of_a_synchronous_backup_is_copied(node, change, age_s, is
     node.put_log(OLD, 11, 11, is_tail=True)
 
     if is_taking_over:
-        with expecting(WAITING):
+        with raises_like(WAITING):
             node.result_of(standby.take_over(accepts_loss=False))
     node.run_s(0.7)
 
@@ -413,7 +467,7 @@ def test_a_takeover_that_reports_no_loss_has_the_tail_wherever_a_page_of_blocks_
         node.put_log(OLD, index, index)
     node.put_log(OLD, last + 1, last + 1, is_tail=True)
 
-    with expecting(WAITING):
+    with raises_like(WAITING):
         take_over()
     node.run_s(0.1)
 
@@ -437,7 +491,8 @@ def test_an_entry_that_just_fits_into_the_log_is_copied(node, standby):
 
     node.run_s(1)
 
-    assert (standby.info.index, standby.problem) == (11, "")
+    assert standby.info.index == 11
+    assert standby.problem == ""
 
 
 def test_a_block_is_downloaded_only_once(node, standby):
@@ -447,7 +502,8 @@ def test_a_block_is_downloaded_only_once(node, standby):
     node.before["get log-"] = unavailable
     node.run_s(1)
 
-    assert (standby.info.index, standby.problem) == (11, "")
+    assert standby.info.index == 11
+    assert standby.problem == ""
 
 
 def test_heartbeats_can_pass_while_a_long_block_is_copied(node, standby):
@@ -477,7 +533,7 @@ def test_a_new_leader_follows_at_once(node, standby):
 
 def test_a_failing_target_is_asked_only_once_a_second_even_in_a_takeover(node, take_over, caplog):
     listings = []
-    with expecting(WAITING):
+    with raises_like(WAITING):
         take_over()
     node.before["pages log-pay-1-a.2"] = lambda: listings.append(node.schedule.now_s)
     lose_target(node)
@@ -547,7 +603,8 @@ def test_a_standby_follows_once_its_identity_is_corrected(node, tmp_path):
     (tmp_path / "right").replace(tmp_path / "wrong")
     node.run_s(3)
 
-    assert (standby.problem, node.machine.epoch.index) == ("", 12)
+    assert standby.problem == ""
+    assert node.machine.epoch.index == 12
 
 
 def test_a_block_that_is_only_late_is_waited_for(node, standby):
@@ -558,4 +615,5 @@ def test_a_block_that_is_only_late_is_waited_for(node, standby):
     node.put_log(OLD, 11, 11)
     node.run_s(2)
 
-    assert (standby.problem, node.machine.epoch.index) == ("", 12)
+    assert standby.problem == ""
+    assert node.machine.epoch.index == 12

@@ -7,7 +7,7 @@ from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.failover.takeover import Takeover
 from raftpay.storage.marker_files import save_origin_nodes, save_synchronous_origin
 from tests.lone_node import OLD, OWN, RIVAL, URL, not_found, unavailable
-from tests.tables import expecting, nothing, table
+from tests.tables import case, nothing, raises_like, table
 
 UP, DOWN, SILENT = True, False, None
 FOURTH = 0xD
@@ -25,26 +25,40 @@ def claim(node, takeover):
 
 
 @table(
-    "hosts, replaces, refusal",
+    "hosts, replaces",
     {
-        "all refuse connections": ({"a:1": DOWN, "b:1": DOWN, "c:1": DOWN}, None, None),
-        "one is running": ({"a:1": DOWN, "b:1": DOWN, "c:1": UP}, None, Rejected("it is running: c at c:1")),
-        "half are silent": ({"a:1": DOWN, "b:1": SILENT}, None, None),
-        "most are silent": ({"a:1": DOWN, "b:1": SILENT, "c:1": SILENT}, None, Rejected("no answer from b")),
-        "the new nodes have their addresses": ({"new1:1": UP, "new2:1": UP}, None, None),
-        "no address is known": ({}, None, Rejected("addresses are not known")),
-        "the operator names the cluster": ({"a:1": SILENT}, OLD, None),
-        "the operator names another": ({"a:1": DOWN}, RIVAL, Rejected("id a, not c")),
+        "all refuse connections": ({"a:1": DOWN, "b:1": DOWN, "c:1": DOWN}, None),
+        "half are silent": ({"a:1": DOWN, "b:1": SILENT}, None),
+        "the new nodes have their addresses": ({"new1:1": UP, "new2:1": UP}, None),
+        "the operator names the cluster": ({"a:1": SILENT}, OLD),
     },
 )
-def test_the_old_hosts_or_the_operator_must_confirm_that_the_cluster_is_gone(node, claim, hosts, replaces, refusal):
+def test_a_cluster_is_replaced_if_its_hosts_or_the_operator_confirm_that_it_is_gone(node, claim, hosts, replaces):
     node.hosts.update(hosts)
     node.put_state(OLD, age_s=60, peers={address[:-2]: address for address in hosts})
 
-    with expecting(refusal):
+    claim(replaces)
+
+    assert node.record(OLD).successor() == OWN
+
+
+@table(
+    "hosts, replaces, error",
+    {
+        "one is running": ({"a:1": DOWN, "b:1": DOWN, "c:1": UP}, None, Rejected("it is running: c at c:1")),
+        "most are silent": ({"a:1": DOWN, "b:1": SILENT, "c:1": SILENT}, None, Rejected("no answer from b")),
+        "no address is known": ({}, None, Rejected("addresses are not known")),
+        "the operator names another": ({"a:1": DOWN}, RIVAL, Rejected("id a, not c")),
+    },
+)
+def test_a_cluster_that_may_still_run_is_not_replaced(node, claim, hosts, replaces, error):
+    node.hosts.update(hosts)
+    node.put_state(OLD, age_s=60, peers={address[:-2]: address for address in hosts})
+
+    with raises_like(error):
         claim(replaces)
 
-    assert node.record(OLD).successor() == (0 if refusal else OWN)
+    assert node.record(OLD).successor() == 0
 
 
 def test_in_a_new_target_the_hosts_that_the_restore_has_noted_are_asked(node, claim):
@@ -57,19 +71,24 @@ def test_in_a_new_target_the_hosts_that_the_restore_has_noted_are_asked(node, cl
     assert claim(None) is False
 
 
-@pytest.mark.parametrize(
-    ("state_age_s", "log_age_s", "is_silent"), [(31, 31, True), (29, 900, False), (900, 29, False)]
-)
-def test_even_a_named_cluster_must_have_backed_up_nothing_for_half_a_minute(
-    node, claim, state_age_s, log_age_s, is_silent
-):
+@table("state_age_s, log_age_s", {"a recent state": (29, 900), "a recent log block": (900, 29)})
+def test_even_a_named_cluster_must_have_backed_up_nothing_for_half_a_minute(node, claim, state_age_s, log_age_s):
     node.put_state(OLD, age_s=state_age_s)
     node.put_log(OLD, 1, 12, age_s=log_age_s)
 
-    with expecting(None if is_silent else NotCommitted("backed up 29 s ago")):
+    with pytest.raises(NotCommitted, match="backed up 29 s ago"):
         claim()
 
-    assert node.record(OLD).successor() == (OWN if is_silent else 0)
+    assert node.record(OLD).successor() == 0
+
+
+def test_a_named_cluster_is_replaced_after_half_a_minute_without_a_backup(node, claim):
+    node.put_state(OLD, age_s=31)
+    node.put_log(OLD, 1, 12, age_s=31)
+
+    claim()
+
+    assert node.record(OLD).successor() == OWN
 
 
 def test_if_the_old_clock_is_ahead_the_silence_counts_from_when_the_last_backup_was_first_seen(node, claim):
@@ -84,27 +103,45 @@ def test_if_the_old_clock_is_ahead_the_silence_counts_from_when_the_last_backup_
 
 
 @table(
-    "successors, replaces, refusal, bypassed_id",
+    "successors, replaces, bypassed_id",
     {
-        "a rival came first": ({OLD: RIVAL}, None, Rejected("open --replace c"), 0),
-        "the origin is named in place of the rival": ({OLD: RIVAL}, OLD, Rejected("id c, not a"), 0),
-        "the rival is given up": ({OLD: RIVAL}, RIVAL, None, RIVAL),
-        "the last of two rivals is given up": ({OLD: RIVAL, RIVAL: FOURTH}, FOURTH, None, FOURTH),
-        "an earlier leader has claimed it": ({OLD: OWN}, None, None, 0),
-        "an earlier leader has given up the rival": ({OLD: RIVAL, RIVAL: OWN}, None, None, RIVAL),
-        "this cluster was replaced in turn": ({OLD: OWN, OWN: RIVAL}, RIVAL, Rejected("Stop these nodes"), 0),
+        "the rival is given up": ({OLD: RIVAL}, RIVAL, RIVAL),
+        "the last of two rivals is given up": ({OLD: RIVAL, RIVAL: FOURTH}, FOURTH, FOURTH),
+        "an earlier leader has claimed it": ({OLD: OWN}, None, 0),
+        "an earlier leader has given up the rival": ({OLD: RIVAL, RIVAL: OWN}, None, RIVAL),
     },
 )
-def test_only_the_last_successor_opens(node, takeover, claim, successors, replaces, refusal, bypassed_id):
+def test_the_last_successor_opens_and_knows_which_rival_it_has_bypassed(
+    node, takeover, claim, successors, replaces, bypassed_id
+):
     for earlier, later in successors.items():
         node.record(earlier).claim(later)
 
-    with expecting(refusal):
-        claim(replaces)
+    claim(replaces)
 
     assert takeover.bypassed_id == bypassed_id
-    assert node.record(OWN).successor() == successors.get(OWN, 0)
+    assert node.record(OWN).successor() == 0
     assert node.record(RIVAL).successor() == successors.get(RIVAL, OWN if bypassed_id else 0)
+
+
+@table(
+    "successors, replaces, error",
+    {
+        "a rival came first": ({OLD: RIVAL}, None, Rejected("open --replace c")),
+        "the origin is named in place of the rival": ({OLD: RIVAL}, OLD, Rejected("id c, not a")),
+        "this cluster was replaced in turn": ({OLD: OWN, OWN: RIVAL}, RIVAL, Rejected("Stop these nodes")),
+    },
+)
+def test_only_the_last_successor_opens(node, takeover, claim, successors, replaces, error):
+    for earlier, later in successors.items():
+        node.record(earlier).claim(later)
+
+    with raises_like(error):
+        claim(replaces)
+
+    assert takeover.bypassed_id == 0
+    assert node.record(OWN).successor() == successors.get(OWN, 0)
+    assert node.record(RIVAL).successor() == 0
 
 
 def test_a_rival_that_is_a_moment_faster_wins(node, claim):
@@ -170,34 +207,43 @@ def test_a_claim_marks_the_folders_whose_listings_it_relies_on(node, claim):
 def test_without_the_target_nothing_opens_and_the_error_says_whether_a_claim_may_exist(node, claim, failing, error):
     node.before[failing] = unavailable
 
-    with expecting(error):
+    with raises_like(error):
         claim()
 
 
-@table(
-    "marker, change, outcome",
-    {
-        "restored to its end": ((2, URL), nothing, True),
-        "a marker of another term": ((1, URL), nothing, False),
-        "a copy of the target": ((2, "s3://original"), nothing, False),
-        "a later block": ((2, URL), lambda node: node.put_log(OLD, 11, 11, age_s=60), False),
-        "a later block in the tail": ((2, URL), lambda node: node.put_log(OLD, 11, 11, is_tail=True), False),
-        "a later state": ((2, URL), lambda node: node.put_state(OLD, age_s=60, index=11), False),
-        "recovered from disks": ((2, URL), lambda node: node.disk.remove("synchronous-origin"), False),
-        "a rival came between": ((2, URL), lambda node: node.record(OLD).claim(RIVAL), False),
-        "the tail cannot be listed": (
-            (2, URL),
-            lambda node: node.before.update({"pages log-pay-1-a.tail": unavailable}),
-            OutcomeUnknown("was told to close"),
-        ),
-    },
-)
-def test_nothing_is_lost_only_with_the_whole_of_a_synchronous_backup(node, claim, marker, change, outcome):
+def restore_synchronous_backup(node, marker):
+    """`marker` has the term and the URL with which the target was marked as synchronous."""
     node.begin_synchronous_backup()
     save_synchronous_origin(node.disk)
     node.record(OLD).mark_synchronous(*marker)
     node.put_log(OLD, 1, 10, age_s=60)
+
+
+@table(
+    "marker, change, is_complete",
+    {
+        "restored to its end": case((2, URL), nothing, is_complete=True),
+        "a marker of another term": case((1, URL), nothing, is_complete=False),
+        "a copy of the target": case((2, "s3://original"), nothing, is_complete=False),
+        "a later block": case((2, URL), lambda node: node.put_log(OLD, 11, 11, age_s=60), is_complete=False),
+        "a later block in the tail": case(
+            (2, URL), lambda node: node.put_log(OLD, 11, 11, is_tail=True), is_complete=False
+        ),
+        "a later state": case((2, URL), lambda node: node.put_state(OLD, age_s=60, index=11), is_complete=False),
+        "recovered from disks": case((2, URL), lambda node: node.disk.remove("synchronous-origin"), is_complete=False),
+        "a rival came between": case((2, URL), lambda node: node.record(OLD).claim(RIVAL), is_complete=False),
+    },
+)
+def test_nothing_is_lost_only_with_the_whole_of_a_synchronous_backup(node, claim, marker, change, is_complete):
+    restore_synchronous_backup(node, marker)
     change(node)
 
-    with expecting(outcome):
-        assert claim(node.record(OLD).successor() or OLD) is outcome
+    assert claim(node.record(OLD).successor() or OLD) is is_complete
+
+
+def test_a_takeover_does_not_finish_while_the_tail_cannot_be_listed(node, claim):
+    restore_synchronous_backup(node, (2, URL))
+    node.before["pages log-pay-1-a.tail"] = unavailable
+
+    with pytest.raises(OutcomeUnknown, match="was told to close"):
+        claim(OLD)

@@ -8,7 +8,7 @@ from raftpay.config import BackupConfig
 from raftpay.failover.target_probe import TargetProbe, recent_probes
 from raftpay.raft.messages import TargetAccess
 from tests.lone_node import OWN, RIVAL, URL, unavailable
-from tests.tables import nothing, table
+from tests.tables import case, nothing, table
 
 
 def start(node, *, lease_s=30, is_awaited=True, **trouble):
@@ -34,20 +34,32 @@ def synchronous(node, url=URL):
 @table(
     "options, change, passed_count, is_probing_or_failed, stored",
     {
-        "payments wait here": ({}, nothing, 3, False, 3),
-        "they wait at the leader": ({"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, False, 3),
-        "none wait": ({"is_awaited": False}, lambda node: follow(node, is_awaited=False), 0, False, 0),
-        "a test copy": ({}, lambda node: node.change_epoch(is_copy=True), 0, False, 0),
-        "a closed ledger": ({}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, False, 0),
-        "a successor": ({}, lambda node: node.record(OWN).claim(RIVAL), 0, True, 0),
-        "a fork": ({"fork": "forked"}, nothing, 0, True, 0),
-        "a broken shipper": ({"broken_shipper": True}, nothing, 0, True, 0),
-        "a broken fence": ({"broken_fence": True}, nothing, 0, True, 0),
-        "a read-only target": ({}, lambda node: node.before.update({"put parts": unavailable}), 0, True, 0),
-        "no lease": ({"lease_s": None}, nothing, 3, False, 0),
-        "no lease, and the target was never seen": ({"lease_s": None, "unseen": True}, nothing, 0, True, 0),
-        "a synchronous backup": ({"lease_s": None}, synchronous, 3, False, 3),
-        "synchronous in another target": ({}, lambda node: synchronous(node, "s3://other"), 0, True, 0),
+        "payments wait here": case({}, nothing, 3, is_probing_or_failed=False, stored=3),
+        "they wait at the leader": case(
+            {"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, is_probing_or_failed=False, stored=3
+        ),
+        "none wait": case(
+            {"is_awaited": False}, lambda node: follow(node, is_awaited=False), 0, is_probing_or_failed=False, stored=0
+        ),
+        "a test copy": case({}, lambda node: node.change_epoch(is_copy=True), 0, is_probing_or_failed=False, stored=0),
+        "a closed ledger": case(
+            {}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, is_probing_or_failed=False, stored=0
+        ),
+        "a successor": case({}, lambda node: node.record(OWN).claim(RIVAL), 0, is_probing_or_failed=True, stored=0),
+        "a fork": case({"fork": "forked"}, nothing, 0, is_probing_or_failed=True, stored=0),
+        "a broken shipper": case({"broken_shipper": True}, nothing, 0, is_probing_or_failed=True, stored=0),
+        "a broken fence": case({"broken_fence": True}, nothing, 0, is_probing_or_failed=True, stored=0),
+        "a read-only target": case(
+            {}, lambda node: node.before.update({"put parts": unavailable}), 0, is_probing_or_failed=True, stored=0
+        ),
+        "no lease": case({"lease_s": None}, nothing, 3, is_probing_or_failed=False, stored=0),
+        "no lease, and the target was never seen": case(
+            {"lease_s": None, "unseen": True}, nothing, 0, is_probing_or_failed=True, stored=0
+        ),
+        "a synchronous backup": case({"lease_s": None}, synchronous, 3, is_probing_or_failed=False, stored=3),
+        "synchronous in another target": case(
+            {}, lambda node: synchronous(node, "s3://other"), 0, is_probing_or_failed=True, stored=0
+        ),
     },
 )
 def test_only_a_node_that_could_pay_shows_a_sign_of_life(

@@ -156,7 +156,8 @@ def listed(ledger, disk, segments):
         part = run_jobs(sum_part(ledger, 0, replace(aggregator.request, work_max=1 << 15)))
         reads_max = max(reads_max, disk.reads - before)
         sheet = aggregator.take(Operations.balances.reply_decoder.decode(msgpack.encode(part)))
-    assert (len(sheet.items), sum(line.debits_posted for line in sheet.items)) == (ACCOUNTS, 5 * segments * ROWS)
+    assert len(sheet.items) == ACCOUNTS
+    assert sum(line.debits_posted for line in sheet.items) == 5 * segments * ROWS
     return reads_max
 
 

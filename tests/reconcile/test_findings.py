@@ -11,7 +11,7 @@ from raftpay.payments.register import register_record
 from raftpay.reconcile.comparison import TransferFate, compare_transfers, shared_until
 from tests.ledger.random_commands import SECOND
 from tests.reconcile.parted_ledgers import DAY_NS, GRANT, OTHER, POST, applied, named, parted, plan_of, send
-from tests.tables import says, table
+from tests.tables import case, says, table
 
 AGAIN = TransferFate.AGAIN
 DECIDE = TransferFate.DECIDE
@@ -114,7 +114,7 @@ def test_an_action_that_came_back_hides_no_earlier_payment_that_did_not():
         "an adjustment, as large as a new payment": (HOLD, [LOWER], [payment(100)], DECIDE, "belongs to another"),
     },
 )
-def test_what_is_said_of_the_first_lost_request_near_a_hold(hold, lost, since, fate, why):
+def test_a_lost_request_near_a_hold_is_judged_by_what_has_become_of_the_hold(hold, lost, since, fate, why):
     first, *_ = findings(*parted(lost, since, shared=[hold]))
 
     assert first.record.id == lost[0].id
@@ -131,16 +131,20 @@ RUN = register_record("run:f:1", "f 2 1 1 /f.csv")
     {
         "one of two equal payments is back": ([OTHER, again(OTHER)], [OTHER], [AGAIN, LOST]),
         "it has a value date only now": ([OTHER], [DATED], [AGAIN]),
-        "it had one only then": ([DATED], [OTHER], [AGAIN]),
-        "it has another one": ([DATED], [replace(DATED, value_date=date(1970, 1, 3))], [OTHERWISE]),
+        "it had a value date only before the loss": ([DATED], [OTHER], [AGAIN]),
+        "it has another value date": ([DATED], [replace(DATED, value_date=date(1970, 1, 3))], [OTHERWISE]),
         "a hold is back with its timeout": ([SHORT_HOLD], [SHORT_HOLD], [AGAIN]),
-        "it is back without": ([SHORT_HOLD], [HOLD], [OTHERWISE]),
+        "a hold is back without its timeout": ([SHORT_HOLD], [HOLD], [OTHERWISE]),
         "a hold has run out": ([SHORT_HOLD], [], [NOTHING]),
-        "it was captured in time, for nothing": ([SHORT_HOLD, replace(POST, amount=0)], [], [DECIDE, DECIDE]),
-        "it was partly captured": ([HOLD, PART], [], [DECIDE, DECIDE]),
+        "a hold was captured in time, for an amount of zero": (
+            [SHORT_HOLD, replace(POST, amount=0)],
+            [],
+            [DECIDE, DECIDE],
+        ),
+        "a hold was partly captured": ([HOLD, PART], [], [DECIDE, DECIDE]),
         "a run of a file": ([RUN, replace(OTHER, id="f:1:2")], [], [LOST, LOST]),
         "a retry of a refused payment": ([replace(OTHER, id=next_id("a"))], [], [DECIDE]),
-        "a record with such an id": ([register_record(next_id("a"))], [], [LOST]),
+        "a record of a file with the id of a retry": ([register_record(next_id("a"))], [], [LOST]),
         "a retry beside a payment that has another reference now": (
             [OTHER, replace(OTHER, id=next_id("a"))],
             [replace(OTHER, reference="r"), replace(OTHER, id=next_id("a"))],
@@ -148,7 +152,7 @@ RUN = register_record("run:f:1", "f 2 1 1 /f.csv")
         ),
     },
 )
-def test_what_counts_as_made_again_and_what_as_lost(lost, since, fates):
+def test_a_lost_transfer_counts_as_made_again_only_if_its_id_is_back_with_the_same_terms(lost, since, fates):
     old, new = parted([])
     send(old, *lost, after=3 * DAY_NS)
     send(new, *since, after=4 * DAY_NS)
@@ -165,7 +169,11 @@ def answer_as_older_release(new):
 
 @table(
     "changes, is_older_release",
-    {"its own timeout": ([], False), "an extension": ([EXTEND], False), "on an older release": ([], True)},
+    {
+        "its own timeout": case(changes=[], is_older_release=False),
+        "an extension": case(changes=[EXTEND], is_older_release=False),
+        "on an older release": case(changes=[], is_older_release=True),
+    },
 )
 def test_a_hold_counts_as_open_until_the_moment_when_it_is_due(changes, is_older_release):
     old, new = parted([POST], shared=[replace(HOLD, timeout_s=90), *changes])

@@ -29,7 +29,7 @@ from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.reconcile.parted_ledgers import ACTIONS, DAY_NS, HOLD, OTHER, POST, chain, parted, send, whole
-from tests.tables import table
+from tests.tables import case, table
 
 CY = Account("cy", "EUR")
 OPEN = CreateAccounts([CY])
@@ -70,21 +70,33 @@ def commands(files):
     "lost, since, expected",
     {
         "an account": ([OPEN, GIFT], [], ["accounts cy", "payments gift"]),
-        "one with metadata": ([CreateAccounts([replace(CY, metadata={"k": "v"})]), GIFT], [], ["rest cy", "rest gift"]),
+        "an account with metadata": (
+            [CreateAccounts([replace(CY, metadata={"k": "v"})]), GIFT],
+            [],
+            ["rest cy", "rest gift"],
+        ),
         "a payment with metadata": ([replace(OTHER, metadata={"k": "v"}), LATER], [], ["rest other", "rest later"]),
         "a transaction": ([whole("x", OTHER), LATER, HOLD], [], ["payments hold", "rest x", "rest later"]),
         "a doubtful transaction": ([whole("x", OTHER, LATER)], [INSTEAD], ["command x/0", "manual x/1"]),
         "a hold that its maker keeps": ([KEPT_HOLD], [], ["manual other"]),
-        "a transaction with such a hold": ([whole("x", LATER, KEPT_HOLD)], [], ["manual x/0", "manual x/1"]),
+        "a transaction with a hold that its maker keeps": (
+            [whole("x", LATER, KEPT_HOLD)],
+            [],
+            ["manual x/0", "manual x/1"],
+        ),
         "a transaction with a lost target": ([OTHER, whole("x", REFUND)], [], ["payments other", "command x/0"]),
-        "its target is there": ([OTHER, whole("x", REFUND)], [OTHER], ["rest x"]),
-        "one of its legs is there": ([whole("x", LATER, OTHER)], [whole("x", HOLD)], ["manual x/0", "manual x/1"]),
+        "a transaction whose target is there": ([OTHER, whole("x", REFUND)], [OTHER], ["rest x"]),
+        "a transaction of which one leg is there": (
+            [whole("x", LATER, OTHER)],
+            [whole("x", HOLD)],
+            ["manual x/0", "manual x/1"],
+        ),
         "another payment has its id": ([OTHER], [replace(OTHER, amount=9)], ["manual other"]),
         "a transaction has its id": ([OTHER], [whole("other", HOLD)], ["manual other"]),
         "the note that a file is paid": ([Transfer("done:a:1", FILES, RUNS, 0)], [], []),
-        "a payment with such an id": ([replace(OTHER, id="done:a:1")], [], ["payments done:a:1"]),
+        "a payment with the id of a file's note": ([replace(OTHER, id="done:a:1")], [], ["payments done:a:1"]),
         "a payment after a decision": ([OTHER, LATER], [INSTEAD], ["payments later", "command other"]),
-        "one that takes the balance": (
+        "a payment that takes the balance after a decision": (
             [OTHER, TAKES_ALL, Transfer("last", "ben", "eve", 3)],
             [INSTEAD],
             ["command other", "command later", "command last"],
@@ -99,7 +111,7 @@ def commands(files):
             [],
             ["manual x/0", "manual later"],
         ),
-        "after what waits for such a decision": (
+        "after what waits for a decision without a command": (
             [KEPT_HOLD, TAKES_ALL, Transfer("last", "ben", "bank", 3)],
             [],
             ["manual other", "manual later", "manual last"],
@@ -121,7 +133,7 @@ def commands(files):
             ["manual other", "manual post"],
         ),
         "the refund of a chain": ([chain(OTHER, LATER), REFUND], [], ["manual other", "manual later", "manual refund"]),
-        "that refund in a transaction": (
+        "the refund of a chain, in a transaction": (
             [chain(OTHER, LATER), whole("x", REFUND)],
             [],
             ["manual other", "manual later", "manual x/0"],
@@ -143,10 +155,11 @@ def commands(files):
         ),
     },
 )
-def test_where_a_lost_thing_is_written(tmp_path, lost, since, expected):
+def test_a_lost_request_is_written_to_the_simplest_file_that_can_bring_it_back_safely(tmp_path, lost, since, expected):
     files, summary = write(tmp_path, *parted(lost, since))
 
-    assert (places(files), summary.is_good) == (expected, not expected)
+    assert places(files) == expected
+    assert summary.is_good == (not expected)
 
 
 @table(
@@ -154,15 +167,18 @@ def test_where_a_lost_thing_is_written(tmp_path, lost, since, expected):
     {
         "no mistake is named": ([OPEN], [], [], ["manual cy"]),
         "it is the mistake": ([OPEN], [], ["cy"], []),
-        "something else is": ([OPEN, OTHER], [], ["other"], ["accounts cy"]),
+        "a payment is the mistake": ([OPEN, OTHER], [], ["other"], ["accounts cy"]),
         "it was frozen too": ([OPEN, FREEZE, OTHER], [], ["other"], ["accounts cy", "manual cy"]),
         "it is frozen now": ([OPEN, OTHER], [OPEN, FREEZE], ["other"], ["manual cy"]),
     },
 )
-def test_what_becomes_of_an_account_after_a_restore_to_a_point_in_time(tmp_path, lost, since, mistakes, expected):
+def test_after_a_restore_to_a_point_in_time_an_account_comes_back_only_if_the_mistake_is_something_else(
+    tmp_path, lost, since, mistakes, expected
+):
     files, _ = write(tmp_path, *parted(lost, since), mistake_filter=MistakeFilter(mistakes))
 
-    assert (places(files), files.of_accounts) == (expected, expected.count("manual cy"))
+    assert places(files) == expected
+    assert files.of_accounts == expected.count("manual cy")
 
 
 def limit(amount):
@@ -176,31 +192,39 @@ def overdraw(amount):
 @table(
     "lost, since, command, precedes_payments",
     {
-        "frozen": ([OPEN, FREEZE], [OPEN], "account freeze cy", False),
-        "not frozen": ([OPEN], [OPEN, FREEZE], "account unfreeze cy", True),
-        "not closed": ([], [replace(OTHER, amount=0, flags=Flag.PENDING | Flag.CLOSING_DEBIT)], "", True),
-        "another code": ([OPEN], [CreateAccounts([replace(CY, code=7)])], "", True),
-        "a higher limit": ([limit(9), overdraw(9)], [], "account limit ann 9 --minor", True),
-        "a limit below its debt": (
+        "frozen": case([OPEN, FREEZE], [OPEN], "account freeze cy", precedes_payments=False),
+        "not frozen": case([OPEN], [OPEN, FREEZE], "account unfreeze cy", precedes_payments=True),
+        "not closed": case(
+            [], [replace(OTHER, amount=0, flags=Flag.PENDING | Flag.CLOSING_DEBIT)], "", precedes_payments=True
+        ),
+        "another code": case([OPEN], [CreateAccounts([replace(CY, code=7)])], "", precedes_payments=True),
+        "a higher limit": case([limit(9), overdraw(9)], [], "account limit ann 9 --minor", precedes_payments=True),
+        "a limit below its debt": case(
             [limit(9), overdraw(9), limit(1)],
             [limit(9)],
             "account limit ann 1 --minor --force",
-            False,
+            precedes_payments=False,
         ),
-        "other metadata": (
+        "other metadata": case(
             [UpdateAccount("ann", {"a": "1"})],
             [UpdateAccount("ann", {"a": "2", "b": "3"})],
             "account update ann --metadata=a=1 --remove=b",
-            True,
+            precedes_payments=True,
         ),
-        "metadata that no command can express": ([UpdateAccount("ann", {"a=": "1"})], [], "", True),
+        "metadata that no command can express": case(
+            [UpdateAccount("ann", {"a=": "1"})], [], "", precedes_payments=True
+        ),
     },
 )
-def test_the_command_that_makes_an_account_what_it_was(tmp_path, lost, since, command, precedes_payments):
+def test_an_altered_account_gets_the_command_that_makes_it_what_it_was_if_there_is_one(
+    tmp_path, lost, since, command, precedes_payments
+):
     files, summary = write(tmp_path, *parted(lost, since))
 
-    assert (commands(files), files.of_accounts) == ([command], precedes_payments)
-    assert (summary.altered_accounts.count, summary.missing_accounts.count) == (1, 0)
+    assert commands(files) == [command]
+    assert files.of_accounts == precedes_payments
+    assert summary.altered_accounts.count == 1
+    assert summary.missing_accounts.count == 0
 
 
 @table(
@@ -225,7 +249,7 @@ def test_the_command_that_makes_an_account_what_it_was(tmp_path, lost, since, co
         "an admin's action": (ACTIONS[-1], ""),
     },
 )
-def test_the_command_that_sends_a_doubtful_transfer_again(tmp_path, lost, command):
+def test_a_doubtful_transfer_gets_a_command_only_if_that_can_send_it_unchanged(tmp_path, lost, command):
     old, new = parted([], shared=[HOLD])
     send(old, lost, after=3 * DAY_NS)
 
@@ -240,7 +264,8 @@ def test_a_payment_keeps_its_value_date_and_the_decimals_of_its_unit(tmp_path):
     files, summary = write(tmp_path, old, new)
 
     assert [row["amount"] for row in rows(files.payments) + rows(files.decisions)] == ["1.500000", "0.02", "0.30"]
-    assert (files.payments.options, rows(files.rest)[0]["value_date"]) == (["--exponent", "USDC=6"], "1970-01-02")
+    assert files.payments.options == ["--exponent", "USDC=6"]
+    assert rows(files.rest)[0]["value_date"] == "1970-01-02"
     assert summary.transfers[TransferFate.LOST].amounts == {"USDC": 1_500_000, "EUR": 3}
     assert summary.open_holds.first == ["hold"]
 
@@ -263,7 +288,7 @@ def test_a_report_is_neither_replaced_nor_lost_in_silence(tmp_path):
         "what a reversal has inherited": (Transaction("x", [], reverses="first"), None),
     },
 )
-def test_which_metadata_a_lost_transaction_is_sent_with(tmp_path, lost, metadata):
+def test_a_lost_transaction_is_sent_with_its_own_metadata_only(tmp_path, lost, metadata):
     first = whole("first", *(replace(OTHER, metadata={"leg": leg}) for leg in "01"))
 
     files, _ = write(tmp_path, *parted([CreateTransactions([lost])], shared=[first]))
@@ -291,7 +316,7 @@ def test_a_decision_that_must_wait_says_for_what_and_gets_its_command_once_that_
             "It must come after later",
         ),
         "a transaction has its id": ([OTHER], [whole("other", HOLD)], "A transaction has its id now"),
-        "another payment has": ([OTHER], [replace(OTHER, amount=9)], "stands for another transfer now"),
+        "another payment has its id": ([OTHER], [replace(OTHER, amount=9)], "stands for another transfer now"),
         "another leg is there": ([whole("x", LATER, OTHER)], [whole("x", HOLD)], "Its leg x/0 was made otherwise"),
         "one leg is doubtful, and one unsafe": (
             [whole("x", OTHER, KEPT_HOLD)],

@@ -5,12 +5,18 @@ import pytest
 from raftpay.raft.log import NO_OP
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from tests.failover.disks import SIZES, time_of, write_disk
-from tests.tables import table
+from tests.tables import case, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
-@table("last_payload, rewinds", {"both sides have paid": (None, True), "one has only elected a leader": (NO_OP, False)})
+@table(
+    "last_payload, rewinds",
+    {
+        "both sides have paid": case(last_payload=None, rewinds=True),
+        "one has only elected a leader": case(last_payload=NO_OP, rewinds=False),
+    },
+)
 def test_a_forked_ledger_is_complete_only_until_the_last_payment_of_both_sides(tmp_path, last_payload, rewinds):
     paths = [write_disk(tmp_path / "n1", "11133|"), write_disk(tmp_path / "n2", "1112|", last_payload=last_payload)]
 

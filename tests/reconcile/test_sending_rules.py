@@ -18,7 +18,7 @@ from raftpay.reconcile.plan import PlanItem, PlanOptions, PlanVerdict
 from raftpay.reconcile.planner import CLOSINGS
 from raftpay.reconcile.report import FindingTotals
 from tests.reconcile.parted_ledgers import FREEZE, OTHER, PAID, parted, plan_of
-from tests.tables import table
+from tests.tables import case, table
 
 
 def item(name):
@@ -31,20 +31,27 @@ def item(name):
 
 
 @table(
-    "plan, result, keeps_going, requests, refused",
+    "plan, result, requests, refused",
     {
-        "all at once": ("a b done close", 0, False, ["a b done close"], []),
-        "a payment is left to a person": ("left b done", 0, False, ["b"], []),
-        "a payment is omitted": ("omitted b done", 0, False, ["b done"], []),
-        "a refusal": ("a b", Result.EXCEEDS_CREDITS, False, ["a b"], ["a"]),
-        "past a refusal": ("a done close b", Result.EXCEEDS_CREDITS, True, ["a done close b", "b"], ["a"]),
-        "its sender was faster": ("a b", Result.EXISTS, False, ["a b", "b"], []),
-        "another transfer has its id": ("a b", Result.EXISTS_WITH_DIFFERENT_AMOUNT, True, ["a b", "replanned"], []),
-        "another replay has run": ("a b", STALE, True, ["a b", "replanned"], []),
-        "it is ahead of the clocks": ("a b", AHEAD, False, ["a b"], ["a"]),
+        "all at once": ("a b done close", 0, ["a b done close"], []),
+        "a payment is left to a person": ("left b done", 0, ["b"], []),
+        "a payment is omitted": ("omitted b done", 0, ["b done"], []),
+        "a refusal": ("a b", Result.EXCEEDS_CREDITS, ["a b"], ["a"]),
+        "past a refusal": case(
+            "a done close b", Result.EXCEEDS_CREDITS, ["a done close b", "b"], ["a"], keeps_going=True
+        ),
+        "its sender was faster": ("a b", Result.EXISTS, ["a b", "b"], []),
+        "another transfer has its id": case(
+            "a b", Result.EXISTS_WITH_DIFFERENT_AMOUNT, ["a b", "replanned"], [], keeps_going=True
+        ),
+        "another replay has run": case("a b", STALE, ["a b", "replanned"], [], keeps_going=True),
+        "it is ahead of the clocks": ("a b", AHEAD, ["a b"], ["a"]),
     },
+    keeps_going=False,
 )
-def test_what_follows_the_result_of_the_first_step(plan, result, keeps_going, requests, refused):
+def test_a_replay_stops_at_a_refusal_unless_told_to_go_on_and_plans_again_if_its_plan_is_stale(
+    plan, result, keeps_going, requests, refused
+):
     def apply(steps, *, planned_at):
         assert planned_at == len(sent)
         sent.append(" ".join(step.request.events[0].id for step in steps))
@@ -55,7 +62,8 @@ def test_what_follows_the_result_of_the_first_step(plan, result, keeps_going, re
 
     left = replay.replay_plan(plans.__next__, SimpleNamespace(replay=apply), planned_at=0, keeps_going=keeps_going)
 
-    assert (sent, [one.ids[0] for one in left]) == (requests, refused)
+    assert sent == requests
+    assert [one.ids[0] for one in left] == refused
 
 
 def requests_for(plan):
@@ -91,7 +99,7 @@ def test_a_plan_is_sent_once_and_in_order_in_requests_of_limited_size(monkeypatc
     "first, expected",
     {
         "a payment is left to a person": (item("left"), ["b"]),
-        "an action is": (PlanItem("acts", ["shop"], None, PlanVerdict.LEFT), ["b", "done"]),
+        "an action is left to a person": (PlanItem("acts", ["shop"], None, PlanVerdict.LEFT), ["b", "done"]),
         "a payment is omitted": (item("omitted"), ["b", "done"]),
     },
 )
@@ -118,7 +126,15 @@ def test_a_replay_whose_plans_are_all_stale_does_not_pass_for_finished():
         replay.replay_plan(lambda: [item("a")], new, planned_at=0, keeps_going=True)
 
 
-@pytest.mark.parametrize(("include", "is_skipped"), [([], True), (["t*"], True), (["t1*"], False), (["t12"], False)])
+@table(
+    "include, is_skipped",
+    {
+        "nothing is included": case(include=[], is_skipped=True),
+        "a wider pattern": case(include=["t*"], is_skipped=True),
+        "the same pattern": case(include=["t1*"], is_skipped=False),
+        "the full id": case(include=["t12"], is_skipped=False),
+    },
+)
 def test_a_remembered_skip_is_overridden_only_by_its_own_name_or_a_full_id(include, is_skipped):
     options = PlanOptions(certain_until=0, now_ns=0, skipped_before=["t1*"], include=include)
 
@@ -143,7 +159,7 @@ def lost(words, fate=TransferFate.LOST, why=""):
         "another transaction": ([["bad1 firm ann"], ["one dan eve", "two eve ben"]], [], ["one", "two"]),
     },
 )
-def test_what_comes_back_after_a_mistake(transactions, unaffected, back):
+def test_after_a_mistake_only_the_payments_that_cannot_depend_on_it_come_back(transactions, unaffected, back):
     mistakes = MistakeFilter(["bad*"], unaffected)
 
     revised = [leg for legs in transactions for leg in mistakes.revise_all([*map(lost, legs)])]
@@ -160,7 +176,7 @@ def test_a_mistake_that_was_sent_again_does_not_pass_for_undone(fate, why):
     "released, fate",
     {
         "it is a mistake": ("bad2 ann ben", TransferFate.DECIDE),
-        "it depended on one": ("hold ann ben", TransferFate.LOST),
+        "it depended on a mistake": ("hold ann ben", TransferFate.LOST),
     },
 )
 def test_what_moved_no_money_holds_up_its_payee_only_if_it_is_a_mistake(released, fate):

@@ -14,7 +14,7 @@ from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import read_parts, run_steps
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, lose_history
-from tests.tables import expecting, table
+from tests.tables import case, table
 
 SECOND = 10**9
 
@@ -63,25 +63,36 @@ def script_reads(monkeypatch, node, *steps):
 
 
 @table(
-    "step, is_behind, is_ready, events",
+    "step, is_ready, events",
     {
-        "a slice": (None, False, True, []),
-        "a job": (DiskJob(iter(())), False, True, [DiskJob]),
-        "sealing is behind": (None, True, False, []),
-        "damaged history": (DamagedFileError("archive/00000000-transfers.parquet", ""), False, False, ["repair"] * 2),
-        "a damaged table": (DamagedFileError("tables/0.details", ""), False, False, ["repair"] * 2),
-        "other damage": (DamagedFileError("other", "bad"), False, DamagedFileError("other", "bad"), []),
+        "a slice": case(step=None, is_ready=True, events=[]),
+        "a job": case(step=DiskJob(iter(())), is_ready=True, events=[DiskJob]),
+        "sealing is behind": case(step=None, is_behind=True, is_ready=False, events=[]),
+        "damaged history": case(
+            step=DamagedFileError("archive/00000000-transfers.parquet", ""), is_ready=False, events=["repair"] * 2
+        ),
+        "a damaged table": case(step=DamagedFileError("tables/0.details", ""), is_ready=False, events=["repair"] * 2),
     },
+    is_behind=False,
 )
 def test_an_entry_is_ready_only_after_all_its_reads(node, monkeypatch, step, is_behind, is_ready, events):
     host = Host(node.machine)
     host.is_behind = is_behind
     script_reads(monkeypatch, node, step)
 
-    with expecting(is_ready):
-        assert [node.machine.prepare(3, payment("t")) for _ in range(2)] == [False, is_ready]
+    assert [node.machine.prepare(3, payment("t")) for _ in range(2)] == [False, is_ready]
 
     assert host.events == events
+
+
+def test_damage_that_no_repair_covers_fails_the_reads_of_an_entry(node, monkeypatch):
+    host = Host(node.machine)
+    script_reads(monkeypatch, node, DamagedFileError("other", "bad"))
+
+    with pytest.raises(DamagedFileError, match="bad"):
+        node.machine.prepare(3, payment("t"))
+
+    assert host.events == []
 
 
 def test_outside_a_node_nothing_waits_for_a_job_and_damage_is_an_error(node, monkeypatch):
@@ -111,12 +122,12 @@ def test_an_entry_that_a_snapshot_has_overtaken_is_not_applied_in_place_of_the_n
         "not an unknown version": (ReadWait, b"\x63" + payment("t", 2)[1:], [1, 3]),
         "not an ignored entry": (ReadWait, encode_followed(1, b""), [1, 3]),
         "up to a large command": (ReadWait, payment("t" * 70_000, 2), [1]),
-        "up to a damaged one": (ReadWait, payment("t", 2)[:9], [1]),
+        "up to a damaged command": (ReadWait, payment("t", 2)[:9], [1]),
         "nothing without a wait for pages": (DiskJob, payment("t", 2), []),
         "the oldest version too": (ReadWait, b"\x01" + payment("t", 2)[1:], [1, 2, 3]),
     },
 )
-def test_which_commands_of_a_backlog_are_read_ahead_once(node, monkeypatch, job, second, times):
+def test_the_small_readable_commands_of_a_backlog_are_read_ahead_once(node, monkeypatch, job, second, times):
     def cache_rows(_ledger, commands):
         for one in commands:
             yield seen.append(one.time)
@@ -132,7 +143,13 @@ def test_which_commands_of_a_backlog_are_read_ahead_once(node, monkeypatch, job,
     assert seen == times
 
 
-@pytest.mark.parametrize(("is_standby", "indexes"), [(False, [3, 5]), (True, [11, 13])])
+@table(
+    "is_standby, indexes",
+    {
+        "a primary": case(is_standby=False, indexes=[3, 5]),
+        "a standby": case(is_standby=True, indexes=[11, 13]),
+    },
+)
 def test_the_first_command_of_each_second_has_a_digest_under_the_primarys_index(node, is_standby, indexes):
     host = Host(node.machine)
     if is_standby:
@@ -142,7 +159,8 @@ def test_the_first_command_of_each_second_has_a_digest_under_the_primarys_index(
         entry = command(time_ns)
         node.machine.apply(3 + place, encode_followed(11 + place, entry) if is_standby else entry[1:])
 
-    assert (host.events, [index for index, _ in node.machine.samples]) == ([3, 5], indexes)
+    assert host.events == [3, 5]
+    assert [index for index, _ in node.machine.samples] == indexes
 
 
 def test_the_entry_that_closes_a_ledger_has_a_digest_under_its_own_index(node):
@@ -154,7 +172,14 @@ def test_the_entry_that_closes_a_ledger_has_a_digest_under_its_own_index(node):
     assert [index for index, _ in node.machine.samples] == [3]
 
 
-@pytest.mark.parametrize(("has_summaries", "is_lazy"), [(False, False), (True, False), (True, True)])
+@table(
+    "has_summaries, is_lazy",
+    {
+        "all history without summaries": case(has_summaries=False, is_lazy=False),
+        "all history with summaries": case(has_summaries=True, is_lazy=False),
+        "only the summaries": case(has_summaries=True, is_lazy=True),
+    },
+)
 def test_a_peers_snapshot_brings_its_epoch_and_its_history_or_says_what_is_missing(node, has_summaries, is_lazy):
     node.machine.names_summaries = has_summaries
     node.pay(40)
@@ -169,7 +194,9 @@ def test_a_peers_snapshot_brings_its_epoch_and_its_history_or_says_what_is_missi
         data = b"".join(node.snapshots.chunks(info))
         empty.machine.load([data[:3], data[3:9], data[9:]])()
 
-        assert (host.events, empty.machine.epoch, empty.archive.segments) == (["loaded"], node.machine.epoch, 1)
+        assert host.events == ["loaded"]
+        assert empty.machine.epoch == node.machine.epoch
+        assert empty.archive.segments == 1
         fetched = {file.name for file in info.header.files if empty.machine.is_fetching(file.name)}
         assert fetched == {file.name for file in node.archive.files if is_lazy}
 
@@ -201,8 +228,10 @@ def test_a_node_that_lacks_history_always_names_its_summaries(node):
 
 def test_a_restored_ledger_knows_that_the_backup_of_its_origin_was_synchronous(node):
     node.begin_synchronous_backup()
-    assert (node.machine.synchronous_term, node.machine.origin_synchronous_term) == (2, 0)
+    assert node.machine.synchronous_term == 2
+    assert node.machine.origin_synchronous_term == 0
 
     node.restore(lineage=7)
 
-    assert (node.machine.synchronous_term, node.machine.origin_synchronous_term) == (0, 2)
+    assert node.machine.synchronous_term == 0
+    assert node.machine.origin_synchronous_term == 2

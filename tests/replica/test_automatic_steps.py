@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from raftpay.ledger import Command, Ledger
 from raftpay.protocol.status import AutomaticStep
 from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event, pause_of, steps_of
-from tests.tables import table
+from tests.tables import case, table
 
 SECOND = 10**9
 
@@ -36,13 +36,13 @@ def test_the_latest_steps_are_kept_once_each_and_in_order(recorded, kept):
 @table(
     "recorded, time_ns, expected",
     {
-        "it is kept": ([5], 5, True),
-        "an older one": ([5], 4, False),
-        "it has made room for others": (range(17), 0, True),
-        "a new one, when there is no room": (range(17), 17, False),
+        "it is kept": case(recorded=[5], time_ns=5, expected=True),
+        "an older step was never recorded": case(recorded=[5], time_ns=4, expected=False),
+        "it has made room for others": case(recorded=range(17), time_ns=0, expected=True),
+        "a new step finds no room": case(recorded=range(17), time_ns=17, expected=False),
     },
 )
-def test_which_step_needs_no_further_record(recorded, time_ns, expected):
+def test_a_step_counts_as_logged_if_it_is_kept_or_has_made_room_for_later_ones(recorded, time_ns, expected):
     assert is_logged(ledger_with_steps(recorded), step_at(time_ns)) == expected
 
 
@@ -56,7 +56,7 @@ def test_which_step_needs_no_further_record(recorded, time_ns, expected):
         "the clocks are unknown, so the ledger's time counts": ([60], None, 60),
     },
 )
-def test_how_long_a_pause_that_began_at_second_100_still_lasts(orders_s, agreed_ns, left_s):
+def test_a_pause_that_began_at_second_100_lasts_until_it_runs_out_or_is_ended(orders_s, agreed_ns, left_s):
     replica = SimpleNamespace(ledger=Ledger(), raft=SimpleNamespace(time_ns=lambda: 100 * SECOND, agreed_ns=agreed_ns))
     orders = [pause_event(replica, seconds, by="ann", reason="patching") for seconds in orders_s]
     replica.ledger.apply(Command(100 * SECOND, orders))

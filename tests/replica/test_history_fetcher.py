@@ -19,7 +19,7 @@ from raftpay.storage.marker_files import has_history_source, save_history_source
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.lone_node import CLUSTER, OWN, PARTS, URL
 from tests.replica.peer_files import PeerFiles
-from tests.tables import nothing, says, table
+from tests.tables import case, nothing, says, table
 
 
 @pytest.fixture
@@ -48,9 +48,9 @@ def partial(node):
 @table(
     "copies, has_backup, is_complete",
     {
-        "the second peer": (["wrong", "intact"], False, True),
-        "the backup": (["wrong", "none"], True, True),
-        "nobody": (["wrong", "none"], False, False),
+        "the second peer": case(copies=["wrong", "intact"], has_backup=False, is_complete=True),
+        "the backup": case(copies=["wrong", "none"], has_backup=True, is_complete=True),
+        "nobody": case(copies=["wrong", "none"], has_backup=False, is_complete=False),
     },
 )
 def test_each_source_is_tried_until_one_has_the_right_rows(node, partial, copies, has_backup, is_complete):
@@ -81,14 +81,18 @@ def test_the_next_entry_waits_for_its_history_and_a_request_is_refused_at_once(n
     fetcher.wait(request, lambda: ended.append("request"))
     node.run_s(1)
 
-    assert (ended, type(request.error), request.is_over) == (["request"], HistoryMissingError, True)
+    assert ended == ["request"]
+    assert type(request.error) is HistoryMissingError
+    assert request.is_over is True
     assert "cannot apply the latest payments" in fetcher.read_refusal()
 
     node.raft.files.copies = ["intact"]
     fetcher.look()
     node.run_s(1)
 
-    assert (ended, fetcher.applying_waits.is_over, fetcher.read_refusal()) == (["request", "entry"], True, "")
+    assert ended == ["request", "entry"]
+    assert fetcher.applying_waits.is_over is True
+    assert fetcher.read_refusal() == ""
 
 
 @pytest.mark.parametrize(("copy", "share_done"), [("intact", 1), ("wrong", 0)])
@@ -102,7 +106,8 @@ def test_only_history_that_is_kept_counts_as_progress(node, partial, copy, share
     partial.fetcher.look()
 
     history = node.raft.history
-    assert (history.fetched_bytes, history.left_bytes) == (share_done * size_bytes, (1 - share_done) * size_bytes)
+    assert history.fetched_bytes == share_done * size_bytes
+    assert history.left_bytes == (1 - share_done) * size_bytes
 
 
 def test_files_that_are_on_disk_already_need_no_source(node, partial):
@@ -145,7 +150,8 @@ def test_a_segment_that_nobody_has_is_asked_for_less_and_less_often(node, partia
 def test_a_snapshot_ends_the_wait_of_the_entry_that_it_replaces(node, partial):
     fetcher = partial.fetcher
     node.objects.clear()
-    assert (node.raft.history.is_partial, node.raft.history.needed_index) == (True, node.raft.snapshot_index)
+    assert node.raft.history.is_partial is True
+    assert node.raft.history.needed_index == node.raft.snapshot_index
     fetcher.applying_waits = HistoryWait([0])
     fetcher.wait(fetcher.applying_waits, nothing)
     node.raft.leader_commit_index = 99
@@ -153,7 +159,8 @@ def test_a_snapshot_ends_the_wait_of_the_entry_that_it_replaces(node, partial):
     fetcher.note_snapshot_loaded()
     node.run_s(1)
 
-    assert (fetcher.applying_waits.is_over, node.raft.history.needed_index) == (True, 99)
+    assert fetcher.applying_waits.is_over is True
+    assert node.raft.history.needed_index == 99
 
 
 def test_a_stopped_fetcher_writes_nothing(node, partial):

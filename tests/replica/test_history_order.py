@@ -15,7 +15,7 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import pause
 from tests.lone_node import PARTS, LoneNode, copy_of, lose_history
 from tests.replica.peer_files import PeerFiles
-from tests.tables import nothing, table
+from tests.tables import case, nothing, table
 
 
 class Source:
@@ -193,9 +193,9 @@ def test_a_damaged_file_that_is_on_disk_already_is_fetched_again(node, partial):
 @table(
     "is_paying, needed, begun_s",
     {
-        "an idle node": (False, [], [0, 0.2, 0.4, 0.6]),
-        "payments arrive": (True, [], [0, 0.4, 0.8, 1.2]),
-        "a request needs the history": (True, [0, 1, 2, 3], [0, 0, 0, 0.2]),
+        "an idle node": case(is_paying=False, needed=[], begun_s=[0, 0.2, 0.4, 0.6]),
+        "payments arrive": case(is_paying=True, needed=[], begun_s=[0, 0.4, 0.8, 1.2]),
+        "a request needs the history": case(is_paying=True, needed=[0, 1, 2, 3], begun_s=[0, 0, 0, 0.2]),
     },
 )
 def test_while_payments_arrive_the_disk_is_left_to_them_half_of_the_time(node, partial, is_paying, needed, begun_s):

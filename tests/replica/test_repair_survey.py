@@ -67,7 +67,9 @@ def survey_of(disk, blamed=()):
         "a table of the newer snapshot": ({"rotten": "table"}, "table", "newer"),
     },
 )
-def test_which_files_are_to_be_fetched_and_which_may_be_removed(stopped, names, harms, fetched, removed):
+def test_damaged_files_that_a_start_needs_are_to_be_fetched_and_later_ones_may_be_removed(
+    stopped, names, harms, fetched, removed
+):
     def named(words):
         return [names[word] for word in words.split()]
 

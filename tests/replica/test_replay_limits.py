@@ -11,7 +11,7 @@ from raftpay.replica.replay import apply_entry, entries_between, replay
 from raftpay.storage.journal import Entry
 from raftpay_lab.sim.world.plain_store import PlainStore
 from tests.lone_node import CLUSTER, SIZES, command, copy_of
-from tests.tables import expecting, says, table
+from tests.tables import case, raises_like, says, table
 
 
 @pytest.fixture(autouse=True)
@@ -25,17 +25,22 @@ def replayed(node, **options):
 
 
 @table(
-    "is_synchronous, options, last, is_held_back",
+    "options, last, is_held_back",
     {
-        "all": (True, {}, 7, False),
-        "up to an entry": (True, {"last_index": 6}, 6, False),
-        "beyond the end": (True, {"last_index": 9}, 7, False),
-        "what the backup has": (True, {"released_index": 6}, 6, True),
-        "at least the snapshot": (True, {"released_index": 1}, 5, True),
-        "all, if nothing waits for the backup": (False, {"released_index": 6}, 7, False),
+        "all": case(options={}, last=7, is_held_back=False),
+        "up to an entry": case(options={"last_index": 6}, last=6, is_held_back=False),
+        "beyond the end": case(options={"last_index": 9}, last=7, is_held_back=False),
+        "what the backup has": case(options={"released_index": 6}, last=6, is_held_back=True),
+        "at least the snapshot": case(options={"released_index": 1}, last=5, is_held_back=True),
+        "all, if nothing waits for the backup": case(
+            is_synchronous=False, options={"released_index": 6}, last=7, is_held_back=False
+        ),
     },
+    is_synchronous=True,
 )
-def test_where_a_replay_ends(node, is_synchronous, options, last, is_held_back):
+def test_a_replay_ends_at_the_chosen_entry_or_at_the_last_one_that_is_released(
+    node, is_synchronous, options, last, is_held_back
+):
     """Entries 5 to 7 have their index as their term, and the snapshot ends with the first of them."""
     node.pay()
     node.raft.commit(command(node.ledger.time + 1, *[begin_event("admin", epoch_number=1, term=3)] * is_synchronous))
@@ -49,8 +54,12 @@ def test_where_a_replay_ends(node, is_synchronous, options, last, is_held_back):
 
     result = replayed(node, common_index=6, **options)
 
-    assert (result.problems, result.is_held_back, result.committed_index) == ([], is_held_back, 5)
-    assert (result.last_index, result.last_term, result.ledger.state_digest()) == (last, last, digests[last])
+    assert result.problems == []
+    assert result.is_held_back == is_held_back
+    assert result.committed_index == 5
+    assert result.last_index == last
+    assert result.last_term == last
+    assert result.ledger.state_digest() == digests[last]
     assert result.common == ((6, digests[6]) if last > 5 else None)
 
 
@@ -77,15 +86,23 @@ def damage_old_table(node):
 @table(
     "harm, is_thorough, problem",
     {
-        "an unknown kind of entry": (lambda node: node.raft.commit(b"\x7f"), False, "unknown type"),
-        "a damaged snapshot": (lambda node: node.disk.flip_bit(node.snapshots.newest.name, 20), False, "snapshots/"),
-        "a table of the older snapshot": (damage_old_table, True, "tables/"),
-        "the same, without looking": (damage_old_table, False, ""),
-        "history that the snapshot does not list": (omit_file_from_snapshot, True, "does not list archive/"),
-        "history that only the snapshot lists": (add_foreign_file_to_snapshot, True, "which is not sealed here"),
+        "an unknown kind of entry": case(
+            lambda node: node.raft.commit(b"\x7f"), is_thorough=False, problem="unknown type"
+        ),
+        "a damaged snapshot": case(
+            lambda node: node.disk.flip_bit(node.snapshots.newest.name, 20), is_thorough=False, problem="snapshots/"
+        ),
+        "a table of the older snapshot": case(damage_old_table, is_thorough=True, problem="tables/"),
+        "a quick replay overlooks a table of the older snapshot": case(damage_old_table, is_thorough=False, problem=""),
+        "history that the snapshot does not list": case(
+            omit_file_from_snapshot, is_thorough=True, problem="does not list archive/"
+        ),
+        "history that only the snapshot lists": case(
+            add_foreign_file_to_snapshot, is_thorough=True, problem="which is not sealed here"
+        ),
     },
 )
-def test_what_a_replay_reports(node, harm, is_thorough, problem):
+def test_a_replay_reports_the_damage_in_all_that_it_reads(node, harm, is_thorough, problem):
     for _ in range(2):
         node.pay(33)
         node.take_snapshot()
@@ -101,7 +118,8 @@ def test_a_compacted_journal_gives_the_rows_that_are_not_sealed_yet(node):
 
     result = replayed(node)
 
-    assert (result.first_index, result.last_index) == (node.journal.first_index, last)
+    assert result.first_index == node.journal.first_index
+    assert result.last_index == last
     assert [len(list(result.unsealed(sealed))) for sealed in range(3)] == [2, 1, 0]
     assert list(result.made_at) == [0]
 
@@ -132,7 +150,7 @@ def test_every_entry_is_read_once_however_few_fit_into_memory(node, monkeypatch)
 def test_an_entry_that_cannot_be_applied_is_never_skipped(node, monkeypatch, payload, error):
     monkeypatch.setattr(Ledger, "apply", lambda *_, **__: 1 / 0)
 
-    with expecting(error):
+    with raises_like(error):
         apply_entry(Entry(3, 3, payload), node.machine)
 
 

@@ -94,7 +94,9 @@ def test_only_an_intact_copy_repairs_a_file(node, scrubber, copies, harm, withou
     one_pass(node, scrubber)
 
     is_repaired = "intact" in copies
-    assert (scrubber.report.found, scrubber.report.repaired, node.raft.failures) == (1, is_repaired, [])
+    assert scrubber.report.found == 1
+    assert scrubber.report.repaired == is_repaired
+    assert node.raft.failures == []
     assert says("".join(scrubber.damaged), "" if is_repaired else without_copy)
     assert set(node.disk.files()) <= names
     if is_repaired:
@@ -115,13 +117,19 @@ def test_only_an_intact_copy_repairs_a_file(node, scrubber, copies, harm, withou
         "a lookup file": (lambda node: rot(node, lookup_of(node.archive.files[-1].name)), "", ""),
         "a snapshot": (lambda node: rot(node, node.snapshots.newest.name), "another one is being taken", ""),
         "an old journal file is lost": (lambda node: lose(node, node.journal.segments[0].file.name), "compacted", ""),
-        "the last one is lost": (lambda node: lose(node, node.journal.segments[-1].file.name), "", "writes to it"),
+        "the last journal file is lost": (
+            lambda node: lose(node, node.journal.segments[-1].file.name),
+            "",
+            "writes to it",
+        ),
         "the last committed entry": (lambda node: rot_entries(node, 41), "compacted", ""),
         "an entry that may not be committed": (lambda node: rot_entries(node, 42), "", "cannot be repaired"),
     },
 )
 @pytest.mark.parametrize("is_reported", [False, True], ids=["in a pass", "by a reader"])
-def test_what_a_node_does_about_damage_without_its_peers(node, scrubber, harm, pending, failure, is_reported):
+def test_without_peers_a_node_stops_only_for_damage_that_it_can_neither_repair_nor_leave_behind(
+    node, scrubber, harm, pending, failure, is_reported
+):
     name = harm(node)
     node.raft.commit_index = 41
 
@@ -164,7 +172,9 @@ def test_a_copy_is_not_written_if_its_entry_has_gone_while_it_was_fetched(node, 
 
     one_pass(node, scrubber)
 
-    assert (scrubber.report.found, node.raft.failures, node.given_up) == (1, [], [])
+    assert scrubber.report.found == 1
+    assert node.raft.failures == []
+    assert node.given_up == []
 
 
 def test_damage_is_counted_once_and_repaired_when_a_peer_is_back(node, scrubber):
@@ -175,7 +185,9 @@ def test_damage_is_counted_once_and_repaired_when_a_peer_is_back(node, scrubber)
         one_pass(node, scrubber)
         assert bool(scrubber.damaged) == (not copies)
 
-    assert (scrubber.report.passes, scrubber.report.found, scrubber.report.repaired) == (3, 1, 1)
+    assert scrubber.report.passes == 3
+    assert scrubber.report.found == 1
+    assert scrubber.report.repaired == 1
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -193,7 +205,9 @@ def test_a_file_that_reads_well_or_is_obsolete_at_the_second_look_is_not_damaged
 
     node.result_of(scrubber.check_now(rot(node, node.snapshots.newest.name)))
 
-    assert (len(looks), scrubber.report.found, node.given_up) == (2, 0, [])
+    assert len(looks) == 2
+    assert scrubber.report.found == 0
+    assert node.given_up == []
 
 
 @table(
@@ -212,12 +226,14 @@ def test_a_file_that_cannot_be_read_is_neither_replaced_nor_trusted_lightly(node
     node.background.open = fail
 
     node.result_of(scrubber.check_now(name))
-    assert (scrubber.report.found, scrubber.report.repaired) == (found, 0)
+    assert scrubber.report.found == found
+    assert scrubber.report.repaired == 0
     assert says("".join(scrubber.damaged), pending)
 
     node.background.open = node.disk.open
     node.result_of(scrubber.check_now(name))
-    assert (scrubber.report.repaired, scrubber.damaged) == (found, [])
+    assert scrubber.report.repaired == found
+    assert scrubber.damaged == []
 
 
 def seal_three_segments(node):
@@ -240,7 +256,8 @@ def test_a_pass_goes_on_where_the_last_one_was_interrupted_and_misses_nothing(no
 
     one_pass(node, scrubber)
 
-    assert (seen, read_scrub_position(node.disk)) == ([(2, 2), (0, 0), (1, 1)], 0)
+    assert seen == [(2, 2), (0, 0), (1, 1)]
+    assert read_scrub_position(node.disk) == 0
 
 
 def test_a_file_of_any_segment_is_repaired_each_time_that_a_reader_reports_it(node, scrubber):
@@ -326,7 +343,8 @@ def test_a_copy_in_other_bytes_than_the_snapshot_names_gets_a_new_snapshot(node,
 
     node.result_of(scrubber.check_now(rot(node, node.archive.files[0].name)))
 
-    assert (len(reasons), scrubber.damaged) == (1, [])
+    assert len(reasons) == 1
+    assert scrubber.damaged == []
 
 
 def test_a_table_that_an_operator_has_put_back_is_trusted_again(node, scrubber):
@@ -337,7 +355,8 @@ def test_a_table_that_an_operator_has_put_back_is_trusted_again(node, scrubber):
     node.disk.put_files({name: node.raft.files.files[name]})
     node.result_of(scrubber.check_now(name))
 
-    assert (node.snapshots.tables.damaged, scrubber.damaged) == (set(), [])
+    assert node.snapshots.tables.damaged == set()
+    assert scrubber.damaged == []
 
 
 def test_a_snapshot_counts_as_repaired_once_another_has_been_taken(node, scrubber):
@@ -345,7 +364,8 @@ def test_a_snapshot_counts_as_repaired_once_another_has_been_taken(node, scrubbe
 
     node.raft.snapshots.is_wanted = False
 
-    assert (scrubber.damaged, scrubber.report.repaired) == ([], 1)
+    assert scrubber.damaged == []
+    assert scrubber.report.repaired == 1
 
 
 def test_a_pass_reads_each_file_once_and_reports_how_much_and_when(node, scrubber):

@@ -10,7 +10,7 @@ from raftpay.history.index import key_index, runs
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.replica import sealer
 from tests.server.sealed_history import LedgerFixture
-from tests.tables import expecting, table
+from tests.tables import case, raises_like, table
 
 
 @pytest.fixture
@@ -46,7 +46,8 @@ def test_a_large_merge_rests_after_each_step_and_still_ends(rests, step_s, rest_
         end_rest(rests)
         node.now_s += step_s
         node.go_on()
-        assert ([timer[0] for timer in rests], node.waiting) == ([pytest.approx(rest_s)], [])
+        assert [timer[0] for timer in rests] == [pytest.approx(rest_s)]
+        assert node.waiting == []
 
     assert len(node.archive.index.runs[0].segments) == 4
 
@@ -69,7 +70,13 @@ def test_a_repair_does_not_rest(rests):
     assert not index.damaged
 
 
-@pytest.mark.parametrize(("steps_before", "is_merged"), [(0, True), (1000, False)])
+@table(
+    "steps_before, is_merged",
+    {
+        "the merge is behind": case(steps_before=0, is_merged=True),
+        "the merge is ahead": case(steps_before=1000, is_merged=False),
+    },
+)
 def test_a_new_segment_hurries_a_merge_only_if_that_is_behind(rests, monkeypatch, steps_before, is_merged):
     node = merging()
     monkeypatch.setattr(key_index, "_LEVELS", 100_000)
@@ -92,32 +99,53 @@ def sealing():
     return node
 
 
+def assert_rows_stay_until_a_later_attempt(sealing):
+    assert len(sealing.ledger.segments()) == 1
+    assert sealing.waiting == []
+    sealing.now_s += 5
+    sealing.pay(1)
+    sealing.go_on()
+    assert sealing.ledger.segments() == []
+    assert sealing.archive.segments == 1
+
+
 @table(
-    "error, is_fatal, reported",
-    {
-        "a full disk": (DiskFullError("full"), False, []),
-        "a damaged table": (DamagedFileError(TABLE, "damaged"), False, [TABLE]),
-        "other damage": (DamagedFileError("other", "damaged"), True, []),
-        "a failed write": (StorageError("failed"), True, []),
-    },
+    "error, reported",
+    {"a full disk": (DiskFullError("full"), []), "a damaged table": (DamagedFileError(TABLE, "damaged"), [TABLE])},
 )
-def test_rows_stay_in_memory_until_they_are_sealed(sealing, error, is_fatal, reported):
+def test_rows_stay_in_memory_until_they_are_sealed(sealing, error, reported):
     names = []
     sealing.sealer.on_damaged.append(names.append)
     _, done = sealing.waiting.pop()
 
-    with expecting(error if is_fatal else None):
-        done(error)
-        sealing.pay(1)
-
-    assert (len(sealing.ledger.segments()), sealing.waiting, names) == (1, [], reported)
-    sealing.now_s += 5
+    done(error)
     sealing.pay(1)
-    sealing.go_on()
-    assert (sealing.ledger.segments(), sealing.archive.segments) == ([], 1)
+
+    assert names == reported
+    assert_rows_stay_until_a_later_attempt(sealing)
 
 
-@pytest.mark.parametrize(("limit", "pauses"), [(None, False), ("_ROWS_MAX", True), ("_METADATA_BYTES_MAX", True)])
+@table("error", {"other damage": DamagedFileError("other", "damaged"), "a failed write": StorageError("failed")})
+def test_a_failure_of_sealing_that_nothing_can_cure_is_raised_and_drops_no_rows(sealing, error):
+    names = []
+    sealing.sealer.on_damaged.append(names.append)
+    _, done = sealing.waiting.pop()
+
+    with raises_like(error):
+        done(error)
+
+    assert names == []
+    assert_rows_stay_until_a_later_attempt(sealing)
+
+
+@table(
+    "limit, pauses",
+    {
+        "within the limits": case(limit=None, pauses=False),
+        "too many rows": case(limit="_ROWS_MAX", pauses=True),
+        "too much metadata": case(limit="_METADATA_BYTES_MAX", pauses=True),
+    },
+)
 def test_applying_pauses_beyond_a_limit_but_only_while_a_segment_is_being_sealed(sealing, monkeypatch, limit, pauses):
     def pause():
         return lambda: resumed.append(sealing.archive.segments)
@@ -131,19 +159,33 @@ def test_applying_pauses_beyond_a_limit_but_only_while_a_segment_is_being_sealed
     while sealing.waiting:
         sealing.go_on()
 
-    assert (resumed, sealing.archive.segments, sealing.sealer.try_pause(pause)) == ([1] * pauses, 2, False)
+    assert resumed == [1] * pauses
+    assert sealing.archive.segments == 2
+    assert sealing.sealer.try_pause(pause) is False
 
 
-@pytest.mark.parametrize(
-    ("error", "is_fatal"), [(DiskFullError("full"), False), (CorruptionError("bad"), False), (StorageError("io"), True)]
-)
-def test_only_a_failed_write_of_the_index_stops_the_node(rests, error, is_fatal):
+def merge_under_way(rests):
+    """Return a node, and the callback that ends its merge."""
     node = merging()
     node.is_put_off = True
     end_rest(rests)
     _, done = node.waiting.pop()
+    return node, done
 
-    with expecting(error if is_fatal else None):
-        done(error)
 
-    assert len(node.waiting) == (not is_fatal)
+@table("error", {"a full disk": DiskFullError("full"), "a damaged file": CorruptionError("bad")})
+def test_work_on_the_index_goes_on_after_a_curable_failure(rests, error):
+    node, done = merge_under_way(rests)
+
+    done(error)
+
+    assert len(node.waiting) == 1
+
+
+def test_a_failed_write_of_the_index_stops_the_node(rests):
+    node, done = merge_under_way(rests)
+
+    with pytest.raises(StorageError, match="io"):
+        done(StorageError("io"))
+
+    assert node.waiting == []

@@ -6,23 +6,26 @@ from msgspec import msgpack
 from raftpay.ledger import AccountQuery, Transfer
 from raftpay.server.load.query_scheduler import LIGHT_ROWS_MAX
 from tests.server.lone_service import ROOT, LoneService
-from tests.tables import table
+from tests.tables import case, table
 
 PAY = "create_transfers", [Transfer("t", "bank", "ann", 1)]
 
 
 @table(
-    "is_leader, request_, has_served, redirect_count",
+    "request_, has_served, redirect_count",
     {
-        "a payment": (True, PAY, True, 0),
-        "an invalid one": (True, ("create_transfers", "garbage"), True, 0),
-        "a query": (True, ("lookup_accounts", ["ann"]), True, 0),
-        "a probe": (True, ("lookup_accounts", []), False, 0),
-        "a payment at a follower": (False, PAY, True, 1),
-        "a revocation at a follower": (False, ("remove_access", "app"), False, 0),
+        "a payment": case(request_=PAY, has_served=True, redirect_count=0),
+        "an invalid payment": case(request_=("create_transfers", "garbage"), has_served=True, redirect_count=0),
+        "a query": case(request_=("lookup_accounts", ["ann"]), has_served=True, redirect_count=0),
+        "a probe": case(request_=("lookup_accounts", []), has_served=False, redirect_count=0),
+        "a payment at a follower": case(is_leader=False, request_=PAY, has_served=True, redirect_count=1),
+        "a revocation at a follower": case(
+            is_leader=False, request_=("remove_access", "app"), has_served=False, redirect_count=0
+        ),
     },
+    is_leader=True,
 )
-def test_which_requests_show_that_clients_reach_a_node_or_miss_the_leader(
+def test_only_payments_and_queries_show_that_clients_reach_a_node_or_miss_the_leader(
     node, is_leader, request_, has_served, redirect_count
 ):
     service = LoneService(node)
@@ -33,22 +36,31 @@ def test_which_requests_show_that_clients_reach_a_node_or_miss_the_leader(
 
     service.ask(*request_, by=ROOT)
 
-    assert (traffic.has_served, traffic.redirect_count) == (has_served, redirect_count)
+    assert traffic.has_served == has_served
+    assert traffic.redirect_count == redirect_count
 
 
 @table(
-    "request_, excess_bytes, outcome",
+    "request_, excess_bytes",
     {
-        "at the limit": (("update_account", "ann", {}), 0, "ok"),
-        "beyond it": (("update_account", "ann", {}), 1, "too_large: params"),
-        "a batch": (PAY, 1, "ok"),
-        "a lookup": (("lookup_accounts", ["ann"]), 1, "ok"),
+        "an update at the limit": (("update_account", "ann", {}), 0),
+        "a batch": (PAY, 1),
+        "a lookup": (("lookup_accounts", ["ann"]), 1),
     },
 )
-def test_only_batches_and_lookups_may_be_long(node, monkeypatch, request_, excess_bytes, outcome):
+def test_batches_and_lookups_may_exceed_the_length_that_other_requests_may_reach(
+    node, monkeypatch, request_, excess_bytes
+):
     monkeypatch.setattr("raftpay.server.service.REQUEST_BYTES_MAX", len(msgpack.encode(request_[1:])) - excess_bytes)
 
-    LoneService(node).ask(*request_).assert_is(outcome)
+    LoneService(node).ask(*request_).assert_is("ok")
+
+
+def test_only_batches_and_lookups_may_be_long(node, monkeypatch):
+    params = ("ann", {})
+    monkeypatch.setattr("raftpay.server.service.REQUEST_BYTES_MAX", len(msgpack.encode(params)) - 1)
+
+    LoneService(node).ask("update_account", *params).assert_is("too_large: params")
 
 
 @pytest.mark.parametrize(("size_bytes", "heartbeat_count"), [(100, 0), (100_000, 2)])
@@ -64,16 +76,25 @@ def test_a_large_request_is_decoded_between_heartbeats_even_if_it_is_invalid(nod
 @table(
     "request_, is_heavy, is_balance, wanted",
     {
-        "some balances": (("lookup_accounts", ["ann"] * LIGHT_ROWS_MAX), False, True, None),
-        "many balances": (("lookup_accounts", ["ann"] * (LIGHT_ROWS_MAX + 1)), True, True, None),
-        "a probe": (("lookup_accounts", []), False, False, None),
-        "a transfer": (("lookup_transfers", ["t"]), False, False, None),
-        "an earlier balance": (("balance_at", "ann", 7), False, False, ("ann", 7)),
-        "a history": (("account_transfers", AccountQuery("ann", limit=5)), False, False, AccountQuery("ann", limit=5)),
-        "a report": (("trial_balance",), True, False, None),
+        "some balances": case(
+            ("lookup_accounts", ["ann"] * LIGHT_ROWS_MAX), is_heavy=False, is_balance=True, wanted=None
+        ),
+        "many balances": case(
+            ("lookup_accounts", ["ann"] * (LIGHT_ROWS_MAX + 1)), is_heavy=True, is_balance=True, wanted=None
+        ),
+        "a probe": case(("lookup_accounts", []), is_heavy=False, is_balance=False, wanted=None),
+        "a transfer": case(("lookup_transfers", ["t"]), is_heavy=False, is_balance=False, wanted=None),
+        "an earlier balance": case(("balance_at", "ann", 7), is_heavy=False, is_balance=False, wanted=("ann", 7)),
+        "a history": case(
+            ("account_transfers", AccountQuery("ann", limit=5)),
+            is_heavy=False,
+            is_balance=False,
+            wanted=AccountQuery("ann", limit=5),
+        ),
+        "a report": case(("trial_balance",), is_heavy=True, is_balance=False, wanted=None),
     },
 )
-def test_what_the_scheduler_is_told_about_a_query(node, request_, is_heavy, is_balance, wanted):
+def test_the_scheduler_is_told_how_heavy_a_query_is_and_what_it_reads(node, request_, is_heavy, is_balance, wanted):
     service = LoneService(node)
     queries = []
     service.reads.submit = lambda query, _ahead: queries.append(query)

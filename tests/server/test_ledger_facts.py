@@ -26,26 +26,35 @@ def serve(node, raft, epoch, fence, **parts):
     "raft, epoch, fence, state, holds",
     {
         "a leader": ({}, {}, {}, "live", "acknowledges"),
-        "without a lease": ({}, {}, FENCED | WAITING, "fenced", "fenced waits"),
-        "before it has looked": ({}, {}, {"may_acknowledge": bool}, "unconfirmed", ""),
-        "of a test copy": ({}, {"is_copy": True}, FENCED, "live", "fenced"),
-        "of a forked log": ({"fork": "n2"}, {}, {}, "fenced", "acknowledges fenced"),
-        "of a restored ledger": ({}, CLOSED, FENCED | WAITING, "unopened", "acknowledges"),
-        "of a replaced ledger": ({}, CLOSED | {"successor": RIVAL}, FENCED, "closed", ""),
+        "a leader without a lease": ({}, {}, FENCED | WAITING, "fenced", "fenced waits"),
+        "a leader that has not looked at the target": ({}, {}, {"may_acknowledge": bool}, "unconfirmed", ""),
+        "the leader of a test copy": ({}, {"is_copy": True}, FENCED, "live", "fenced"),
+        "the leader of a forked log": ({"fork": "n2"}, {}, {}, "fenced", "acknowledges fenced"),
+        "the leader of a restored ledger": ({}, CLOSED, FENCED | WAITING, "unopened", "acknowledges"),
+        "the leader of a replaced ledger": ({}, CLOSED | {"successor": RIVAL}, FENCED, "closed", ""),
         "a follower": (FOLLOWER, {}, WAITING, "live", "acknowledges"),
-        "one that has not looked": (FOLLOWER, {}, FENCED | {"has_looked": False}, "unconfirmed", "fenced"),
-        "one whose leader refuses": (FOLLOWER | {"leader": "n3"}, {}, {}, "unconfirmed", "acknowledges"),
-        "one without a leader": (FOLLOWER | {"leader": None}, {}, {}, "leaderless", "acknowledges"),
-        "one without data": (FOLLOWER | {"applied_index": 1}, {}, {}, "leaderless", "acknowledges"),
+        "a follower that has not looked at the target": (
+            FOLLOWER,
+            {},
+            FENCED | {"has_looked": False},
+            "unconfirmed",
+            "fenced",
+        ),
+        "a follower whose leader refuses": (FOLLOWER | {"leader": "n3"}, {}, {}, "unconfirmed", "acknowledges"),
+        "a follower without a leader": (FOLLOWER | {"leader": None}, {}, {}, "leaderless", "acknowledges"),
+        "a follower without data": (FOLLOWER | {"applied_index": 1}, {}, {}, "leaderless", "acknowledges"),
     },
 )
-def test_the_state_of_a_node(node, raft, epoch, fence, state, holds):
+def test_a_node_is_live_only_with_an_open_ledger_and_a_leader_that_may_take_payments(
+    node, raft, epoch, fence, state, holds
+):
     service = serve(node, raft, epoch, fence)
     lifecycle = service.lifecycle
 
     welcome = service.ask("greet", None).reply
 
-    assert (welcome["standing"], welcome["is_open"]) == (state, state in ("live", "fenced", "unconfirmed"))
+    assert welcome["standing"] == state
+    assert welcome["is_open"] == (state in ("live", "fenced", "unconfirmed"))
     assert lifecycle.may_acknowledge() == ("acknowledges" in holds)
     assert lifecycle.is_fenced == ("fenced" in holds)
     assert lifecycle.waits_for_target() == ("waits" in holds)
@@ -61,7 +70,7 @@ def test_the_state_of_a_node(node, raft, epoch, fence, state, holds):
         "it does not follow": ({}, CLOSED, None, "unopened"),
     },
 )
-def test_the_state_of_a_node_whose_file_makes_it_a_standby(node, raft, epoch, following, state):
+def test_a_node_is_a_standby_only_while_it_follows_and_has_not_opened(node, raft, epoch, following, state):
     service = serve(node, raft, epoch, {}, standby_follower=SimpleNamespace(info=following))
 
     assert service.lifecycle.state == state

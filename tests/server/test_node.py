@@ -54,7 +54,7 @@ def listener(monkeypatch):
         "its target has changed since": (None, lambda disk: save_standby_source(disk, STANDBY.source), None),
     },
 )
-def test_whom_a_node_follows(node, section, change, standby):
+def test_a_node_follows_the_source_in_its_file_or_else_the_target_that_it_has_rejoined(node, section, change, standby):
     change(node.disk)
 
     assert standby_config(replace(CONFIG, backup=BACKUP, standby=section), node.disk) == standby
@@ -78,7 +78,8 @@ def test_a_payment_is_neither_answered_nor_shown_as_committed_before_a_synchrono
     call = whole.ask(*PAYMENT)
     status = whole.ask("status").reply
 
-    assert (call.outcome, status["commit_index"]) == ("open", whole.raft.commit_index - 1)
+    assert call.outcome == "open"
+    assert status["commit_index"] == whole.raft.commit_index - 1
     node.run_s(1)
     call.assert_is("ok")
 
@@ -92,7 +93,9 @@ def test_a_node_ends_with_every_call_answered_and_nothing_running(node, listener
     node.result_of(end(whole))
 
     calls[0].assert_is(outcome)
-    assert (calls[1].is_open, listener.is_open, asyncio.all_tasks(node.loop)) == (False, False, set())
+    assert calls[1].is_open is False
+    assert listener.is_open is False
+    assert asyncio.all_tasks(node.loop) == set()
 
 
 def test_the_status_shows_a_limited_caller_nothing_of_the_others(node):
@@ -107,7 +110,9 @@ def test_the_status_shows_a_limited_caller_nothing_of_the_others(node):
 
     limited, full = (whole.ask("status", by=caller).reply for caller in callers)
 
-    assert ([relay["owner"] for relay in limited["relays"]], limited["pause"]) == (["shop"], None)
-    assert (len(full["relays"]), full["pause"]["reason"]) == (2, "a secret")
+    assert [relay["owner"] for relay in limited["relays"]] == ["shop"]
+    assert limited["pause"] is None
+    assert len(full["relays"]) == 2
+    assert full["pause"]["reason"] == "a secret"
     for request in (("members",), ("indicators", 0)):
         whole.ask(*request, by=callers[0]).assert_is("ok")

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.raft.engine_group import Lab
+from tests.tables import case, table
 
 
 def pause(lab, name):
@@ -79,9 +80,14 @@ def test_of_two_followers_with_a_backlog_the_one_with_less_takes_over(busy):
     assert busy.lab.leader() == "n3"
 
 
-@pytest.mark.parametrize(
-    ("reason", "hands_over"),
-    [("cannot_serve", True), ("replaced", True), ("wrong_clock", False), ("lacks_history", False)],
+@table(
+    "reason, hands_over",
+    {
+        "it cannot serve": case(reason="cannot_serve", hands_over=True),
+        "it is replaced": case(reason="replaced", hands_over=True),
+        "its clock is wrong": case(reason="wrong_clock", hands_over=False),
+        "it lacks history": case(reason="lacks_history", hands_over=False),
+    },
 )
 def test_only_a_leader_that_must_go_hands_over_to_a_node_with_a_backlog(busy, reason, hands_over):
     pause(busy.lab, "n2")

@@ -12,19 +12,20 @@ from raftpay.server.service import REQUEST_BYTES_MAX
 from raftpay.storage.marker_files import save_restore_point, save_synchronous_origin
 from tests.lone_node import OLD, OWN, RIVAL
 from tests.server.lone_service import CONFIG, LoneService, ScriptedFence
-from tests.tables import nothing, table
+from tests.tables import case, nothing, table
 
 
 @table(
-    "is_synchronous, change, lineage",
+    "change, lineage",
     {
-        "a synchronous backup": (True, nothing, 0),
-        "another backup": (False, nothing, OWN),
-        "a point in time": (True, lambda node: save_restore_point(node.disk, "--to-index 10"), OWN),
-        "opened with a loss": (True, lambda node: node.change_epoch(is_open=True), OWN),
-        "replaced since": (True, lambda node: node.change_epoch(successor=RIVAL), OWN),
-        "a test copy": (True, lambda node: node.change_epoch(is_copy=True), OWN),
+        "a synchronous backup": (nothing, 0),
+        "another backup": case(nothing, OWN, is_synchronous=False),
+        "a point in time": (lambda node: save_restore_point(node.disk, "--to-index 10"), OWN),
+        "opened with a loss": (lambda node: node.change_epoch(is_open=True), OWN),
+        "replaced since": (lambda node: node.change_epoch(successor=RIVAL), OWN),
+        "a test copy": (lambda node: node.change_epoch(is_copy=True), OWN),
     },
+    is_synchronous=True,
 )
 def test_only_a_restore_that_expects_no_loss_hands_out_the_old_cursors(node, is_synchronous, change, lineage):
     node.restore(lineage=OWN)
@@ -35,16 +36,8 @@ def test_only_a_restore_that_expects_no_loss_hands_out_the_old_cursors(node, is_
     assert CursorEpoch(node).current().lineage == lineage
 
 
-@table(
-    "origin_id, is_lost, has_looked, outcome",
-    {
-        "its event has survived": (OLD, False, True, "ok"),
-        "its event is lost": (OLD, True, True, "invalid/cursor/{kept}/4"),
-        "of another ledger": (RIVAL, False, True, "invalid/cursor"),
-        "perhaps of a successor": (RIVAL, False, False, "unavailable: does not know the cursor"),
-    },
-)
-def test_what_a_restored_ledger_says_to_a_cursor(node, origin_id, is_lost, has_looked, outcome):
+def read_from_old_cursor(node, origin_id, *, is_lost, has_looked):
+    """Return the call, and the last cursor that the restore has kept."""
     fence = ScriptedFence()
     service = LoneService(node, fence=fence)
     node.raft.bootstrap_id = OLD
@@ -58,49 +51,88 @@ def test_what_a_restored_ledger_says_to_a_cursor(node, origin_id, is_lost, has_l
     node.raft.step_down()
     fence.has_looked = has_looked
     rewinds = True
+    return service.ask("packed_changes", lost if is_lost else kept, 10, 0, rewinds), kept
 
-    service.ask("packed_changes", lost if is_lost else kept, 10, 0, rewinds).assert_is(outcome.format(kept=kept))
+
+def test_a_restored_ledger_accepts_a_cursor_whose_event_has_survived(node):
+    call, _ = read_from_old_cursor(node, OLD, is_lost=False, has_looked=True)
+
+    call.assert_is("ok")
 
 
 @table(
-    "request_, outcome",
+    "origin_id, is_lost, has_looked, refusal",
     {
-        "a digest": (("state_digest",), "ok"),
-        "a digest of what is applied": (("state_digest", 2), "ok"),
-        "a digest of more": (("state_digest", 3), "unavailable: not yet 3"),
-        "the clock": (("clock",), "ok"),
-        "the access list": (("list_access",), "ok"),
+        "its event is lost": case(OLD, is_lost=True, has_looked=True, refusal="invalid/cursor/{kept}/4"),
+        "of another ledger": case(RIVAL, is_lost=False, has_looked=True, refusal="invalid/cursor"),
+        "perhaps of a successor": case(
+            RIVAL, is_lost=False, has_looked=False, refusal="unavailable: does not know the cursor"
+        ),
+    },
+)
+def test_a_restored_ledger_refuses_a_cursor_whose_event_it_lacks(node, origin_id, is_lost, has_looked, refusal):
+    call, kept = read_from_old_cursor(node, origin_id, is_lost=is_lost, has_looked=has_looked)
+
+    call.assert_is(refusal.format(kept=kept))
+
+
+@table(
+    "request_",
+    {
+        "a digest": ("state_digest",),
+        "a digest of what is applied": ("state_digest", 2),
+        "the clock": ("clock",),
+        "the access list": ("list_access",),
+        "a long page of events, which nobody can skip": ("changes",),
+    },
+)
+def test_a_short_answer_or_a_page_of_events_passes_the_limit_on_messages(node, request_):
+    service = LoneService(node, {"limits": replace(CONFIG.limits, message_bytes_max=200)})
+
+    service.ask(*request_).assert_is("ok")
+
+
+@table(
+    "request_, refusal",
+    {
+        "a digest of what is not applied yet": (("state_digest", 3), "unavailable: not yet 3"),
         "a bad cursor": (("list_accounts", AccountsQuery(cursor="?")), "invalid: cursor"),
         "no cursor at all": (("changes", "?"), "invalid/field: expected the cursor"),
         "too long a request": (("list_accounts", AccountsQuery(prefix="a" * REQUEST_BYTES_MAX)), "too_large: params"),
         "too long a reply": (("list_accounts", AccountsQuery()), "too_large: the answer"),
-        "as long a page of events, which nobody can skip": (("changes",), "ok"),
     },
 )
-def test_what_can_be_asked_for(node, request_, outcome):
+def test_a_query_that_is_invalid_too_early_or_too_large_is_refused(node, request_, refusal):
     service = LoneService(node, {"limits": replace(CONFIG.limits, message_bytes_max=200)})
 
-    service.ask(*request_).assert_is(outcome)
+    service.ask(*request_).assert_is(refusal)
 
 
-@table(
-    "facts, left_s, outcome",
-    {
-        "it waits": ({}, 1, "ok"),
-        "it has given up": ({}, 0.2, "overloaded/deadline"),
-        "it has gone": ({"is_lost": True}, 1, "overloaded/deadline"),
-        "it reads no replies": ({"is_full": True}, 1, "overloaded: unread responses"),
-    },
-)
-def test_a_query_runs_only_for_a_caller_that_can_take_the_answer(node, facts, left_s, outcome):
+def slow_query(node, facts, left_s):
+    """Return a query that has waited half a second for a majority. `facts` are those of its connection."""
     node.raft.majority_s = 0.5
     call = LoneService(node).ask("lookup_accounts", ["ann"])
     call.gives_up_s = node.loop.time() + left_s
     vars(call.connection).update(facts)
 
     node.run_s(1)
+    return call
 
-    call.assert_is(outcome)
+
+def test_a_query_runs_for_a_caller_that_still_waits(node):
+    slow_query(node, {}, left_s=1).assert_is("ok")
+
+
+@table(
+    "facts, left_s, refusal",
+    {
+        "it has given up": ({}, 0.2, "overloaded/deadline"),
+        "it has gone": ({"is_lost": True}, 1, "overloaded/deadline"),
+        "it reads no replies": ({"is_full": True}, 1, "overloaded: unread responses"),
+    },
+)
+def test_a_query_runs_only_for_a_caller_that_can_take_the_answer(node, facts, left_s, refusal):
+    slow_query(node, facts, left_s).assert_is(refusal)
 
 
 @pytest.mark.parametrize(("refusal", "refused_ids"), [("probe_refusal", []), ("read_refusal", ["ann"])])

@@ -13,7 +13,7 @@ from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, IDLE_S, LOG
 from raftpay.wire.rpc import encode_request, encode_response
 from raftpay.wire.tls_expiry import ClientCertificates
 from tests.server.fake_connections import MODEST, Listener, Socket, certificate_of
-from tests.tables import nothing, table
+from tests.tables import case, nothing, table
 
 REQUEST = encode_request(1, "status", [])
 LARGE = encode_request(1, "status", [bytes(BULK_BYTES)])
@@ -116,7 +116,8 @@ def test_a_refusal_is_logged_and_a_stranger_gets_only_one_guess(node, caplog, ce
     socket = server.dial(REQUEST * 2, certificate=certificate)
 
     count = 2 if state == "open" else 1
-    assert (socket.state, socket.outcomes()) == (state, ["forbidden"] * count)
+    assert socket.state == state
+    assert socket.outcomes() == ["forbidden"] * count
     assert server.refused == {"forbidden/token": count}
     assert line in caplog.text
     assert "127.0.0.1" in repr(vars(caplog.records[0]))
@@ -141,7 +142,8 @@ def test_a_revoked_caller_is_disconnected_once_it_knows_the_outcome_of_its_reque
     server.answer(None)
     node.run_s(1)
 
-    assert (socket.state, socket.outcomes()) == ("closed", ["ok", "forbidden"])
+    assert socket.state == "closed"
+    assert socket.outcomes() == ["ok", "forbidden"]
 
 
 # ---- what arrives
@@ -157,7 +159,11 @@ def test_a_revoked_caller_is_disconnected_once_it_knows_the_outcome_of_its_reque
         "too much": (None, [LARGE], "longer than 4096 bytes"),
         "half a request": (None, [REQUEST[:3]], "was incomplete"),
         "many requests before a login": (NO_CERTIFICATE, [REQUEST * LOG_IN_BYTES_MAX], "log in first"),
-        "a long one in pieces": (NO_CERTIFICATE, [LARGE[:LOG_IN_BYTES_MAX], bytes(9)], "longer than 1024 bytes"),
+        "a long request in pieces before a login": (
+            NO_CERTIFICATE,
+            [LARGE[:LOG_IN_BYTES_MAX], bytes(9)],
+            "longer than 1024 bytes",
+        ),
     },
 )
 def test_bad_bytes_get_one_error_and_end_only_their_connection(node, caplog, certificate, pieces, reason):
@@ -167,7 +173,8 @@ def test_bad_bytes_get_one_error_and_end_only_their_connection(node, caplog, cer
     socket = server.dial(*pieces, certificate=certificate)
     node.run_s(2.5)
 
-    assert (socket.state, socket.outcomes()) == ("closed", ["protocol"])
+    assert socket.state == "closed"
+    assert socket.outcomes() == ["protocol"]
     assert reason in socket.responses()[0].error.message
     assert "client disconnected" in caplog.text
     assert [call.connection for call in server.calls] == list(server.connections) == [other.connection]
@@ -183,7 +190,8 @@ def test_each_request_has_its_own_time_to_arrive(node):
         node.run_s(1)
         socket.connection.data_received(REQUEST[3:] + REQUEST[:3])
 
-    assert (socket.state, len(server.calls)) == ("open", 4)
+    assert socket.state == "open"
+    assert len(server.calls) == 4
 
 
 @table(
@@ -201,9 +209,12 @@ def test_each_request_has_its_own_time_to_arrive(node):
     },
 )
 def test_what_becomes_of_a_request_beyond_the_limit_in_flight(node, method, event, outcomes):
+    """It runs later, if it is valid and its caller still waits."""
     server = Server(node, requests_in_flight_max=1)
     socket = server.dial(REQUEST + encode_request(2, method, []))
-    assert (len(server.calls), socket.is_read, socket.connection.sent_several) == (1, False, True)
+    assert len(server.calls) == 1
+    assert socket.is_read is False
+    assert socket.connection.sent_several is True
     event(socket)
     node.run_s(1)
 
@@ -247,9 +258,11 @@ def test_a_caller_that_has_used_up_its_turn_waits_and_is_not_read_further(node):
     for piece in (LARGE[:1], LARGE[1:BULK_BYTES]):
         second.connection.data_received(piece)
 
-    assert (len(server.calls), second.is_read) == (1, False)
+    assert len(server.calls) == 1
+    assert second.is_read is False
     node.run_s(3)
-    assert (len(server.calls), second.is_read) == (2, True)
+    assert len(server.calls) == 2
+    assert second.is_read is True
 
 
 def test_each_large_request_gives_way_to_payments_but_not_for_ever(node):
@@ -259,7 +272,9 @@ def test_each_large_request_gives_way_to_payments_but_not_for_ever(node):
 
     for count in (1, 2, 3):
         node.run_s(0.5 * REST_S_MAX)
-        assert (len(server.calls), len(server.charged), socket.is_read) == (count, count - 1, count == 3)
+        assert len(server.calls) == count
+        assert len(server.charged) == count - 1
+        assert socket.is_read == (count == 3)
         node.run_s(0.6 * REST_S_MAX)
 
 
@@ -293,12 +308,15 @@ def test_a_single_reply_leaves_at_once_and_quick_ones_together(node):
     server = Server(node, requests_in_flight_max=2)
     socket = server.dial(REQUEST)
     server.calls[0].answer(None)
-    assert (socket.outcomes(), socket.connection.sent_several) == (["ok"], False)
+    assert socket.outcomes() == ["ok"]
+    assert socket.connection.sent_several is False
 
     server.begin = lambda call, *_: call.answer(None)
     socket = server.dial(REQUEST * 4)
 
-    assert (socket.outcomes(), len(socket.written), socket.is_read) == (["ok"] * 4, 2, True)
+    assert socket.outcomes() == ["ok"] * 4
+    assert len(socket.written) == 2
+    assert socket.is_read is True
 
 
 def test_a_large_reply_is_written_before_the_next_request_begins(node, monkeypatch):
@@ -365,10 +383,10 @@ def test_a_reply_to_a_stalled_client_counts_against_the_memory_of_all_clients(no
 @table(
     "sent, unsent_bytes, gives_way",
     {
-        "idle": (b"", 0, True),
-        "a request is open": (REQUEST, 0, False),
-        "a request is arriving": (REQUEST[:3], 0, False),
-        "a reply is leaving": (b"", 1, False),
+        "idle": case(sent=b"", unsent_bytes=0, gives_way=True),
+        "a request is open": case(sent=REQUEST, unsent_bytes=0, gives_way=False),
+        "a request is arriving": case(sent=REQUEST[:3], unsent_bytes=0, gives_way=False),
+        "a reply is leaving": case(sent=b"", unsent_bytes=1, gives_way=False),
     },
 )
 def test_only_an_idle_connection_gives_way_to_a_new_one(node, sent, unsent_bytes, gives_way):
@@ -380,8 +398,10 @@ def test_only_an_idle_connection_gives_way_to_a_new_one(node, sent, unsent_bytes
     new = server.dial()
 
     kept, dropped = (new, old) if gives_way else (old, new)
-    assert (server.connections, dropped.outcomes()) == ({kept.connection}, ["overloaded"])
-    assert (old.state == "aborted", server.occupancy()) == (gives_way, (1, not gives_way))
+    assert server.connections == {kept.connection}
+    assert dropped.outcomes() == ["overloaded"]
+    assert (old.state == "aborted") == gives_way
+    assert server.occupancy() == (1, not gives_way)
     node.run_s(rpc_server.REFUSING_S)
     assert not server.occupancy()[1]
 
@@ -393,7 +413,8 @@ def test_a_request_keeps_a_connection_from_counting_as_idle(node):
     old.connection.data_received(REQUEST)
     server.answer(None)
 
-    assert (server.dial().state, old.state) == ("closed", "open")
+    assert server.dial().state == "closed"
+    assert old.state == "open"
 
 
 def test_a_connection_is_idle_again_after_a_request_that_arrived_in_pieces(node):
@@ -415,7 +436,8 @@ def test_a_lost_connection_drops_its_replies_and_its_last_write(node):
     node.run_s(0.01)
 
     assert socket.written == []
-    assert (socket.connection.unsent_bytes, socket.connection.last_write) == (0, None)
+    assert socket.connection.unsent_bytes == 0
+    assert socket.connection.last_write is None
 
 
 def test_a_closing_connection_gets_no_second_error_while_its_last_bytes_leave(node):
@@ -460,7 +482,8 @@ def test_a_stop_delivers_the_last_replies_and_does_not_wait_for_a_stalled_client
     node.result_of(answer_and_stop())
 
     assert [socket.state for socket in sockets] == ["closed", "closed", "aborted"]
-    assert (sockets[0].outcomes(), listener.is_open) == (["ok"], False)
+    assert sockets[0].outcomes() == ["ok"]
+    assert listener.is_open is False
 
 
 def test_a_stop_ends_as_soon_as_all_connections_are_closed(node):

@@ -6,7 +6,7 @@ from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import AccessInfo, ExpiringClient
 from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.tokens import USES_NAME, TokenTracker, expiring_tokens
-from tests.tables import table
+from tests.tables import case, table
 
 HOUR_NS = 3600 * 10**9
 GRANTED_AT = 100 * HOUR_NS
@@ -25,10 +25,10 @@ def uses_after_restart(node):
 @table(
     "entry, expires_at, is_expired",
     {
-        "for ever": (PAYER, None, False),
-        "its last nanosecond": (PAYER.until(NOW + 1), NOW + 1, False),
-        "its time has come": (PAYER.until(NOW), NOW, True),
-        "long ago": (PAYER.until(NOW - HOUR_NS), NOW - HOUR_NS, True),
+        "for ever": case(entry=PAYER, expires_at=None, is_expired=False),
+        "its last nanosecond": case(entry=PAYER.until(NOW + 1), expires_at=NOW + 1, is_expired=False),
+        "its time has come": case(entry=PAYER.until(NOW), expires_at=NOW, is_expired=True),
+        "long ago": case(entry=PAYER.until(NOW - HOUR_NS), expires_at=NOW - HOUR_NS, is_expired=True),
     },
 )
 def test_a_token_is_listed_as_expired_from_the_moment_when_it_loses_its_rights(node, entry, expires_at, is_expired):
@@ -50,7 +50,15 @@ def test_the_list_shows_the_limits_of_a_token(node):
     assert listed == AccessInfo("shop", "payer", "shop:", ("capture",), created_at=GRANTED_AT)
 
 
-@pytest.mark.parametrize(("left_s", "is_reported"), [(3600, False), (3599, True), (-3599, True), (-3600, False)])
+@table(
+    "left_s, is_reported",
+    {
+        "an hour before": case(left_s=3600, is_reported=False),
+        "less than an hour before": case(left_s=3599, is_reported=True),
+        "less than an hour after": case(left_s=-3599, is_reported=True),
+        "an hour after": case(left_s=-3600, is_reported=False),
+    },
+)
 def test_a_token_for_four_hours_is_reported_within_an_hour_of_its_expiry(node, left_s, is_reported):
     expires_at = GRANTED_AT + 4 * HOUR_NS
     grant(node, PAYER.until(expires_at), Access("lasting", "payer", b"hash"))
