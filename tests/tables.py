@@ -3,7 +3,6 @@
 The name of the test states one rule. Its table has either cases that succeed or cases that fail.
 """
 
-from contextlib import nullcontext
 from dataclasses import dataclass
 
 import pytest
@@ -45,13 +44,6 @@ def _by_column(row, columns):
 def raises_like(error):
     """Expect an error of the same type. This one's message is a pattern, which is searched for in that of the other."""
     return pytest.raises(type(error), match=str(error) or None)
-
-
-def expecting(outcome):
-    """If the outcome is an error, expect one of its type that matches its message. Otherwise expect none."""
-    if isinstance(outcome, Exception):
-        return pytest.raises(type(outcome), match=str(outcome) or None)
-    return nullcontext()
 
 
 def says(text, part):

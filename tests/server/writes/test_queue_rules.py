@@ -11,11 +11,8 @@ from raftpay.errors import ClockError, DiskFullError, NotLeaderError
 from raftpay.ledger import AuditEvent, CreateTransfers, Transfer, TransferFlag, TransferQuery
 from raftpay.server.load.write_queue import WriteThrottle
 from raftpay.server.writes.group_commit import GroupCommit
-from tests.lone_node import node
 from tests.server.lone_service import CONFIG, ROOT, LoneService
-from tests.tables import nothing, says, table
-
-__all__ = ["node"]
+from tests.tables import case, nothing, says, table
 
 TIMEOUT_S = CONFIG.limits.request_timeout_s
 # A command has this many events, and only a request with one is small.
@@ -73,6 +70,7 @@ NO_CLOCK = raft(time_ns=raising(ClockError("the clocks disagree")))
     },
 )
 def test_how_many_commands_are_in_flight(node, change, wait_s, names, logged):
+    """Several are in flight only over a long link or with a synchronous backup."""
     service = Writes(node)
     node.raft.majority_s = 60
     change(node)
@@ -119,7 +117,14 @@ def test_only_a_leader_decodes_a_write(node, change, outcome):
     Writes(node).send("create_transfers", "garbage").assert_is(outcome)
 
 
-@pytest.mark.parametrize(("before", "sent_several", "waits"), [(1, False, False), (1, True, True), (2, False, True)])
+@table(
+    "before, sent_several, waits",
+    {
+        "a lone caller": case(before=1, sent_several=False, waits=False),
+        "a caller that has sent several requests": case(before=1, sent_several=True, waits=True),
+        "two callers": case(before=2, sent_several=False, waits=True),
+    },
+)
 def test_only_a_lone_caller_does_not_wait_for_others_to_join_its_command(node, before, sent_several, waits):
     service = LoneService(node)
     calls = [service.send("update_account", "ann", {}) for _ in range(before)]
@@ -164,7 +169,13 @@ def test_much_metadata_is_logged_only_if_the_leader_has_the_memory(node, free_mi
     assert service.booked() == ("a" if outcome == "ok" else "")
 
 
-@pytest.mark.parametrize(("majority_s", "rests"), [(0.05, False), (0.5, True)])
+@table(
+    "majority_s, rests",
+    {
+        "a short wait": case(majority_s=0.05, rests=False),
+        "a long wait": case(majority_s=0.5, rests=True),
+    },
+)
 def test_a_caller_whose_command_kept_another_waiting_rests(node, majority_s, rests):
     service = LoneService(node)
     service.ask("update_account", "ann", {})
@@ -176,7 +187,13 @@ def test_a_caller_whose_command_kept_another_waiting_rests(node, majority_s, res
     assert service.priority.is_resting(ROOT.name) == rests
 
 
-@pytest.mark.parametrize(("count", "has_payers"), [(1, True), (2, False)])
+@table(
+    "count, has_payers",
+    {
+        "a small write": case(count=1, has_payers=True),
+        "a large write": case(count=2, has_payers=False),
+    },
+)
 def test_only_a_small_write_counts_as_a_payment_that_others_give_way_to(node, count, has_payers):
     service = Writes(node)
 
@@ -195,18 +212,8 @@ def test_a_full_queue_refuses_the_next_write(node):
     assert service.booked() == "ab"
 
 
-@table(
-    "waits_s, left_s, is_lost, has_backlog, outcome",
-    {
-        "there is time": (0.8, 1.8, False, False, "ok"),
-        "there is none": (0.8, 1.5, False, False, "overloaded/deadline"),
-        "a backlog asks for time to spare": (0.8, 1.8, False, True, "overloaded/deadline"),
-        "it has hardly waited": (0.2, 0.5, False, False, "ok"),
-        "its caller has just gone": (0.2, float("inf"), True, False, "ok"),
-        "its caller has long gone": (0.8, float("inf"), True, False, "overloaded/deadline"),
-    },
-)
-def test_a_write_is_logged_only_if_its_caller_may_learn_of_it(node, waits_s, left_s, is_lost, has_backlog, outcome):
+def queue_write(node, waits_s, left_s, *, is_lost, has_backlog):
+    """Return the service and the payment "b", which waits in the queue while its caller has `left_s` of patience."""
     service = Writes(node)
     service.pay("a")
     node.run_s(0.9 - waits_s)
@@ -217,9 +224,37 @@ def test_a_write_is_logged_only_if_its_caller_may_learn_of_it(node, waits_s, lef
     service.pay("c", LARGE if has_backlog else LARGE - 1)
 
     node.run_s(3)
+    return service, call
 
-    call.assert_is(outcome)
-    assert ("b" in service.booked()) == (outcome == "ok")
+
+@table(
+    "waits_s, left_s, is_lost",
+    {
+        "there is time": case(waits_s=0.8, left_s=1.8, is_lost=False),
+        "it has hardly waited": case(waits_s=0.2, left_s=0.5, is_lost=False),
+        "its caller has just gone": case(waits_s=0.2, left_s=float("inf"), is_lost=True),
+    },
+)
+def test_a_write_is_logged_if_it_has_hardly_waited_or_its_caller_has_time(node, waits_s, left_s, is_lost):
+    service, call = queue_write(node, waits_s, left_s, is_lost=is_lost, has_backlog=False)
+
+    call.assert_is("ok")
+    assert "b" in service.booked()
+
+
+@table(
+    "waits_s, left_s, is_lost, has_backlog",
+    {
+        "there is no time": case(waits_s=0.8, left_s=1.5, is_lost=False, has_backlog=False),
+        "a backlog asks for time to spare": case(waits_s=0.8, left_s=1.8, is_lost=False, has_backlog=True),
+        "its caller has long gone": case(waits_s=0.8, left_s=float("inf"), is_lost=True, has_backlog=False),
+    },
+)
+def test_a_write_is_logged_only_if_its_caller_may_learn_of_it(node, waits_s, left_s, is_lost, has_backlog):
+    service, call = queue_write(node, waits_s, left_s, is_lost=is_lost, has_backlog=has_backlog)
+
+    call.assert_is("overloaded/deadline")
+    assert "b" not in service.booked()
 
 
 def test_payments_overtake_each_batch_but_do_not_starve_it(node, monkeypatch):
@@ -293,7 +328,8 @@ def test_a_slow_synchronous_backup_extends_a_deadline_only_while_it_is_slow(node
     call = service.ask("update_account", "ann", {})
 
     node.run_s(2 * TIMEOUT_S)
-    assert (call.outcome, service.group_commit.refusal) == ("open", "")
+    assert call.outcome == "open"
+    assert service.group_commit.refusal == ""
     tail.usual_wait_s = 0
     node.run_s(TIMEOUT_S)
 
@@ -303,13 +339,17 @@ def test_a_slow_synchronous_backup_extends_a_deadline_only_while_it_is_slow(node
 @table(
     "names, majority_s, is_holding, took_s, is_drained",
     {
-        "nothing": ("", 1, False, 0, True),
-        "the log and the queue": ("ab", 1, True, 2, True),
-        "a majority that does not answer": ("a", 60, False, 8, False),
-        "a backup for which no caller waits any more": ("a", 60, True, TIMEOUT_S, True),
+        "nothing": case("", 1, is_holding=False, took_s=0, is_drained=True),
+        "the log and the queue": case("ab", 1, is_holding=True, took_s=2, is_drained=True),
+        "a majority that does not answer": case("a", 60, is_holding=False, took_s=8, is_drained=False),
+        "a backup for which no caller waits any more": case(
+            "a", 60, is_holding=True, took_s=TIMEOUT_S, is_drained=True
+        ),
     },
 )
-def test_what_a_stop_waits_for(node, names, majority_s, is_holding, took_s, is_drained):
+def test_a_stop_waits_a_limited_time_for_the_writes_whose_callers_still_wait(
+    node, names, majority_s, is_holding, took_s, is_drained
+):
     async def drain():
         return await service.group_commit.drain(8), round(node.schedule.now_s)
 
@@ -361,16 +401,18 @@ def test_no_timer_logs_anything_after_a_stop(node, stop, change):
 @table(
     "change, expires, records",
     {
-        "a leader": (nothing, True, True),
-        "a follower": (lambda node: node.raft.step_down(), False, False),
-        "a closed ledger": (lambda node: node.change_epoch(is_open=False), False, False),
-        "a ledger that may lack the capture": (raft(fork="n2"), False, False),
-        "full disks": (raft(full_disk_reason="full"), False, False),
-        "full disks, but the ledgers must be compared": (raft(full_disk_reason="full", dispute="n2"), True, False),
-        "a node that stops": (lambda node: node.service.group_commit.close(), False, False),
+        "a leader": case(change=nothing, expires=True, records=True),
+        "a follower": case(change=lambda node: node.raft.step_down(), expires=False, records=False),
+        "a closed ledger": case(change=lambda node: node.change_epoch(is_open=False), expires=False, records=False),
+        "a ledger that may lack the capture": case(change=raft(fork="n2"), expires=False, records=False),
+        "full disks": case(change=raft(full_disk_reason="full"), expires=False, records=False),
+        "full disks, but the ledgers must be compared": case(
+            change=raft(full_disk_reason="full", dispute="n2"), expires=True, records=False
+        ),
+        "a node that stops": case(change=lambda node: node.service.group_commit.close(), expires=False, records=False),
     },
 )
-def test_who_logs_an_expiry_or_an_audit_event_unasked(node, change, expires, records):
+def test_only_a_leader_that_may_write_logs_an_expiry_or_an_audit_event_unasked(node, change, expires, records):
     node.service = Writes(node)
     node.raft.majority_s = 0.001
     node.service.pay("a", flags=TransferFlag.PENDING, timeout_s=1)
@@ -380,7 +422,8 @@ def test_who_logs_an_expiry_or_an_audit_event_unasked(node, change, expires, rec
     node.service.group_commit.record(AuditEvent("root", "hand_over n2"))
     node.run_s(1.1)
 
-    assert (node.ledger.pending_count, node.raft.last_index - before) == (not expires, expires + records)
+    assert node.ledger.pending_count == (not expires)
+    assert node.raft.last_index - before == expires + records
 
 
 @pytest.mark.parametrize("obstacle", [{"is_ready": False}, {"fork": "n2"}, {"full_disk_reason": "full"}], ids=str)
@@ -398,8 +441,17 @@ def test_a_hold_expires_as_soon_as_the_obstacle_is_gone(node, obstacle):
     assert node.ledger.pending_count == 0
 
 
-@pytest.mark.parametrize(("is_synchronous", "dispute", "count"), [(False, "", 1), (True, "", 5), (False, "n2", 10)])
-def test_how_often_an_idle_leader_logs_a_sign_of_life(node, is_synchronous, dispute, count):
+@table(
+    "is_synchronous, dispute, count",
+    {
+        "an ordinary backup": case(is_synchronous=False, dispute="", count=1),
+        "a synchronous backup": case(is_synchronous=True, dispute="", count=5),
+        "a dispute": case(is_synchronous=False, dispute="n2", count=10),
+    },
+)
+def test_an_idle_leader_logs_more_signs_of_life_with_a_synchronous_backup_or_in_a_dispute(
+    node, is_synchronous, dispute, count
+):
     service = LoneService(node)
     node.raft.dispute = dispute
     if is_synchronous:
@@ -449,8 +501,8 @@ def test_a_sweep_in_flight_is_never_overdue(node):
     "change, count",
     {
         "a new leader": (raft(is_ready=False), 0),
-        "one that waits for the ledgers to agree": (raft(is_ready=False, dispute="n2"), 1),
-        "its follower": (raft(is_ready=False, dispute="n2", role="follower"), 0),
+        "a leader that waits for the ledgers to agree": (raft(is_ready=False, dispute="n2"), 1),
+        "a follower during a dispute": (raft(is_ready=False, dispute="n2", role="follower"), 0),
     },
 )
 def test_only_a_dispute_makes_a_leader_sweep_before_it_is_ready(node, change, count):

@@ -13,11 +13,9 @@ from raftpay.ledger import TransferFlag as Flag
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
 from raftpay.server.writes.requests import check_create_transfers
 from raftpay.server.writes.scope_check import write_violation
-from tests.lone_node import OWN, lose_history, node
+from tests.lone_node import OWN, lose_history
 from tests.server.lone_service import CONFIG, LoneService
-from tests.tables import table
-
-__all__ = ["node"]
+from tests.tables import case, table
 
 hold = partial(Transfer, debit_account="bank", credit_account="ann", amount=1, flags=Flag.PENDING)
 PAYMENT = Transfer("z", "bank", "ann", 1)
@@ -43,31 +41,52 @@ def with_quotas(node, **limits):
 
 
 @table(
-    "request_, outcome",
+    "request_",
     {
-        "the last account": (accounts("a"), "ok"),
-        "one more": (accounts("a", "b"), "invalid/quota: would add 2"),
-        "retries and the register of files": (accounts("a", "a", "ann", FILES_ACCOUNT), "ok"),
-        "the last hold, beside a payment": (transfers(hold("a"), PAYMENT), "ok"),
-        "one more hold": (transfers(hold("a"), hold("b")), "invalid/quota: open_holds_max"),
-        "retries of holds": (transfers(hold("a"), hold("a"), hold("old"), hold("spent")), "ok"),
-        "a closing": (transfers(hold("a"), hold("b", flags=Flag.PENDING | Flag.CLOSING_DEBIT)), "ok"),
-        "two legs": (("create_transactions", [Transaction("x", [hold("")] * 2)]), "invalid/quota"),
-        "repeats after a loss": (("create_transfers+repeat", [hold("a"), hold("b")]), "ok"),
+        "the last account": accounts("a"),
+        "retries and the register of files": accounts("a", "a", "ann", FILES_ACCOUNT),
+        "the last hold, beside a payment": transfers(hold("a"), PAYMENT),
+        "retries of holds": transfers(hold("a"), hold("a"), hold("old"), hold("spent")),
+        "a closing": transfers(hold("a"), hold("b", flags=Flag.PENDING | Flag.CLOSING_DEBIT)),
+        "repeats after a loss": ("create_transfers+repeat", [hold("a"), hold("b")]),
     },
 )
-def test_only_what_is_new_counts_against_a_quota(node, request_, outcome):
+def test_only_what_is_new_counts_against_a_quota(node, request_):
     node.restore(lineage=OWN)
     node.change_epoch(is_open=True, tracks_loss=True)
     before = node.raft.last_index
 
-    with_quotas(node).ask(*request_).assert_is(outcome)
+    with_quotas(node).ask(*request_).assert_is("ok")
 
-    assert node.raft.last_index - before == (outcome == "ok")
+    assert node.raft.last_index == before + 1
+
+
+@table(
+    "request_, refusal",
+    {
+        "one account too many": (accounts("a", "b"), "invalid/quota: would add 2"),
+        "one hold too many": (transfers(hold("a"), hold("b")), "invalid/quota: open_holds_max"),
+        "two legs": (("create_transactions", [Transaction("x", [hold("")] * 2)]), "invalid/quota"),
+    },
+)
+def test_a_request_beyond_a_quota_is_not_logged(node, request_, refusal):
+    node.restore(lineage=OWN)
+    node.change_epoch(is_open=True, tracks_loss=True)
+    before = node.raft.last_index
+
+    with_quotas(node).ask(*request_).assert_is(refusal)
+
+    assert node.raft.last_index == before
 
 
 @pytest.mark.parametrize("first", [accounts("a"), accounts("a", "ann")], ids=["passed at once", "counted"])
-@pytest.mark.parametrize(("is_open", "later"), [(True, "invalid/quota"), (False, "ok")])
+@table(
+    "is_open, later",
+    {
+        "an open ledger": case(is_open=True, later="invalid/quota"),
+        "a closed ledger": case(is_open=False, later="ok"),
+    },
+)
 def test_a_write_keeps_its_room_until_it_has_an_outcome(node, first, is_open, later):
     service = with_quotas(node)
     node.raft.majority_s = 0.5
@@ -201,16 +220,17 @@ def test_a_leader_that_lacks_history_still_has_several_payments_in_flight(node, 
 
 
 @table(
-    "has_payers, targets, majority_s, steps",
+    "targets, majority_s, steps",
     {
-        "one after the other": (True, ["t3", "t4"], 0.1, ["read", "forget", "read", "forget"]),
-        "the second does not wait for long": (True, ["t3", "t4"], 3, ["read", "forget"]),
-        "nobody pays": (False, ["t3", "t4"], 0.1, []),
-        "a small write": (True, ["t3"], 0.1, []),
-        "no old rows": (True, ["z", "z"], 0.1, []),
+        "one after the other": (["t3", "t4"], 0.1, ["read", "forget", "read", "forget"]),
+        "the second does not wait for long": (["t3", "t4"], 3, ["read", "forget"]),
+        "nobody pays": case(["t3", "t4"], 0.1, [], has_payers=False),
+        "a small write": (["t3"], 0.1, []),
+        "no old rows": (["z", "z"], 0.1, []),
     },
+    has_payers=True,
 )
-def test_when_the_rows_of_two_batches_of_refunds_are_read_ahead(
+def test_the_old_rows_of_large_batches_are_read_ahead_one_batch_at_a_time_while_others_pay(
     node, sealed, monkeypatch, has_payers, targets, majority_s, steps
 ):
     taken = []
@@ -225,7 +245,8 @@ def test_when_the_rows_of_two_batches_of_refunds_are_read_ahead(
     calls = [service.send(*transfers(*refunds)) for _ in range(2)]
     node.run_s(7)
 
-    assert (taken, [call.outcome for call in calls]) == (steps, ["ok", "ok"])
+    assert taken == steps
+    assert [call.outcome for call in calls] == ["ok", "ok"]
 
 
 @table(
@@ -247,17 +268,22 @@ def test_the_refusal_of_a_wrapped_write_reaches_its_caller_and_stops_its_followe
     follower.assert_is("unavailable: is to follow has failed")
 
 
+def test_a_full_batch_is_accepted(node, monkeypatch):
+    monkeypatch.setattr("raftpay.server.rpc.rpc_calls.BATCH_EVENTS_MAX", 2)
+
+    LoneService(node).ask(*accounts("a", "b")).assert_is("ok")
+
+
 @table(
-    "request_, outcome",
+    "request_, refusal",
     {
-        "a full batch": (accounts("a", "b"), "ok"),
-        "one event more": (accounts("a", "b", "c"), "too_large: found 3"),
+        "one event too many": (accounts("a", "b", "c"), "too_large: found 3"),
         "no events": (("create_accounts",), "invalid: params"),
         "no array": (("create_accounts", 7), "invalid: events"),
         "a bad leg": (("create_transactions", [["x", [7]]]), "invalid: events[0].legs[0]"),
     },
 )
-def test_what_does_not_get_as_far_as_the_first_stage(node, monkeypatch, request_, outcome):
+def test_a_batch_that_is_malformed_or_too_large_is_refused(node, monkeypatch, request_, refusal):
     monkeypatch.setattr("raftpay.server.rpc.rpc_calls.BATCH_EVENTS_MAX", 2)
 
-    LoneService(node).ask(*request_).assert_is(outcome)
+    LoneService(node).ask(*request_).assert_is(refusal)

@@ -22,11 +22,8 @@ from raftpay.ledger import (
 )
 from raftpay.server.writes import write_replies
 from raftpay.server.writes.requests import check_create_transfers
-from tests.lone_node import node
 from tests.server.lone_service import ROOT, LoneService
-from tests.tables import table
-
-__all__ = ["node"]
+from tests.tables import case, table
 
 SHOP = Access("shop", "payer", b"1", "shop:")
 COVERED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
@@ -74,14 +71,17 @@ def service(node):
     },
 )
 @pytest.mark.parametrize("is_limited", [False, True])
-def test_which_records_come_with_a_reply(service, request_, for_all, for_shop, is_limited):
+def test_a_reply_has_only_the_records_that_its_caller_lacks_and_may_see(
+    service, request_, for_all, for_shop, is_limited
+):
     caller = service.grant(SHOP) if is_limited else ROOT
     method, *params = request_
 
     by, _, items = service.ask(f"{method}+echo", *params, by=caller).reply[-1]
 
     shown = [item["id"] if isinstance(item, dict) else item for item in items]
-    assert (by, shown) == (caller.name, for_shop if is_limited else for_all)
+    assert by == caller.name
+    assert shown == (for_shop if is_limited else for_all)
 
 
 def test_the_records_of_a_controllers_actions(service):
@@ -105,7 +105,13 @@ def test_a_write_and_its_retry_come_with_the_decimals_of_their_unit(node, servic
 
 
 @pytest.mark.parametrize("ids", [["new"], ["new", "done"]], ids=["alone", "beside a retry"])
-@pytest.mark.parametrize(("is_limited", "accounts"), [(False, ["shop:till", "ann"]), (True, ["shop:till"])])
+@table(
+    "is_limited, accounts",
+    {
+        "a caller for all accounts": case(is_limited=False, accounts=["shop:till", "ann"]),
+        "a limited caller": case(is_limited=True, accounts=["shop:till"]),
+    },
+)
 def test_a_receipt_has_only_the_balances_that_its_caller_may_read(service, ids, is_limited, accounts):
     call = service.ask("create_transactions", list(map(order, ids)), by=service.grant(SHOP) if is_limited else ROOT)
 
@@ -181,4 +187,5 @@ def test_only_declined_transfers_are_counted_as_such(service):
     service.ask("create_accounts", [Account("ann", "USD")])
 
     proposer = service.group_commit.proposer
-    assert (proposer.answered_count, proposer.declined) == (4, {NO_PAYEE.wire_name: 1})
+    assert proposer.answered_count == 4
+    assert proposer.declined == {NO_PAYEE.wire_name: 1}
