@@ -104,6 +104,7 @@ def replica(index: int, bootstrap: int, epoch: Epoch) -> SimpleNamespace:
     raft = SimpleNamespace(applied_index=index, last_index=index, bootstrap_id=bootstrap, propose=propose, members={})
     vars(raft).update(role="leader", leader="n2", is_voter=True, is_ready=False, command_version=3, peers=list, term=1)
     raft.options, raft.is_spare = SimpleNamespace(entry_bytes_max=1000), False
+    raft.agreed_ns = 0
     journal = SimpleNamespace(first_index=2, entry=entry)
     journal.entries = lambda first, last, bytes_max: [*map(entry, range(first, last + 1))]
     return SimpleNamespace(
