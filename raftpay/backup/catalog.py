@@ -78,15 +78,25 @@ def link_after(before: str, entries: Sequence[Entry]) -> str:
     The hash covers the last ledger command and the entries after it, so any node can compute it from the end of its
     journal. That is enough to tell two logs apart, because each command carries its leader's time in nanoseconds.
     """
-    start = next((at for at in reversed(range(len(entries))) if entries[at].payload[:1] == REGULAR), None)
-    if start is None and before == UNKNOWN_LINK:
-        return UNKNOWN_LINK
-    found = before if start is None else ""
-    for entry in entries[start or 0 :]:
-        digest = hashlib.sha256(f"{found} {entry.index} {entry.term} ".encode())
+    last_command = _place_of_last_command(entries)
+    if last_command is not None:
+        return _extend_link("", entries[last_command:])
+    return UNKNOWN_LINK if before == UNKNOWN_LINK else _extend_link(before, entries)
+
+
+def _place_of_last_command(entries: Sequence[Entry]) -> int | None:
+    for place in reversed(range(len(entries))):
+        if entries[place].payload[:1] == REGULAR:
+            return place
+    return None
+
+
+def _extend_link(link: str, entries: Sequence[Entry]) -> str:
+    for entry in entries:
+        digest = hashlib.sha256(f"{link} {entry.index} {entry.term} ".encode())
         digest.update(entry.payload)
-        found = digest.hexdigest()[: len(UNKNOWN_LINK)]
-    return found
+        link = digest.hexdigest()[: len(UNKNOWN_LINK)]
+    return link
 
 
 def link_at(journal: Journal, index: int) -> str:
@@ -135,8 +145,9 @@ class BackupLog:
         return self._blocks(self._tail, index)
 
     def _blocks(self, folder: str, index: int) -> Iterator[LogBlock]:
-        for name, size in self._names(folder, _sharded(index), _CHAINED):
-            yield LogBlock(int(name[2]), int(name[1]), int(name[3]), f"{folder}/{name[0]}", name[4], name[5], size)
+        for match, size in self._names(folder, _sharded(index), _CHAINED):
+            last, first, time_ns, before, after = match.groups()
+            yield LogBlock(int(first), int(last), int(time_ns), f"{folder}/{match.string}", before, after, size)
 
     def with_tail(self, blocks: list[LogBlock], index: int) -> list[LogBlock]:
         """Extend `blocks`, the result of `since(index)`, with the later blocks that follow them without a gap.
@@ -152,8 +163,9 @@ class BackupLog:
 
     def unchained(self, index: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks that begin at `index` or later, ordered by first entry."""
-        for name, size in self._names(self._unchained, _padded(index), _UNCHAINED):
-            yield LogBlock(int(name[1]), int(name[2]), int(name[3]), f"{self._unchained}/{name[0]}", size_bytes=size)
+        for match, size in self._names(self._unchained, _padded(index), _UNCHAINED):
+            first, last, time_ns = map(int, match.groups())
+            yield LogBlock(first, last, time_ns, f"{self._unchained}/{match.string}", size_bytes=size)
 
     def since(self, index: int, limit: int | None = None, *, is_chained: bool = False) -> list[LogBlock]:
         """Return the blocks that end at `index` or later, ordered by first entry.
@@ -165,15 +177,17 @@ class BackupLog:
         is_enough = bool(new) and not gaps(new, index)
         if is_enough and is_chained:
             return new
-        old = self._unchained_around(index, _OVERLAP_MAX if is_enough else _BLOCK_ENTRIES_MAX)
-        return sort_blocks([*new, *islice((block for block in old if block.last >= index), limit)])
+        nearby = self._unchained_around(index, _OVERLAP_MAX if is_enough else _BLOCK_ENTRIES_MAX)
+        old = (block for block in nearby if block.last >= index)
+        return sort_blocks([*new, *islice(old, limit)])
 
     def between(self, index: int, last: int) -> list[LogBlock]:
         """Return `since(index)` with the tail, but stop listing soon after the blocks have reached entry `last`."""
         limit = PAGE_NAMES
         while len(blocks := self.since(index, limit)) >= limit:
             end = reach_of(blocks, index)
-            if end >= last or blocks[limit - 1].last > end + _BLOCK_ENTRIES_MAX:
+            is_past_gap = blocks[limit - 1].last > end + _BLOCK_ENTRIES_MAX
+            if end >= last or is_past_gap:
                 return blocks
             limit *= 4
         return blocks if reach_of(blocks, index) >= last else self.with_tail(blocks, index)
@@ -192,7 +206,8 @@ class BackupLog:
         """Return an index shortly before the folder's oldest block, going back from `near` until a step finds none."""
         while near > 0:
             earlier = max(0, near - _STEP_ENTRIES)
-            if all(name >= name_of(near) for name in self._store.list(folder, after=name_of(earlier), limit=1)):
+            next_names = self._store.list(folder, after=name_of(earlier), limit=1)
+            if all(name >= name_of(near) for name in next_names):
                 break
             near = earlier
         return near
@@ -225,9 +240,9 @@ class BackupLog:
     def head(self, near: int) -> LogBlock | None:
         """Return the backup's last log block, or None. The search is fastest if it ends close to the index `near`."""
         for start in _backwards(near, 0):
-            blocks = chain(*parallel_map(list, [self.chained(start), self.unchained(start)]))
-            if (best := max(blocks, key=lambda block: (block.last, block.time_ns), default=None)) is not None:
-                return best
+            new, old = parallel_map(list, [self.chained(start), self.unchained(start)])
+            if new or old:
+                return max([*new, *old], key=lambda block: (block.last, block.time_ns))
         return None
 
     def _names(self, folder: str, after: str, form: re.Pattern[str]) -> Iterator[tuple[re.Match[str], int]]:
@@ -238,10 +253,10 @@ class BackupLog:
 
 def list_paged(store: ObjectStore, folder: str, after: str = "", page: int = PAGE_NAMES) -> Iterator[tuple[str, int]]:
     """Yield the name and size of each object in a folder. Only `page` are listed unless the caller takes more."""
-    found = store.list(folder, after=after, limit=page)
-    yield from found.items()
-    if len(found) == page:
-        yield from store.scan(folder, after=next(reversed(found)))
+    first_page = store.list(folder, after=after, limit=page)
+    yield from first_page.items()
+    if len(first_page) == page:
+        yield from store.scan(folder, after=next(reversed(first_page)))
 
 
 def sort_blocks(blocks: Iterable[LogBlock]) -> list[LogBlock]:
@@ -253,23 +268,24 @@ def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
 
     `blocks` must be sorted by first entry.
     """
-    found: list[LogBlock] = []
+    chosen: list[LogBlock] = []
     longest: LogBlock | None = None
     for block in blocks:
         if block.first > index + 1 and longest is not None:
-            found.append(longest)
+            chosen.append(longest)
             index = longest.last
             longest = None
         if block.first > index + 1:
             break
         if block.last > (index if longest is None else longest.last):
             longest = block
-    return found if longest is None else [*found, longest]
+    return chosen if longest is None else [*chosen, longest]
 
 
 def reach_of(blocks: Iterable[LogBlock], index: int) -> int:
     """Return the index at which the unbroken run of entries after `index` ends. `blocks` must be sorted."""
-    return max([index, *(block.last for block in contiguous_blocks(blocks, index))])
+    contiguous = contiguous_blocks(blocks, index)
+    return contiguous[-1].last if contiguous else index
 
 
 def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[int, int]]:
@@ -277,12 +293,12 @@ def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[in
 
     `blocks` must be sorted by first entry. The search ends at the last block, or at `last` if that is later.
     """
-    found = []
+    missing = []
     for block in blocks:
         if block.first > index + 1:
-            found.append((index + 1, block.first - 1))
+            missing.append((index + 1, block.first - 1))
         index = max(index, block.last)
-    return [*found, (index + 1, last)] if last > index else found
+    return [*missing, (index + 1, last)] if last > index else missing
 
 
 def joined(blocks: Iterable[LogBlock]) -> list[LogBlock]:
@@ -299,12 +315,12 @@ def joined(blocks: Iterable[LogBlock]) -> list[LogBlock]:
 def last_fork(blocks: Iterable[LogBlock]) -> int:
     """Return the highest log index for which two blocks have different chain hashes, or 0 if all blocks agree."""
     links: dict[int, str] = {}
-    found = 0
+    fork_index = 0
     for block in blocks:
-        for index, own in ((block.first - 1, block.before), (block.last, block.after)):
-            if own != UNKNOWN_LINK and links.setdefault(index, own) != own:
-                found = max(found, index)
-    return found
+        for index, link in ((block.first - 1, block.before), (block.last, block.after)):
+            if link != UNKNOWN_LINK and links.setdefault(index, link) != link:
+                fork_index = max(fork_index, index)
+    return fork_index
 
 
 def _padded(index: int) -> str:
@@ -447,8 +463,12 @@ class BackupHistory:
     @property
     def snapshots(self) -> list[SnapshotObject]:
         """Return the snapshots that the saved states refer to, newest first."""
-        found = {state.snapshot.index: state.snapshot for state in self.states if state.snapshot is not None}
-        return [found[index] for index in sorted(found, reverse=True)]
+        by_index = {state.snapshot.index: state.snapshot for state in self.states if state.snapshot is not None}
+        return [by_index[index] for index in sorted(by_index, reverse=True)]
+
+    @property
+    def newest_snapshot(self) -> SnapshotObject | None:
+        return next(iter(self.snapshots), None)
 
     @property
     def is_opened(self) -> bool:
@@ -464,7 +484,9 @@ class BackupHistory:
     @property
     def last_ns(self) -> int:
         """Return the time at which the most recent state or log block was backed up."""
-        return max([0, *(state.taken_ns for state in self.states), *(block.time_ns for block in self.blocks)])
+        state_times = [state.taken_ns for state in self.states]
+        block_times = [block.time_ns for block in self.blocks]
+        return max([0, *state_times, *block_times])
 
     @property
     def end(self) -> int:
@@ -472,8 +494,8 @@ class BackupHistory:
 
         If a saved state lies beyond the log blocks, its index is returned, so that a restore reports the gap.
         """
-        newest = next(iter(self.snapshots), None)
-        return max([self.reach(newest).index, *(state.index for state in self.states)])
+        log_end = self.reach(self.newest_snapshot).index
+        return max([log_end, *(state.index for state in self.states)])
 
     @property
     def last_index(self) -> int:
@@ -500,10 +522,11 @@ class BackupHistory:
 
         It goes on until the first gap in the log. It may end earlier, but not before entry `last`.
         """
-        newest = next(iter(self.snapshots), None)
+        newest = self.newest_snapshot
         is_loaded = newest is None or newest.index <= start_max
         part = self if self.earlier is None or is_loaded else self.earlier.part(start_max, last)
-        return part.reach(next((one for one in part.snapshots if one.index <= start_max), None))
+        old_enough = (snapshot for snapshot in part.snapshots if snapshot.index <= start_max)
+        return part.reach(next(old_enough, None))
 
     def recipe(self, index: int) -> RestoreRecipe:
         """Return the recipe for rebuilding the ledger after entry `index`.
@@ -516,21 +539,21 @@ class BackupHistory:
 
     def recipe_from(self, start_max: int, index: int) -> RestoreRecipe:
         """Return a recipe for entry `index` from the newest snapshot at or before `start_max`, if there is one."""
-        found = self.reach_from(start_max, index)
-        if found.index < index:
+        recipe = self.reach_from(start_max, index)
+        if recipe.index < index:
             raise Rejected(
-                f"the ledger after entry {index:,} cannot be rebuilt: entry {found.index + 1:,} is in no backup. The "
-                f"last entry before it that can be restored is {found.index:,}"
+                f"the ledger after entry {index:,} cannot be rebuilt: entry {recipe.index + 1:,} is in no backup. The "
+                f"last entry before it that can be restored is {recipe.index:,}"
             )
-        older = None if found.snapshot is None else partial(self.recipe_from, found.snapshot.index - 1, index)
-        return replace(found, index=index, older=older)
+        older = None if recipe.snapshot is None else partial(self.recipe_from, recipe.snapshot.index - 1, index)
+        return replace(recipe, index=index, older=older)
 
 
 def unreplaced_histories(histories: Sequence[BackupHistory]) -> list[BackupHistory]:
     """Return the backups of the ledgers that none of the others continues. Each may be a ledger's last copy."""
-    opened = [one for one in histories if one.is_opened] or histories
-    here = {one.bootstrap_id for one in opened}
-    return [one for one in opened if not one.successor or one.successor not in here]
+    opened = [history for history in histories if history.is_opened] or histories
+    here = {history.bootstrap_id for history in opened}
+    return [history for history in opened if not history.successor or history.successor not in here]
 
 
 def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
@@ -539,10 +562,12 @@ def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
     That cluster may itself have a successor that backs up elsewhere. Raises Rejected if two clusters ran at the same
     time, and neither has taken over from the other.
     """
-    ends = unreplaced_histories(histories) or [one for one in histories if one.is_opened] or histories
-    last = max(ends, key=lambda one: one.last_ns)
-    began_ns = last.first_ns if len(ends) > 1 else 0
-    if rivals := [one for one in ends if one is not last and one.last_ns > began_ns]:
+    opened = [history for history in histories if history.is_opened]
+    candidates = unreplaced_histories(histories) or opened or histories
+    last = max(candidates, key=lambda history: history.last_ns)
+    began_ns = last.first_ns if len(candidates) > 1 else 0
+    rivals = [history for history in candidates if history is not last and history.last_ns > began_ns]
+    if rivals:
         raise Rejected(
             f"two clusters named {last.cluster_id} have backed up here at the same time, with the bootstrap ids "
             f"{rivals[0].bootstrap_id:x} and {last.bootstrap_id:x}. One may be a test. Compare them with "

@@ -131,8 +131,9 @@ class BackupSource:
 
     def start(self) -> None:
         """Offer this source to the fetcher. An empty node lacks history only later, once it has a snapshot."""
-        self._replica.fetcher.sources.append(self)
-        self._replica.fetcher.on_complete.append(self._finish)
+        fetcher = self._replica.fetcher
+        fetcher.sources.append(self)
+        fetcher.on_complete.append(self._finish)
         if not self._replica.archive.is_partial:
             self._finish()
 
@@ -141,10 +142,7 @@ class BackupSource:
             await worker.stop()
 
     async def fetch(self, file: StateFile) -> bytes:
-        if not self._idle:
-            self._workers.append(TimedWorker(self._replica, self._environment.threads, self._downloads, gives_up=True))
-            self._idle.append(self._workers[-1])
-        worker = self._idle.pop()
+        worker = self._idle.pop() if self._idle else self._add_worker()
         try:
             content = await worker.run(partial(self._download, file))
         except StorageError:
@@ -154,11 +152,17 @@ class BackupSource:
         self._idle.append(worker)
         return content
 
+    def _add_worker(self) -> StoreWorker:
+        worker = TimedWorker(self._replica, self._environment.threads, self._downloads, gives_up=True)
+        self._workers.append(worker)
+        return worker
+
     def note_damaged(self, file: StateFile) -> None:
         """Do nothing. The file had the digest that the snapshot names, so another download would give the same."""
 
     def _download(self, file: StateFile) -> bytes:
-        objects = self._objects = self._objects or self._open()
+        objects = self._objects or self._open()
+        self._objects = objects
         try:
             return _content(objects, file)
         except OtherKeyError as error:
@@ -186,8 +190,9 @@ class BackupSource:
         return BackupObjects(store, _keys(disk, self._identity))
 
     def _finish(self) -> None:
-        if not self._configured_url and self in self._replica.fetcher.sources:
-            self._replica.fetcher.sources.remove(self)
+        fetcher = self._replica.fetcher
+        if not self._configured_url and self in fetcher.sources:
+            fetcher.sources.remove(self)
         self._objects = None
         self._url = self._configured_url
         try:

@@ -111,7 +111,8 @@ class BackupObjects:
         data = self._get(name)
         if data.startswith(_MARK):
             start = len(_MARK) + _HASH_BYTES
-            (body,) = _checked([data[start:]], data[len(_MARK) : start].hex(), f"{name} in the backup")
+            digest = data[len(_MARK) : start].hex()
+            (body,) = _checked([data[start:]], digest, f"{name} in the backup")
             return body
         if not data.startswith(_PACKED) and not data.startswith(_PACKED, _packed_at(data)):
             raise CorruptionError(f"{name} in the backup is damaged: it does not begin as an object of raftpay does")
@@ -125,10 +126,10 @@ class BackupObjects:
 
     def record(self, name: str) -> bytes:
         """Return a record's content. Raises CorruptionError if it is damaged, missing, or signed with another key."""
-        found = self._get(name)
-        (data,) = _checked([found[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
+        stored = self._get(name)
+        (data,) = _checked([stored[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
         try:
-            self.keys.check(name, found[:SIGNATURE_BYTES])
+            self.keys.check(name, stored[:SIGNATURE_BYTES])
         except OtherKeyError as error:
             raise self.key_error(error.found) from error
         self._has_verified = True
@@ -173,9 +174,9 @@ def _earlier_pieces(name: str, last_piece: bytes) -> Iterator[str]:
 
 def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:
     """Yield the parts unchanged, and raise CorruptionError at the end if their SHA-256 differs from `digest`."""
-    found = hashlib.sha256()
+    actual = hashlib.sha256()
     for part in parts:
-        found.update(part)
+        actual.update(part)
         yield part
-    if found.hexdigest() != digest:
-        raise CorruptionError(f"{what} is damaged: its SHA-256 is {found.hexdigest()}, expected {digest}")
+    if actual.hexdigest() != digest:
+        raise CorruptionError(f"{what} is damaged: its SHA-256 is {actual.hexdigest()}, expected {digest}")

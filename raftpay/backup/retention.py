@@ -52,7 +52,8 @@ def expire(
     `unreconciled` has the bootstrap ids of replaced clusters that stay, because their successors may lack payments.
     `unwanted` is that of a cluster to remove as a whole. Raises Rejected, with nothing removed, if it may be in use.
     """
-    count = size_bytes = 0
+    count = 0
+    size_bytes = 0
     unlisted: list[StorageError] = []
     for step in _steps(
         backups, cluster_id, unlisted, keep_days=keep_days, now_ns=now_ns, unreconciled=unreconciled, unwanted=unwanted
@@ -73,7 +74,11 @@ def expire(
 
 def unreconciled_ids(losses: Iterable[LossInfo]) -> set[int]:
     """Return the bootstrap ids of the clusters whose backups `raftpay reconcile` may still need."""
-    return {one for loss in losses if loss.is_open for one in (loss.bootstrap_id, loss.bypassed_id) if one}
+    ids = set[int]()
+    for loss in losses:
+        if loss.is_open:
+            ids |= {loss.bootstrap_id, loss.bypassed_id}
+    return ids - {0}
 
 
 def remove(backups: BackupRepository, names: Collection[str]) -> None:
@@ -110,11 +115,11 @@ def _steps(
 
 
 def _check_removable(histories: Sequence[BackupHistory], bootstrap_id: int, now_ns: int) -> None:
-    named = next((one for one in histories if one.bootstrap_id == bootstrap_id), None)
+    named = next((history for history in histories if history.bootstrap_id == bootstrap_id), None)
     if named is None:
-        known = ", ".join(f"{one.bootstrap_id:x}" for one in histories) or "none"
+        known = ", ".join(f"{history.bootstrap_id:x}" for history in histories) or "none"
         problem = f"is not in this target, whose bootstrap ids for this cluster are: {known}"
-    elif [one.bootstrap_id for one in unreplaced_histories(histories)] == [bootstrap_id]:
+    elif [history.bootstrap_id for history in unreplaced_histories(histories)] == [bootstrap_id]:
         problem = "is the only current one in this target. Compare the ids with `raftpay backup list`"
     elif named.last_ns > now_ns - _RUNNING_NS:
         problem = "was backed up within the last hour. Stop its nodes, and run this an hour later"
@@ -125,7 +130,7 @@ def _check_removable(histories: Sequence[BackupHistory], bootstrap_id: int, now_
 
 def _last_successor(history: BackupHistory, histories: Sequence[BackupHistory]) -> BackupHistory:
     """Return the last of `histories` that has taken over this cluster's ledger, or else `history` itself."""
-    unvisited = {one.bootstrap_id: one for one in histories if one.is_opened}
+    unvisited = {other.bootstrap_id: other for other in histories if other.is_opened}
     while history.successor and history.successor in unvisited:
         history = unvisited.pop(history.successor)
     return history
@@ -174,17 +179,20 @@ def _old_tail(backups: BackupRepository, history: BackupHistory, newest_ns: int,
     """Yield the small blocks of a synchronous backup whose entries ordinary blocks have. There may be millions."""
     start = max(state.start for state in history.states)
     end = reach_of((block for block in history.blocks if not block.is_in_tail), start)
-    for block in backups.log(history.cluster_id, history.bootstrap_id).whole_tail(backups.oldest_start(history), end):
-        if not is_over and (block.last > end or block.time_ns >= newest_ns - _TAIL_KEPT_NS):
+    log = backups.log(history.cluster_id, history.bootstrap_id)
+    for block in log.whole_tail(backups.oldest_start(history), end):
+        is_needed = block.last > end or block.time_ns >= newest_ns - _TAIL_KEPT_NS
+        if is_needed and not is_over:
             return
         yield block.name, block.size_bytes
 
 
 def _base(history: BackupHistory, oldest_ns: int) -> int:
     """Return the index of the oldest snapshot needed to restore `oldest_ns` or later. 0 means the start of the log."""
-    begun = [(state.taken_ns, state.start) for state in history.states]
-    earlier = max((index for taken_ns, index in begun if taken_ns <= oldest_ns), default=0)
-    return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
+    starts_before = [state.start for state in history.states if state.taken_ns <= oldest_ns]
+    starts_since = [state.start for state in history.states if state.taken_ns > oldest_ns]
+    last_before = max(starts_before, default=0)
+    return min([last_before, *starts_since])
 
 
 def _snapshots_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
@@ -211,5 +219,9 @@ def _log_before(backups: BackupRepository, history: BackupHistory, base: int) ->
             # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have
             # been written to replace a damaged block. The duplicate of a block on an earlier page stays too.
             is_duplicate = start < block.last <= end and block.name not in names
-            if block.last <= base or (is_duplicate and block.time_ns <= needed[bisect_left(lasts, block.last)].time_ns):
+            if block.last <= base:
                 yield block.name, block.size_bytes
+            elif is_duplicate:
+                kept = needed[bisect_left(lasts, block.last)]
+                if block.time_ns <= kept.time_ns:
+                    yield block.name, block.size_bytes

@@ -6,8 +6,7 @@ everything from that snapshot on, and ships missing or damaged objects again.
 
 import asyncio
 import logging
-import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -17,6 +16,7 @@ from raftpay.backup.keys import BackupKeys
 from raftpay.backup.objects import PIECE
 from raftpay.backup.repository import SavedState, SnapshotObject
 from raftpay.backup.retention import expire, unreconciled_ids
+from raftpay.backup.stores.store import ObjectStore
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import incomplete_files, put_files, register_tables, snapshot_files, stored_pieces
 from raftpay.backup.worker import StoreWorker
@@ -62,8 +62,114 @@ class LogShipperProgress:
     log_bytes: int = 0
 
 
+class _Trouble:
+    """Tracks whether something is wrong, and for how long it has been so."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._since_s: float | None = None
+
+    def begin(self) -> None:
+        if self._since_s is None:
+            self._since_s = self._now_s()
+
+    def end(self) -> None:
+        self._since_s = None
+
+    @property
+    def is_present(self) -> bool:
+        return self._since_s is not None
+
+    @property
+    def lasted_s(self) -> float:
+        return 0.0 if self._since_s is None else self._now_s() - self._since_s
+
+
+class _ReadBackCursor:
+    """Chooses the objects that each check downloads, so that all get their turn within a budget of bytes."""
+
+    def __init__(self) -> None:
+        self._last_name = ""
+        # The bytes that were read, less the budgets of the earlier checks.
+        self._spent_bytes = 0
+
+    def begin_check(self, names: Iterable[str]) -> list[str]:
+        """Return the names that follow the last one read. After the end, they begin again."""
+        self._spent_bytes = max(0, self._spent_bytes - _READ_BACK_BYTES)
+        in_turn = sorted(names, key=lambda name: (name <= self._last_name, name))
+        return in_turn[:_READ_BACK_OBJECTS]
+
+    @property
+    def has_budget(self) -> bool:
+        return self._spent_bytes < _READ_BACK_BYTES
+
+    def record_read(self, name: str, size_bytes: int) -> None:
+        self._last_name = name
+        self._spent_bytes += size_bytes
+
+
+class _Preflight:
+    """Tests that this node could write to the target, and records there which CAs it trusts, for standbys to read."""
+
+    def __init__(self, target: BackupTarget, is_proven: Callable[[], bool]) -> None:
+        self._target = target
+        self._raft = target.replica.raft
+        self._machine = target.replica.machine
+        self._is_proven = is_proven
+        self.worker = StoreWorker(target.replica, target.environment.threads)
+        self._recorded_cas = ""
+
+    def start(self) -> None:
+        self.worker.begin(self.worker.repeat("cannot back up", self._round, partial(pause, _SETTLED_S)))
+
+    async def _round(self) -> None:
+        target = self._target
+        tls = self._raft.options.tls
+        if not target.is_used:
+            if target.config.key is not None and not self._machine.epoch.is_copy:
+                await self.worker.run(partial(BackupKeys.load, target.config.key))
+        elif not self._is_proven():
+            self._recorded_cas = ""
+            await self.worker.run(target.check_writable)
+        elif tls is not None and (cas := tls.cas_fingerprint) != self._recorded_cas:
+            await self.worker.run(lambda: target.trust().note(cas))
+            self._recorded_cas = cas
+
+
+class _Expiry:
+    """Removes old backups once a day, but only while `is_proven` says that the newest one can be restored."""
+
+    def __init__(self, target: BackupTarget, is_proven: Callable[[], bool]) -> None:
+        self._target = target
+        self._replica = target.replica
+        self._is_proven = is_proven
+        self._now_s = asyncio.get_running_loop().time
+        self.worker = StoreWorker(target.replica, target.environment.threads)
+        self._due_s = 0.0
+
+    def start(self) -> None:
+        if self._target.config.keep_days is not None:
+            self.worker.begin(self.worker.repeat("old backups stay", self._round, self._wait))
+
+    async def _wait(self) -> None:
+        await pause(_EXPIRE_RETRY_S if self.worker.problem else _SETTLED_S)
+
+    async def _round(self) -> None:
+        target = self._target
+        days = target.config.keep_days
+        # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it. A new ledger has none yet.
+        now_ns = self._replica.ledger.time
+        if days is None or not now_ns or not self._is_proven() or self._now_s() < self._due_s:
+            return
+        unreconciled = unreconciled_ids(losses_of(self._replica.machine.epoch, self._replica.ledger.settings))
+        await self.worker.run(
+            lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns, unreconciled=unreconciled)
+        )
+        self._due_s = self._now_s() + _EXPIRE_INTERVAL_S
+
+
 class SnapshotShipper:
-    """Ships snapshots, checks and repairs the backup, and expires old backups. It runs on the event loop."""
+    """Ships snapshots, and checks and repairs the backup. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, name: str, progress: LogShipperProgress) -> None:
         self._target = target
@@ -71,82 +177,92 @@ class SnapshotShipper:
         self._progress = progress
         self._replica = target.replica
         self._now_s = asyncio.get_running_loop().time
-        self._worker, self._expiry, self._preflight = (
-            StoreWorker(target.replica, target.environment.threads) for _ in range(3)
-        )
-        # `broken_s` is the time since which a restore might fail, or infinity while the backup is restorable.
-        self.broken_s = self._failing_s = math.inf
+        self._worker = StoreWorker(target.replica, target.environment.threads)
+        self._expiry = _Expiry(target, lambda: self.is_proven)
+        self._preflight = _Preflight(target, lambda: self.is_proven)
+        # Present while a restore might fail.
+        self._broken = _Trouble(self._now_s)
+        # Present while this node's rounds fail.
+        self._failing = _Trouble(self._now_s)
         # The last state that this node has saved in the target.
         self._state: SavedState | None = None
         # The files of the last saved state's snapshot, keyed by object name.
         self._files: Mapping[str, StateFile] = {}
         # The name of the record that lists that snapshot's table files, or "" if it needs none.
         self._usage_record = ""
-        self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
-        # `_checked` is the last log entry that a check has looked for in the target. Entries up to `_skipped` may never
-        # have been shipped, so the next snapshot must cover them.
-        self._checked = self._skipped = self._read_excess_bytes = 0
+        self._state_due_s = 0.0
+        self._check_due_s = 0.0
+        # The last log entry that a check has looked for in the target.
+        self._checked_index = 0
+        # Entries up to this one may never have been shipped, so the next snapshot must cover them.
+        self._skipped_index = 0
         # The names of the log blocks that were found damaged.
-        self._damaged: set[str] = set()
-        # `_read_back` names the last object that a check has downloaded. `damage` describes a damaged object that this
-        # node has failed to remove, or is "".
-        self._read_back = self.damage = self._noted_cas = ""
+        self._damaged_blocks: set[str] = set()
+        self._read_back = _ReadBackCursor()
+        # Describes a damaged object that this node has failed to remove, or is "".
+        self.damage = ""
 
     def start(self) -> None:
         self._worker.begin(self._worker.repeat("backup cannot be restored", self._round, self._wait))
-        self._preflight.begin(self._preflight.repeat("cannot back up", self._run_preflight, partial(pause, _SETTLED_S)))
-        if self._target.config.keep_days is not None:
-            self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
+        self._preflight.start()
+        self._expiry.start()
 
     async def _wait(self) -> None:
         """Pause between rounds. The pause grows while rounds fail, because each failed round may be expensive."""
-        await pause(max(self._target.config.interval_s, min((self._now_s() - self._failing_s) / 2, _RETRY_S_MAX)))
-
-    async def _wait_to_expire(self) -> None:
-        await pause(_EXPIRE_RETRY_S if self._expiry.problem else _SETTLED_S)
+        backoff_s = min(self._failing.lasted_s / 2, _RETRY_S_MAX)
+        await pause(max(self._target.config.interval_s, backoff_s))
 
     async def stop(self) -> None:
         await self._worker.stop()
-        await self._expiry.stop()
-        await self._preflight.stop()
+        await self._expiry.worker.stop()
+        await self._preflight.worker.stop()
 
     @property
     def failure(self) -> str:
-        return self._worker.lasting_problem or self._preflight.lasting_problem
+        return self._worker.lasting_problem or self._preflight.worker.lasting_problem
 
     @property
     def problem(self) -> str:
-        waits = "a snapshot is on its way, and nothing new can be restored without it"
-        return self._worker.problem or (waits if self._now_s() - self.broken_s > _SETTLED_S else self._expiry.problem)
+        if self._worker.problem:
+            return self._worker.problem
+        if self.broken_for_s > _SETTLED_S:
+            return "a snapshot is on its way, and nothing new can be restored without it"
+        return self._expiry.worker.problem
+
+    @property
+    def broken_for_s(self) -> float:
+        """Return for how long a restore might have failed, or 0 while the backup is restorable."""
+        return self._broken.lasted_s
 
     @property
     def is_proven(self) -> bool:
-        return self._state is not None and self.broken_s == math.inf and self._progress.since_s is not None
+        """Return whether this node ships the log, and has saved a state that can still be restored."""
+        return self._state is not None and not self._broken.is_present and self._progress.since_s is not None
 
     @property
     def is_failing(self) -> bool:
-        return self._now_s() - self._failing_s > _SETTLED_S
+        return self._failing.lasted_s > _SETTLED_S
 
-    def skipped(self, index: int) -> None:
+    def record_skipped(self, index: int) -> None:
         """Request a snapshot that covers the entries up to `index`, because they may be missing from the backup."""
-        self._skipped = index
+        self._skipped_index = index
         self.request()
 
     def request(self) -> None:
         """Ship a snapshot soon, because the backup cannot be restored without one."""
         self._state_due_s = 0.0
-        self._note_broken()
-
-    def _note_broken(self) -> None:
-        self.broken_s = min(self.broken_s, self._now_s())
+        self._broken.begin()
 
     def _is_active_shipper(self) -> bool:
         since_s = self._progress.since_s
-        return since_s is not None and (not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S)
+        if since_s is None:
+            return False
+        return not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S
 
     async def _round(self) -> None:
         # Do nothing unless this node ships the log, or has found a gap or damage that other nodes may not know of.
-        if not self._target.is_used or not (self._is_active_shipper() or self.broken_s < math.inf or self.damage):
+        has_work = self._is_active_shipper() or self._broken.is_present or self.damage
+        if not self._target.is_used or not has_work:
             self._check_due_s = 0.0
             return
         try:
@@ -155,18 +271,18 @@ class SnapshotShipper:
             if self._is_state_due():
                 await self._ship_state()
         except StorageError:
-            self._failing_s = min(self._failing_s, self._now_s())
-            self._note_broken()
+            self._failing.begin()
+            self._broken.begin()
             raise
-        self._failing_s = math.inf
+        self._failing.end()
 
     def _is_state_due(self) -> bool:
         snapshot = self._replica.snapshots.newest
-        enough: float = _STATE_LOG_BYTES
-        if snapshot is not None and self._progress.log_bytes >= enough:
-            tables = sum(file.size_bytes for file in snapshot.header.files if is_replaceable(file.name))
-            enough = max(snapshot.size_bytes, tables * _TABLES_SHARE)
-        return self._now_s() >= self._state_due_s or self._progress.log_bytes >= enough
+        due_bytes: float = _STATE_LOG_BYTES
+        if snapshot is not None and self._progress.log_bytes >= due_bytes:
+            tables_bytes = sum(file.size_bytes for file in snapshot.header.files if is_replaceable(file.name))
+            due_bytes = max(snapshot.size_bytes, tables_bytes * _TABLES_SHARE)
+        return self._now_s() >= self._state_due_s or self._progress.log_bytes >= due_bytes
 
     # ---- saved states
 
@@ -176,19 +292,20 @@ class SnapshotShipper:
         raft = self._replica.raft
         snapshot = self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
-        self._progress.log_bytes = self._state_due_s = 0
+        self._progress.log_bytes = 0
+        self._state_due_s = 0.0
         with self._replica.snapshots.holding(snapshot):
             if self._state is None and not await self._worker.run(self._has_state):
-                self._note_broken()
+                self._broken.begin()
             usage_record, files = await self._worker.run(partial(self._put_files, snapshot))
         index = raft.applied_index
         link = link_at(self._replica.journal, raft.applied_index)
         digest = await self._digest()
         while self._progress.next <= index:
             await pause(target.config.interval_s)
-        if self._skipped > start or await self._repair_log(start) is None:
+        if self._skipped_index > start or await self._repair_log(start) is None:
             # The journal has dropped unshipped entries that follow this snapshot, so a newer snapshot is needed.
-            self._note_broken()
+            self._broken.begin()
             return
         assert index < self._progress.next, "a state is saved only after its log"
         state = SavedState(
@@ -207,8 +324,8 @@ class SnapshotShipper:
         self._state = state
         self._files = files
         self._usage_record = usage_record
-        if self._skipped <= start:
-            self.broken_s = math.inf
+        if self._skipped_index <= start:
+            self._broken.end()
             self._state_due_s = self._now_s() + _STATE_INTERVAL_S
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
 
@@ -257,14 +374,15 @@ class SnapshotShipper:
         }
         damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
         if not damaged:
-            self.broken_s = math.inf if self._skipped <= state.start else self.broken_s
+            if self._skipped_index <= state.start:
+                self._broken.end()
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE_NAMES
         elif damaged in self._records(state) or damaged in pieces:
             self._schedule_repair(damaged)
         else:
             # The damaged object is a log block. The next check ships its entries again.
-            self._damaged.add(damaged)
-            self._note_broken()
+            self._damaged_blocks.add(damaged)
+            self._broken.begin()
 
     def _records(self, state: SavedState) -> list[str]:
         return [state.name, self._usage_record] if self._usage_record else [state.name]
@@ -287,9 +405,8 @@ class SnapshotShipper:
         fetch the file, the object may be its only copy. It then stays, and StorageError is raised.
         """
         backups = self._target.open()
-        self._read_excess_bytes = max(0, self._read_excess_bytes - _READ_BACK_BYTES)
-        for name in sorted(sizes, key=lambda name: (name <= self._read_back, name))[:_READ_BACK_OBJECTS]:
-            if self._read_excess_bytes >= _READ_BACK_BYTES:
+        for name in self._read_back.begin_check(sizes):
+            if not self._read_back.has_budget:
                 break
             try:
                 if name in pieces:
@@ -298,21 +415,24 @@ class SnapshotShipper:
                     backups.objects.record(name)
             except CorruptionError as damage:
                 if name in pieces:
-                    if self._is_unfetched(self._files[PIECE.sub("", name)].name):
-                        self.damage = (
-                            f"{damage}. This node has no copy yet. Put the damaged or missing object back from a copy "
-                            "of the backup"
-                        )
-                        raise StorageError(self.damage) from damage
-                    try:
-                        backups.store.remove(name)
-                    except StorageError as error:
-                        self.damage = f"{damage}. Move {name} out of the target, and this node ships it again: {error}"
-                        raise StorageError(self.damage) from error
+                    self._remove_damaged_piece(backups.store, name, damage)
                 return name
-            self._read_back, self._read_excess_bytes = name, self._read_excess_bytes + sizes[name]
+            self._read_back.record_read(name, sizes[name])
             self.damage = ""
         return ""
+
+    def _remove_damaged_piece(self, store: ObjectStore, name: str, damage: CorruptionError) -> None:
+        file = self._files[PIECE.sub("", name)]
+        if self._is_unfetched(file.name):
+            self.damage = (
+                f"{damage}. This node has no copy yet. Put the damaged or missing object back from a copy of the backup"
+            )
+            raise StorageError(self.damage) from damage
+        try:
+            store.remove(name)
+        except StorageError as error:
+            self.damage = f"{damage}. Move {name} out of the target, and this node ships it again: {error}"
+            raise StorageError(self.damage) from error
 
     def _is_unfetched(self, name: str) -> bool:
         return is_segment_file(name) and is_partial(self._replica.disk) and not self._replica.disk.exists(name)
@@ -325,22 +445,36 @@ class SnapshotShipper:
         """
         journal = self._replica.journal
         last = self._progress.next - 1
-        begin = min(start, max(self._checked or start, journal.first_index - 1))
-        found = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
-        self._damaged &= {block.name for block in found}
-        blocks = sort_blocks(block for block in found if block.name not in self._damaged)
-        if (fork := last_fork(block for block in blocks if block.last > start)) >= max(start, 1):
-            self._report_fork(fork)
-        for index, end in gaps(blocks, begin, last):
-            while (index := max(index, min(journal.first_index, start + 1))) <= min(end, last):
-                if index < journal.first_index:
-                    return None
-                entries = journal.entries(index, min(end, last), bytes_max=READ_BYTES_MAX)
-                block = await self._target.put(self._worker, entries)
-                log_line(logger, logging.WARNING, "backup repaired", first=block.first, last=block.last)
-                index = block.last + 1
-        self._checked = last
-        return [block for block in blocks if block.last > start]
+        checked_or_compacted = max(self._checked_index or start, journal.first_index - 1)
+        begin = min(start, checked_or_compacted)
+        listed = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
+        self._damaged_blocks &= {block.name for block in listed}
+        blocks = sort_blocks(block for block in listed if block.name not in self._damaged_blocks)
+        after_snapshot = [block for block in blocks if block.last > start]
+        fork_index = last_fork(after_snapshot)
+        if fork_index and fork_index >= start:
+            self._report_fork(fork_index)
+        for gap_first, gap_last in gaps(blocks, begin, last):
+            if not await self._try_fill_gap(gap_first, min(gap_last, last), snapshot_index=start):
+                return None
+        self._checked_index = last
+        return after_snapshot
+
+    async def _try_fill_gap(self, first: int, last: int, *, snapshot_index: int) -> bool:
+        """Ship these entries. Returns False if the journal has dropped one that the snapshot does not cover."""
+        journal = self._replica.journal
+        while True:
+            # The journal may be compacted during each upload.
+            first_needed = min(journal.first_index, snapshot_index + 1)
+            first = max(first, first_needed)
+            if first > last:
+                return True
+            if first < journal.first_index:
+                return False
+            entries = journal.entries(first, last, bytes_max=READ_BYTES_MAX)
+            block = await self._target.put(self._worker, entries)
+            log_line(logger, logging.WARNING, "backup repaired", first=block.first, last=block.last)
+            first = block.last + 1
 
     def _report_fork(self, index: int) -> None:
         """Raise StorageError because another cluster has written its log to this backup, at entry `index`.
@@ -355,30 +489,3 @@ class SnapshotShipper:
             f"another cluster writes its log into this backup, at entry {index:,}: it runs on copies of this cluster's "
             "disks. Find it and stop it, and the backup repairs itself"
         )
-
-    async def _run_preflight(self) -> None:
-        """Test that this node could write to the target, and record there which CAs it trusts, for standbys to read."""
-        target = self._target
-        tls = self._replica.raft.options.tls
-        if not target.is_used:
-            if target.config.key is not None and not self._replica.machine.epoch.is_copy:
-                await self._preflight.run(partial(BackupKeys.load, target.config.key))
-        elif not self.is_proven:
-            self._noted_cas = ""
-            await self._preflight.run(target.check_writable)
-        elif tls is not None and (cas := tls.cas_fingerprint) != self._noted_cas:
-            await self._preflight.run(lambda: target.trust().note(cas))
-            self._noted_cas = cas
-
-    async def _expire(self) -> None:
-        target = self._target
-        days = self._target.config.keep_days
-        # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it. A new ledger has none yet.
-        now_ns = self._replica.ledger.time
-        if days is None or not now_ns or not self.is_proven or self._now_s() < self._expire_due_s:
-            return
-        unreconciled = unreconciled_ids(losses_of(self._replica.machine.epoch, self._replica.ledger.settings))
-        await self._expiry.run(
-            lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns, unreconciled=unreconciled)
-        )
-        self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S

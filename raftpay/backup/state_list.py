@@ -24,14 +24,15 @@ class StateList:
 
     def at(self, place: int) -> SavedState | None:
         """Return the state at this place or, if that is damaged, the next older one. Returns None beyond the oldest."""
-        for at in count(place):
-            if not self._try_list_to(at):
-                return next(iter(self._old[at - len(self._names) :]), None)
-            if (name := self._names[at]) not in self._known:
+        while self._try_list_to(place):
+            name = self._names[place]
+            if name not in self._known:
                 self._known[name] = self._read([name])
             if self._known[name]:
                 return self._known[name][0]
-        raise AssertionError("the loop is endless")
+            place += 1
+        old_place = place - len(self._names)
+        return self._old[old_place] if old_place < len(self._old) else None
 
     def first(self, is_old_enough: Callable[[SavedState], bool], near: int = 0) -> int:
         """Return the first place whose state passes the test, or the place after the oldest state if none does.
@@ -40,7 +41,8 @@ class StateList:
         """
 
         def passes(place: int) -> bool:
-            return (state := self.at(place)) is None or is_old_enough(state)
+            state = self.at(place)
+            return state is None or is_old_enough(state)
 
         # The place `low` fails the test or is -1, and the place `high` passes it.
         low = near - 1
@@ -51,17 +53,22 @@ class StateList:
             high = high + step
             step = 2 * step
         while low >= 0 and passes(low):
-            low, high = max(-1, low - step), low
+            high = low
+            low = max(-1, low - step)
             step = 2 * step
         while high - low > 1:
             middle = (low + high) // 2
-            low, high = (low, middle) if passes(middle) else (middle, high)
+            if passes(middle):
+                high = middle
+            else:
+                low = middle
         return high
 
     def around(self, place: int, distance: int) -> list[SavedState]:
         """Return the readable states up to `distance` places from this one, and all states of format 1."""
         self._try_list_to(place + distance)
-        return [*self._read(self._names[max(0, place - distance) : place + distance + 1]), *self._old]
+        names = self._names[max(0, place - distance) : place + distance + 1]
+        return [*self._read(names), *self._old]
 
     def oldest(self, count: int) -> list[SavedState]:
         """Return the readable ones among the oldest `count` states of format 2, and all states of format 1."""

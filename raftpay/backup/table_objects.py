@@ -36,7 +36,7 @@ def sizes_near(store: ObjectStore, names: Iterable[str]) -> dict[str, int]:
     """
     folders = sorted({name.rpartition("/")[0] for name in names})
     listings = zip(folders, parallel_map(store.list, folders), strict=True)
-    return {f"{folder}/{name}": size for folder, found in listings for name, size in found.items()}
+    return {f"{folder}/{name}": size for folder, sizes in listings for name, size in sizes.items()}
 
 
 class TableObjects:
@@ -49,14 +49,14 @@ class TableObjects:
 
     def used_by(self, snapshot: SnapshotObject) -> dict[str, str]:
         """Return the object name of each file of the snapshot, by digest. Raises CorruptionError for a bad record."""
-        found: dict[str, str] = {}
+        by_digest: dict[str, str] = {}
         for record in self._records(snapshot):
             for name in self._named_in(record):
                 # Two processes may have begun to upload the same snapshot, and only one of them may have finished.
-                known = found.setdefault(_digest_in(name), name)
+                known = by_digest.setdefault(_digest_in(name), name)
                 if known != name and not self._store.has(known):
-                    found[_digest_in(name)] = name
-        return found
+                    by_digest[_digest_in(name)] = name
+        return by_digest
 
     def register(
         self, snapshot: SnapshotObject, digests: Collection[str], newest: SnapshotObject | None
@@ -67,23 +67,25 @@ class TableObjects:
         """
         for record in self._records(snapshot):
             if (names := self._try_named_in(record)) is not None:
-                return record, {_digest_in(name): name for name in names}
+                return record, _by_digest(names)
             try:
                 self._store.remove(record)
             except StorageError as error:
                 raise StorageError(
                     f"{record} is damaged. Move it out of the target, and it is stored again: {error}"
                 ) from error
-        records = [] if newest is None else self._records(newest)
-        known = {_digest_in(name): name for record in records for name in self._try_named_in(record) or ()}
-        chosen = {digest: known.get(digest) or self._path(f"{snapshot.index:020d}-{digest}") for digest in digests}
-        content = msgspec.json.encode(sorted(name.rpartition("/")[2] for name in chosen.values()))
+        reusable: dict[str, str] = {}
+        if newest is not None:
+            for record in self._records(newest):
+                reusable |= _by_digest(self._try_named_in(record) or ())
+        chosen = {digest: reusable.get(digest) or self._path(f"{snapshot.index:020d}-{digest}") for digest in digests}
+        content = msgspec.json.encode(sorted(map(_base_name, chosen.values())))
         return self._objects.put_record(self._path(_record_prefix(snapshot)), content), chosen
 
     def sizes(self) -> dict[str, int]:
         """Return the size in bytes of every record, and of every piece of an object, by name."""
-        found = self._store.scan(self.folder)
-        return {f"{self.folder}/{name}": size for name, size in found if _OBJECT.fullmatch(name)}
+        listed = self._store.scan(self.folder)
+        return {f"{self.folder}/{name}": size for name, size in listed if _OBJECT.fullmatch(name)}
 
     def obsolete(self, base: int) -> dict[str, int]:
         """Return the size in bytes of each piece and record that no snapshot from entry `base` on needs.
@@ -91,10 +93,12 @@ class TableObjects:
         While a record that is kept is damaged, every object might be needed, so none is returned.
         """
         sizes = self.sizes()
-        kept = [name for name in sizes if _USES in name.rpartition("/")[2] and snapshot_index(name) >= base]
         old = {name: size for name, size in sizes.items() if snapshot_index(name) < base}
+        if not old:
+            return {}
+        kept = [name for name in sizes if _USES in _base_name(name) and name not in old]
         needed = set[str]()
-        for first in range(0, len(kept) if old else 0, PAGE_NAMES):
+        for first in range(0, len(kept), PAGE_NAMES):
             for named in parallel_map(self._try_named_in, kept[first : first + PAGE_NAMES]):
                 if named is None:
                     return {}
@@ -128,6 +132,14 @@ def _digest_in(name: str) -> str:
     return name.rpartition("-")[2]
 
 
+def _by_digest(names: Iterable[str]) -> dict[str, str]:
+    return {_digest_in(name): name for name in names}
+
+
+def _base_name(name: str) -> str:
+    return name.rpartition("/")[2]
+
+
 def snapshot_index(name: str) -> int:
     """Return the index of a snapshot's last log entry, from the object name of the snapshot or of a table file."""
-    return int(name.rpartition("/")[2].partition("-")[0])
+    return int(_base_name(name).partition("-")[0])

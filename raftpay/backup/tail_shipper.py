@@ -57,6 +57,7 @@ class _Session:
     """Tracks the uploads of a leader. A failure, a new Raft term or a new synchronous backup starts a new session."""
 
     term: int
+    # The term in which the backup became synchronous.
     mode_term: int
     # The index of the next entry to upload, or 0 until the target has been listed.
     next: int = 0
@@ -64,6 +65,11 @@ class _Session:
     safe_index: int = 0
     # Maps the first to the last index of each log block that was stored while an earlier upload was still running.
     early: dict[int, int] = field(default_factory=dict)
+
+    def absorb_early_blocks(self) -> None:
+        """Advance `safe_index` over the stored blocks that follow it without a gap."""
+        while self.safe_index + 1 in self.early:
+            self.safe_index = self.early.pop(self.safe_index + 1)
 
 
 class TailShipper:
@@ -80,7 +86,7 @@ class TailShipper:
         self._marking = target.new_worker()
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._session: _Session | None = None
-        self._retry_s = 0.0
+        self._retry_at_s = 0.0
         # Why the last upload failed, or "" if it succeeded.
         self.problem = ""
         # True if that is because the target's log is not this cluster's, which no waiting can cure.
@@ -95,7 +101,7 @@ class TailShipper:
         return _ROUND_TRIPS * self._target.round_trip_s
 
     async def stop(self) -> None:
-        self._retry_s = float("inf")
+        self._retry_at_s = float("inf")
         self._session = None
         await cancel_and_wait(*self._tasks)
         for worker in (*self._workers, self._marking):
@@ -122,13 +128,17 @@ class TailShipper:
                 self._begin(self._ship_waiting, session)
         # Start a session only after an entry of this term is committed. By then, the commit index covers everything
         # that earlier leaders have uploaded.
-        elif self._now_s() >= self._retry_s and self._replica.journal.term_at(raft.commit_index) == raft.term:
+        elif self._now_s() >= self._retry_at_s and self._replica.journal.term_at(raft.commit_index) == raft.term:
             self._session = _Session(raft.term, self._replica.machine.synchronous_term)
             self._begin(self._survey, self._session)
 
     def _is_current(self, session: _Session) -> bool:
-        terms = self._raft.term, self._replica.machine.synchronous_term
-        return session is self._session and terms == (session.term, session.mode_term) and self._raft.role == LEADER
+        return (
+            session is self._session
+            and session.term == self._raft.term
+            and session.mode_term == self._replica.machine.synchronous_term
+            and self._raft.role == LEADER
+        )
 
     def _begin(self, work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]], session: _Session) -> None:
         task = asyncio.create_task(self._run(work, self._idle.pop(), session))
@@ -150,7 +160,7 @@ class TailShipper:
             self.has_found_fork = isinstance(error, _ForkError)
             if session is self._session:
                 self._session = None
-                self._retry_s = self._now_s() + _RETRY_S
+                self._retry_at_s = self._now_s() + _RETRY_S
             if isinstance(error, _NoSnapshotError):
                 # This node must ship the snapshot. Other nodes step in only when entries that they have applied are
                 # missing from the target, and no entry is applied until the target has a snapshot.
@@ -169,16 +179,22 @@ class TailShipper:
         try:
             start, blocks = await worker.run(self._list)
         except _NoSnapshotError:
-            self._admit_applied(session, await worker.run(partial(self._find_head, self._raft.commit_index)))
+            head = await worker.run(partial(self._find_head, self._raft.commit_index))
+            self._admit_applied(session, head)
             raise
         ordinary = [block for block in blocks if not block.is_in_tail]
         head = max(ordinary, key=lambda block: block.last, default=None)
-        self._admit_applied(session, head or await worker.run(partial(self._find_head, start)))
+        if head is None:
+            head = await worker.run(partial(self._find_head, start))
+        self._admit_applied(session, head)
         if not self._is_current(session):
             return
         chain = contiguous_blocks(blocks, start)
-        for block in (*chain[-1:], *sorted(blocks, key=lambda block: block.last)[-1:]):
-            self._check_is_own(block)
+        if chain:
+            self._check_is_own(chain[-1])
+        if blocks:
+            furthest = sorted(blocks, key=lambda block: block.last)[-1]
+            self._check_is_own(furthest)
         end = chain[-1].last if chain else start
         if end > self._raft.commit_index:
             raise _ForkError(end)
@@ -268,8 +284,7 @@ class TailShipper:
         return seen if record.may_release(seen, session.mode_term, self._target.config.target) else None
 
     def _release(self, session: _Session) -> None:
-        while session.safe_index + 1 in session.early:
-            session.safe_index = session.early.pop(session.safe_index + 1)
+        session.absorb_early_blocks()
         assert self._raft.role == LEADER
         assert self._raft.term == session.term, "a release ends with its term"
         assert session.safe_index < session.next, f"entry {session.safe_index} is released, but was not shipped"

@@ -53,7 +53,9 @@ class Promises:
 
     def is_synchronous(self, term: int, place: str) -> bool:
         """Return whether a marker says that the backup at `place` became synchronous in Raft term `term` (0: never)."""
-        return term > 0 and any(_marker(one, place) in self.markers for one in (term, ANY_TERM))
+        if term <= 0:
+            return False
+        return _marker(term, place) in self.markers or _marker(ANY_TERM, place) in self.markers
 
 
 def _marker(term: int, place: str) -> str:
@@ -61,8 +63,11 @@ def _marker(term: int, place: str) -> str:
 
 
 def _promises_in(names: Collection[str]) -> Promises:
-    leases_s = [float(found[1]) for found in map(_LEASE.fullmatch, names) if found]
-    return Promises(leases_s, [name for name in names if name.startswith(_MARKER)], _SUCCESSOR in names)
+    return Promises(
+        leases_s=[float(match[1]) for match in map(_LEASE.fullmatch, names) if match],
+        markers=[name for name in names if name.startswith(_MARKER)],
+        has_successor=_SUCCESSOR in names,
+    )
 
 
 class SuccessorRecord:
@@ -78,11 +83,11 @@ class SuccessorRecord:
 
     def successor(self) -> int:
         """Return the successor's bootstrap id, or 0 for none. Raises CorruptionError if the record is damaged."""
-        found = self._store.get(f"{self.folder}/{_SUCCESSOR}")
-        if found is None:
+        content = self._store.get(f"{self.folder}/{_SUCCESSOR}")
+        if content is None:
             return 0
-        name = found.partition(b" ")[0]
-        if found != with_checksum(name):
+        name = content.partition(b" ")[0]
+        if content != with_checksum(name):
             raise CorruptionError(
                 f"{self.folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
                 "ledger. Use that cluster or its backup (`raftpay backup list`). Move the object out of the target "
@@ -92,14 +97,17 @@ class SuccessorRecord:
 
     def confirmed_successor(self) -> int:
         """Return the successor's bootstrap id, or 0 if neither a read nor a listing shows one."""
-        return self._look()[1]
+        _, successor = self._look()
+        return successor
 
     def _look(self) -> tuple[Collection[str], int]:
         """Return the names in the folder, and the successor's bootstrap id or 0."""
         names, successor = both(partial(self._store.list, self.folder), self.successor)
-        # It may have been recorded between the two requests.
-        if _SUCCESSOR in names and not (successor := successor or self.successor()):
-            raise self._contradiction()
+        if _SUCCESSOR in names and not successor:
+            # It may have been recorded between the two requests.
+            successor = self.successor()
+            if not successor:
+                raise self._contradiction()
         return names, successor
 
     def _contradiction(self) -> StorageError:
@@ -165,15 +173,17 @@ def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int, *, i
     With `is_confirmed`, a listing must agree that the last one has no successor.
     Raises StorageError, or CorruptionError if a record is damaged.
     """
-    line = [bootstrap_id]
-    read = SuccessorRecord.confirmed_successor if is_confirmed else SuccessorRecord.successor
-    while (successor := read(SuccessorRecord(store, cluster_id, line[-1]))) and successor not in line:
-        line.append(successor)
-    return line
+    chain = [bootstrap_id]
+    while True:
+        record = SuccessorRecord(store, cluster_id, chain[-1])
+        successor = record.confirmed_successor() if is_confirmed else record.successor()
+        if not successor or successor in chain:
+            return chain
+        chain.append(successor)
 
 
 def arming_folder(cluster_id: str) -> str:
-    """Return the folder of the record that arms a standby (failover/auto_promotion.py)."""
+    """Return the folder of the record that arms a standby (failover/arming.py)."""
     return f"promotion-{cluster_id}"
 
 
@@ -198,8 +208,11 @@ class TrustRecord:
 
     def differs_from(self, fingerprint: str) -> bool:
         """Return whether the recorded CA fingerprint differs from this one. Returns False if none is recorded."""
-        return self._last()[1] not in ("", fingerprint)
+        _, recorded = self._last()
+        return recorded not in ("", fingerprint)
 
     def _last(self) -> tuple[int, str]:
-        notes = map(_NOTE.fullmatch, self._store.list(self.folder))
-        return max(((int(note[1]), note[2]) for note in notes if note), default=(0, ""))
+        """Return the number and the fingerprint of the newest record."""
+        matches = map(_NOTE.fullmatch, self._store.list(self.folder))
+        records = [(int(match[1]), match[2]) for match in matches if match]
+        return max(records, default=(0, ""))

@@ -65,10 +65,12 @@ class BackupTarget:
         """Return whether this node should use the target. Test copies and ledgers that were never opened must not."""
         raft = self.replica.raft
         epoch = self.replica.machine.epoch
+        is_member = raft.is_voter or raft.is_spare
         # Exclude a node that is still fetching its data. It has applied only the first log entry, so its ledger looks
         # open although it is not yet the cluster's ledger.
-        is_member = raft.is_voter or raft.is_spare
-        return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.successor != 0)
+        has_data = raft.applied_index > 1
+        was_opened = epoch.is_open or epoch.successor != 0
+        return is_member and has_data and was_opened and not epoch.is_copy
 
     def time_ns(self) -> int:
         """Return the date for a new object. Like that of payments, it is the majority's time, if that is known."""
@@ -122,12 +124,14 @@ class BackupTarget:
         """Return a blocking function that stores these journal entries as one block. Raises StorageError."""
         first = entries[0].index
         last = entries[-1].index
-        bootstrap_id = self.replica.raft.bootstrap_id
         raft = self.replica.raft
+        bootstrap_id = raft.bootstrap_id
         assert len(entries) == last - first + 1, f"entries {first} to {last} have a gap"
         assert last <= (raft.commit_index if is_tail else raft.applied_index), f"entry {last} may not be shipped yet"
         # A synchronous backup (`is_tail`) stores entries before they are applied, so no ledger digests exist for them.
-        samples = [] if is_tail else [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
+        samples = []
+        if not is_tail:
+            samples = [(index, digest) for index, digest in self.replica.machine.samples if first <= index <= last]
         before = link_at(self.replica.journal, first - 1)
         self._clock_correction_ns = self.time_ns() - self.environment.clock_ns()
         return lambda: self.open_to_write().put_entries(
@@ -143,9 +147,9 @@ class BackupTarget:
         url = self.config.target
         note = f"{url}\n{identity}\n".encode()
         with self._noting:
-            found = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""
-            if found != note:
-                is_known = found.startswith(f"{url}\n".encode())
+            saved = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""
+            if saved != note:
+                is_known = saved.startswith(f"{url}\n".encode())
                 if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, 1):
                     raise StorageError(
                         f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "

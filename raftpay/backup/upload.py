@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
-from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -74,15 +73,15 @@ def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> S
     disk = OverlayDisk(path)
     with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
         snapshots = SnapshotStore.open(disk, cluster_id)
-        known = [info for info in (snapshots.newest, snapshots.previous) if info and info.index <= applied.index]
-        start = known[0].index if known else 0
-        if not journal.first_index <= start + 1 or journal.last_index < applied.index:
+        usable = [info for info in (snapshots.newest, snapshots.previous) if info and info.index <= applied.index]
+        start = usable[0].index if usable else 0
+        if journal.first_index > start + 1 or journal.last_index < applied.index:
             raise CorruptionError(
                 f"{path}: the journal has entries {journal.first_index} to {journal.last_index}, expected {start + 1} "
                 f"to {applied.index}"
             )
         _put_log(journal, backups, cluster_id, applied)
-        snapshot = put_snapshot(disk, backups, cluster_id, applied.bootstrap_id, known[0]) if known else None
+        snapshot = put_snapshot(disk, backups, cluster_id, applied.bootstrap_id, usable[0]) if usable else None
         link = link_at(journal, applied.index)
     state = SavedState(
         cluster_id=cluster_id,
@@ -103,14 +102,17 @@ def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> S
 def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, applied: AppliedState) -> None:
     """Upload the applied journal entries that the backup does not have yet."""
     stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
-    for block in [block for block in stored if block.last <= applied.index][-1:]:
-        if not links_agree(block.after, link_at(journal, block.last)):
-            raise Rejected(f"no backup was made: {fork_message(block.last)}")
-    for index, last in gaps(sort_blocks(stored), journal.first_index - 1, applied.index):
-        while index <= min(last, applied.index):
-            entries = journal.entries(index, min(last, applied.index), bytes_max=BLOCK_BYTES_MAX)
-            before = link_at(journal, index - 1)
-            index = backups.put_entries(cluster_id, applied.bootstrap_id, entries, (), before).last + 1
+    comparable = [block for block in stored if block.last <= applied.index]
+    if comparable:
+        head = comparable[-1]
+        if not links_agree(head.after, link_at(journal, head.last)):
+            raise Rejected(f"no backup was made: {fork_message(head.last)}")
+    for index, gap_last in gaps(sort_blocks(stored), journal.first_index - 1, applied.index):
+        last = min(gap_last, applied.index)
+        while index <= last:
+            entries = journal.entries(index, last, bytes_max=BLOCK_BYTES_MAX)
+            block = backups.put_entries(cluster_id, applied.bootstrap_id, entries, (), link_at(journal, index - 1))
+            index = block.last + 1
 
 
 def fork_message(index: int) -> str:
@@ -152,22 +154,29 @@ def snapshot_files(
             )
         files.append(file)
     files.append(StateFile(info.name, info.size_bytes, info.digest))
-    return {
-        tables.get(file.digest.hex()) or object_name(cluster_id, bootstrap_id, file.name, file.digest.hex()): file
-        for file in files
-    }
+    by_object_name = {}
+    for file in files:
+        digest = file.digest.hex()
+        name = tables.get(digest) or object_name(cluster_id, bootstrap_id, file.name, digest)
+        by_object_name[name] = file
+    return by_object_name
 
 
 def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> dict[str, int]:
     """Return the name and size of each piece of these files in the backup. `files` comes from `snapshot_files`."""
     *sealed, snapshot = files
-    folder, _, own = snapshot.partition("/")
-    near = takewhile(lambda item: item[0].startswith(own[:-1]), list_paged(backups.store, folder, own[:-1], page=64))
-    found = {f"{folder}/{name}": size for name, size in near}
+    folder, _, snapshot_name = snapshot.partition("/")
+    # A listing begins after the given name, so give one that sorts just before the snapshot's pieces.
+    prefix = snapshot_name[:-1]
+    sizes = {}
+    for name, size in list_paged(backups.store, folder, after=prefix, page=64):
+        if not name.startswith(prefix):
+            break
+        sizes[f"{folder}/{name}"] = size
     if sealed:
-        found |= {f"{HISTORY}/{name}": size for name, size in list_paged(backups.store, HISTORY)}
-    found |= sizes_near(backups.store, [name for name, file in files.items() if is_replaceable(file.name)])
-    return {name: size for name, size in found.items() if PIECE.sub("", name) in files}
+        sizes |= {f"{HISTORY}/{name}": size for name, size in list_paged(backups.store, HISTORY)}
+    sizes |= sizes_near(backups.store, [name for name, file in files.items() if is_replaceable(file.name)])
+    return {name: size for name, size in sizes.items() if PIECE.sub("", name) in files}
 
 
 def incomplete_files(
@@ -206,12 +215,14 @@ def put_files(
     if absent:
         names = [name for name in segments if name not in absent]
     for name in names:
+        path = files[name].name
         try:
-            backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
+            backups.objects.put_file(name, read_parts(disk, path), what=path)
         except CorruptionError as error:
-            raise DamagedFileError(files[name].name, str(error)) from error
-    for own in absent.values():
-        raise HistoryMissingError(number_in(own), f"the backup lacks {own}, which this node has not fetched yet")
+            raise DamagedFileError(path, str(error)) from error
+    if absent:
+        path = next(iter(absent.values()))
+        raise HistoryMissingError(number_in(path), f"the backup lacks {path}, which this node has not fetched yet")
 
 
 def put_snapshot(

@@ -194,7 +194,7 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
         monkeypatch.setattr(f"raftpay.backup.target.{name}", lambda *_: backups)
     monkeypatch.setattr(log_shipper, "_SHORT_BLOCKS_MAX", 3)
     monkeypatch.setattr(log_shipper, "_SHORT_BLOCKS_MIN", 2)
-    monkeypatch.setattr(LogShipper, "_place", lambda self: int(self._raft.leader in (None, self._name)))
+    monkeypatch.setattr(LogShipper, "_rank", lambda self: int(self._raft.leader in (None, self._name)))
 
     async def scenario() -> None:
         async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:

@@ -57,7 +57,7 @@ def has(node: Node, *ids: str) -> bool:
 def stop_shipping(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         assert node.shipping is not None
-        node.shipping._do_part = lambda _applied, _listing: asyncio.sleep(0)
+        node.shipping._ship_or_watch = lambda _applied, _listing: asyncio.sleep(0)
 
 
 async def take_over(client: Client, *, accepts_loss: bool = False) -> None:

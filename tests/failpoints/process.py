@@ -34,7 +34,7 @@ def main() -> int:
     WatchedDisk.failpoints = Failpoints(Path(folder), is_thorough=depth == "thorough")
     directory_module.RealDisk = store_module.RealDisk = WatchedDisk
     # All ship at once, also the one that is to end.
-    shipping_module.LogShipper._place = lambda _self: 0
+    shipping_module.LogShipper._rank = lambda _self: 0
     run_module.Node = SmallNode
     return run(["node", "run", *options])
 

@@ -129,7 +129,8 @@ class BucketStore:
                 except S3ReplyError as error:
                     if error.status == HTTPStatus.PRECONDITION_FAILED:
                         return if_unsure and error.is_repeated
-                    if error.status != HTTPStatus.CONFLICT or (pause_s := next(pauses_s, None)) is None:
+                    pause_s = next(pauses_s, None)
+                    if error.status != HTTPStatus.CONFLICT or pause_s is None:
                         raise
                 else:
                     return True
@@ -172,30 +173,30 @@ class BucketStore:
 
     def _list(self, folder: str, known: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
         """List a folder, in which an earlier listing has shown the objects `known`."""
-        found, is_whole = self._list_once(folder, after, limit)
+        sizes, is_whole = self._list_once(folder, after, limit)
         # A subfolder has no marker. It holds the files of one snapshot, whose record says if any are missing.
-        if not is_whole and not (found and "/" in folder):
-            found = self._confirm_end(folder, known | found, after, limit)
-        return dict(sorted(found.items())[:limit])
+        if not is_whole and not (sizes and "/" in folder):
+            sizes = self._confirm_end(folder, known | sizes, after, limit)
+        return dict(sorted(sizes.items())[:limit])
 
     def _list_once(self, folder: str, after: str, limit: int | None) -> tuple[dict[str, int], bool]:
         """Return what one listing shows, and whether it has reached the limit or the end marker."""
-        found = dict[str, int]()
+        sizes = dict[str, int]()
         has_ended = after >= END_MARKER
         with self._explained("listing", folder):
             for page in self._requests.pages(folder, after):
-                for whole, size in page.items():
-                    name = whole[len(folder) + 1 :]
+                for path, size in page.items():
+                    name = path[len(folder) + 1 :]
                     has_ended |= name == END_MARKER
                     # Skip hidden files, which come along if a backup folder is copied into the bucket.
                     if name > after and "/." not in f"/{name}":
-                        found[name] = size
-                if limit is not None and len(found) >= limit:
-                    return found, True
-        return found, has_ended
+                        sizes[name] = size
+                if limit is not None and len(sizes) >= limit:
+                    return sizes, True
+        return sizes, has_ended
 
-    def _confirm_end(self, folder: str, found: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
-        """Return the whole of a listing that has shown `found` and no end marker, or raise StorageError.
+    def _confirm_end(self, folder: str, sizes: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
+        """Return the whole of a listing that has shown `sizes` and no end marker, or raise StorageError.
 
         The rest is listed again. That begins before the last name found, so that a true reply cannot be empty.
         """
@@ -203,11 +204,12 @@ class BucketStore:
         if not has_marker:
             self._marked.discard(folder)
         while True:
-            names = sorted(found)
-            more, is_whole = self._list_once(folder, names[-2] if len(names) > 1 else after, limit)
-            found = found | more
+            names = sorted(sizes)
+            restart_after = names[-2] if len(names) > 1 else after
+            more, is_whole = self._list_once(folder, restart_after, limit)
+            sizes = sizes | more
             if is_whole:
-                return found
+                return sizes
             # The last name may have been removed since it was listed.
             if has_marker or (names and not more and self.has(f"{folder}/{names[-1]}")):
                 raise StorageError(
@@ -215,7 +217,7 @@ class BucketStore:
                     "in front of it, may be sending errors with the status 200. Try again"
                 )
             if len(more) < PAGE_NAMES:
-                return found
+                return sizes
 
     def mark_ends(self, folders: Iterable[str]) -> None:
         parallel_map(self._mark_end, [folder for folder in folders if folder not in self._marked])
@@ -230,12 +232,13 @@ class BucketStore:
         # Each page begins with the last name of the one before, so that a true reply cannot be empty.
         overlap = dict[str, int]()
         while True:
-            found = self._list(folder, overlap, after, PAGE_NAMES)
-            yield from (item for item in found.items() if item[0] > max(overlap, default=""))
-            if len(found) < PAGE_NAMES:
+            sizes = self._list(folder, overlap, after, PAGE_NAMES)
+            last_yielded = max(overlap, default="")
+            yield from ((name, size) for name, size in sizes.items() if name > last_yielded)
+            if len(sizes) < PAGE_NAMES:
                 return
-            *_, after, last = found
-            overlap = {last: found[last]}
+            *_, after, last = sizes
+            overlap = {last: sizes[last]}
 
     def remove(self, name: str) -> None:
         with self._explained("removing", name), _unless_missing():

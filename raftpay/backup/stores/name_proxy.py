@@ -51,7 +51,8 @@ class StoreNames:
 
     def look_for_trouble(self) -> DnsTrouble | None:
         """Return the trouble with the first name that has any. This waits for the first answer for each name."""
-        return next(filter(None, [watch(host) for host in self._hosts]), None)
+        troubles = [watch(host) for host in self._hosts]
+        return next(filter(None, troubles), None)
 
 
 @cache
@@ -83,8 +84,10 @@ class _Tunnel(StreamRequestHandler):
             head = self._read_head()
             request = _REQUEST_LINE.match(head)
             password = _PASSWORD_LINE.search(head)
-            if request and password and hmac.compare_digest(password[1], b64encode(self.server.login.encode())):
-                self._join(request[2].decode(), b"" if request[1] == b"CONNECT" else head)
+            expected = b64encode(self.server.login.encode())
+            if request and password and hmac.compare_digest(password[1], expected):
+                method, authority = request.groups()
+                self._join(authority.decode(), plain_head=b"" if method == b"CONNECT" else head)
 
     def _read_head(self) -> bytes:
         head = b""
@@ -110,7 +113,8 @@ class _Tunnel(StreamRequestHandler):
         """Yield each request of a connection without TLS. The library gives all of them the password and a length."""
         while head.endswith(b"\r\n\r\n"):
             length = _LENGTH_LINE.search(head)
-            yield _PASSWORD_LINE.sub(b"", head) + self.rfile.read(int(length[1]) if length else 0)
+            body = self.rfile.read(int(length[1]) if length else 0)
+            yield _PASSWORD_LINE.sub(b"", head) + body
             head = self._read_head()
 
 

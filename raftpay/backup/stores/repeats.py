@@ -82,7 +82,8 @@ class RepeatedRequest(Generic[_Answer]):
             return self._wait(attempt)
         finally:
             if self._times is not None:
-                self._times.note((self._replied_s or time.monotonic()) - self._began_s)
+                answered_s = self._replied_s or time.monotonic()
+                self._times.note(answered_s - self._began_s)
 
     def _wait(self, attempt: Callable[[], _Answer]) -> _Answer:
         while len(self._failures) < self._started or self._due_s is not None:

@@ -107,9 +107,9 @@ class S3Requests:
         request = RepeatedRequest[bytes](self._gets)
 
         def download(client: S3Store) -> bytes:
-            found = obstore.get(client, name)
+            response = obstore.get(client, name)
             request.note_reply()
-            return _body(found)
+            return _body(response)
 
         return request.send(partial(self._attempt, download, _USUAL))
 
@@ -130,15 +130,16 @@ class S3Requests:
             yield dict(page)
             if len(page) < size:
                 return
-            after = page[-1][0].removeprefix(f"{folder}/")
+            last_path, _ = page[-1]
+            after = last_path.removeprefix(f"{folder}/")
 
     def _page(self, folder: str, after: str, size: int, client: S3Store) -> list[tuple[str, int]]:
         """List one page. Each has a listing of its own, because the library's stream cannot repeat a request."""
         offset = f"{folder}/{_start(after)}" if after else None
         for page in obstore.list(client, folder, offset=offset, chunk_size=size):
             # A store that ignores the offset sends the earlier pages first.
-            if any(each["path"] > f"{folder}/{after}" for each in page):
-                return [(each["path"], each["size"]) for each in page]
+            if any(item["path"] > f"{folder}/{after}" for item in page):
+                return [(item["path"], item["size"]) for item in page]
         return []
 
     def delete(self, name: str) -> None:
@@ -157,7 +158,10 @@ class S3Requests:
             with _library_errors():
                 return request(self._client(kind._replace(is_proxied=is_proxied)))
         except S3ReplyError as error:
-            if error.status or error.code or not (trouble := trouble or self._names.look_for_trouble()):
+            if error.status or error.code:
+                raise
+            trouble = trouble or self._names.look_for_trouble()
+            if not trouble:
                 raise
             raise S3ReplyError(0, message=f"{trouble.message}. Check the name servers. {error}") from error
 
@@ -206,7 +210,8 @@ def _dialled_urls(bucket: str) -> list[str]:
         urls.append(f"https://{bucket}.s3express-{directory['zone']}.{region}.amazonaws.com")
     if not urls:
         is_virtual_host = os.environ.get("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "").lower() == "true"
-        urls.append(f"https://{f'{bucket}.' if is_virtual_host else ''}s3.{region}.amazonaws.com")
+        subdomain = f"{bucket}." if is_virtual_host else ""
+        urls.append(f"https://{subdomain}s3.{region}.amazonaws.com")
     if "AWS_WEB_IDENTITY_TOKEN_FILE" in os.environ and "AWS_ACCESS_KEY_ID" not in os.environ:
         urls.append(os.environ.get("AWS_ENDPOINT_URL_STS") or f"https://sts.{region}.amazonaws.com")
     return urls
@@ -226,8 +231,8 @@ def _check_settings(bucket: str) -> None:
     for variable in _ENDPOINT_VARIABLES:
         if variable in os.environ:
             value = os.environ[variable]
-            found = _ENDPOINT.fullmatch(value)
-            if found is None or int(found[1] or 0) > _PORT_MAX:
+            match = _ENDPOINT.fullmatch(value)
+            if match is None or int(match[1] or 0) > _PORT_MAX:
                 raise ConfigError(f"found {value!r} in {variable}, expected https://HOST[:PORT]. For AWS, unset it")
 
 
@@ -239,13 +244,15 @@ def _start(after: str) -> str:
     path = after.rstrip("/")
     if not path.rpartition("/")[2].isdigit():
         return path
-    return path[:-1] + (".~" if path.endswith("0") else f"{chr(ord(path[-1]) - 1)}~")
+    # The character before "0" is "/", which would name a subfolder.
+    lower_character = "." if path.endswith("0") else chr(ord(path[-1]) - 1)
+    return f"{path[:-1]}{lower_character}~"
 
 
-def _body(found: "obstore.GetResult") -> bytes:
-    if found.meta["e_tag"] is None:
+def _body(response: "obstore.GetResult") -> bytes:
+    if response.meta["e_tag"] is None:
         raise S3ReplyError(HTTPStatus.OK, message="200 OK without an ETag")
-    return bytes(found.bytes())
+    return bytes(response.bytes())
 
 
 @contextmanager
@@ -270,22 +277,27 @@ def _failure(error: Exception) -> S3ReplyError:
     """
     report = str(error)
     reason = " ".join(report.partition("\n\n")[0].split())
-    if found := _NOT_DELETED.search(reason):
-        return S3ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
+    if not_deleted := _NOT_DELETED.search(reason):
+        code = not_deleted[1]
+        return S3ReplyError(HTTPStatus.NOT_FOUND if code == "NoSuchKey" else 0, code, not_deleted[0])
     if _NO_REGION in reason:
         return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
     if _NO_RANGE in reason:
         return S3ReplyError(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, message=reason)
     # Ignore the HTTP status if it was the request for credentials that failed: that reply did not come from S3.
-    if (found := _REPLY.search(report)) and "/latest/api/token" not in reason:
-        code, message = (_element(found[3], tag) for tag in ("Code", "Message"))
-        said = ": ".join(filter(None, (found[1], code, message if code else " ".join(found[3].split()))))
-        return S3ReplyError(int(found[2]), code, said[:_REASON_CHARACTERS_MAX])
-    return S3ReplyError(
-        0, message=reason + next((f". {advice}" for sign, advice in _ADVICE.items() if sign in report), "")
-    )
+    reply = _REPLY.search(report)
+    if reply and "/latest/api/token" not in reason:
+        status_line, status, body = reply.groups()
+        code = _element(body, "Code")
+        detail = _element(body, "Message") if code else " ".join(body.split())
+        message = ": ".join(part for part in (status_line, code, detail) if part)
+        return S3ReplyError(int(status), code, message[:_REASON_CHARACTERS_MAX])
+    for sign, advice in _ADVICE.items():
+        if sign in report:
+            return S3ReplyError(0, message=f"{reason}. {advice}")
+    return S3ReplyError(0, message=reason)
 
 
 def _element(xml: str, tag: str) -> str:
-    found = re.search(f"<{tag}>([^<]*)</{tag}>", xml)
-    return found[1].strip() if found else ""
+    match = re.search(f"<{tag}>([^<]*)</{tag}>", xml)
+    return match[1].strip() if match else ""
