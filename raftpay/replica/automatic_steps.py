@@ -32,13 +32,21 @@ def steps_of(ledger: Ledger) -> list[AutomaticStep]:
 
 def is_logged(ledger: Ledger, step: AutomaticStep) -> bool:
     steps = steps_of(ledger)
-    return step in steps or (len(steps) == len(_STEP_KEYS) and step < steps[0])
+    is_crowded_out = len(steps) == len(_STEP_KEYS) and step < steps[0]
+    return step in steps or is_crowded_out
+
+
+def _key_for(step: AutomaticStep, kept: dict[str, AutomaticStep]) -> str:
+    """Return the first key that is free or has this step, or else the key of the oldest step."""
+    for key in _STEP_KEYS:
+        if key not in kept or kept[key] == step:
+            return key
+    return min(kept, key=lambda key: kept[key])
 
 
 def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
     """Return the audit event that records an automatic step. Applying it twice records the step only once."""
-    kept = _kept(ledger)
-    key = next((key for key in _STEP_KEYS if kept.get(key, step) == step), None) or min(kept, key=kept.__getitem__)
+    key = _key_for(step, _kept(ledger))
     return AuditEvent(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
 
 
@@ -56,8 +64,10 @@ def pause_event(replica: ReplicatedLedger, seconds: float, *, by: str, reason: s
     """Return the audit event that pauses automatic steps for `seconds`, or resumes them if 0. Raises ClockError."""
     if not seconds:
         return AuditEvent(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
-    pause = PauseInfo(replica.raft.time_ns() + int(seconds * 1e9), seconds, by, reason)
-    return AuditEvent(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
+    until_ns = replica.raft.time_ns() + int(seconds * 1e9)
+    pause = PauseInfo(until_ns, seconds, by, reason)
+    what = f"maintenance {seconds:g}s {reason}".rstrip()
+    return AuditEvent(by, what, SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
 
 
 def time_of(replica: ReplicatedLedger) -> int:

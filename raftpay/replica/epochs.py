@@ -90,7 +90,9 @@ class Epoch(Struct, frozen=True, array_like=True):
         """Return the stretches of history between data losses (lineages) whose change cursors are still valid."""
         line = self.line
         # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
-        known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else bootstrap_id):x}")
+        first_bootstrap_id = line[1].origin_id if len(line) > 1 else bootstrap_id
+        first_lineage = line[0].lineage or first_bootstrap_id
+        known = Lineages(f"{first_lineage:x}")
         for before, epoch in pairwise(line):
             name = f"{epoch.lineage:x}"
             fork = epoch.fork
@@ -105,11 +107,7 @@ class Epoch(Struct, frozen=True, array_like=True):
 
     def is_same(self, other: "Epoch") -> bool:
         """Return whether two epochs are equal, ignoring the fields that nodes of older releases drop."""
-        own, theirs = (
-            [replace(one, origin=None, fork=None, tracks_loss=False, bypassed_id=0) for one in epoch.line]
-            for epoch in (self, other)
-        )
-        return own == theirs
+        return _comparable_line(self) == _comparable_line(other)
 
     def lost_since(self, lineage: int) -> int | None:
         """Return the time after which payments of the earlier `lineage` may be lost. None if it is not our ancestor."""
@@ -121,6 +119,10 @@ class Epoch(Struct, frozen=True, array_like=True):
             times.append(epoch.time)
             epoch = epoch.origin
         return min(times)
+
+
+def _comparable_line(last: Epoch) -> list[Epoch]:
+    return [replace(epoch, origin=None, fork=None, tracks_loss=False, bypassed_id=0) for epoch in last.line]
 
 
 class EpochChange(Struct, frozen=True, array_like=True):
@@ -165,7 +167,8 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
         end = 1 + _INDEX_BYTES
         return _follow(epoch, int.from_bytes(payload[1:end]), payload[end:])
     if payload[:1] != _EPOCH_CHANGE:
-        return epoch, payload if epoch.is_open else None
+        command = payload if epoch.is_open else None
+        return epoch, command
     try:
         change = _decoder.decode(memoryview(payload)[1:])
     except (ValueError, RecursionError) as error:
@@ -173,12 +176,16 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
             f"a log entry that changes the epoch cannot be decoded ({error}); the node stops rather than skip it. "
             "If the other nodes run, `raftpay node rebuild` moves its data aside, and it is refilled from them"
         ) from error
-    return (change.after, change.command) if change.before.is_same(epoch) else (epoch, None)
+    if not change.before.is_same(epoch):
+        return epoch, None
+    return change.after, change.command
 
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:
     """Apply entry `index` of the primary's log to a standby's epoch. Return the new epoch, and any command to run."""
     if epoch.is_open or epoch.successor or epoch.origin is None or index != epoch.index + 1:
         return epoch, None
-    origin, command = advance(epoch.origin, payload[1:]) if payload[:1] == REGULAR else (epoch.origin, None)
+    if payload[:1] != REGULAR:
+        return replace(epoch, index=index), None
+    origin, command = advance(epoch.origin, payload[1:])
     return replace(epoch, origin=origin, index=index), command

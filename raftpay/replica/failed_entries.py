@@ -77,7 +77,8 @@ def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
         except (ValueError, RecursionError):
             yield LoggedEvent(entry.index, "", "unreadable")
         else:
-            yield from (event for request in requests for event in _events_of(entry.index, request))
+            for request in requests:
+                yield from _events_of(entry.index, request)
 
 
 def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:

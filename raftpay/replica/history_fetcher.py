@@ -12,7 +12,7 @@ While payments arrive, the fetcher leaves the background worker idle half of the
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
@@ -74,11 +74,13 @@ class PeerSource:
             data[offset:] = chunk
             self.on_chunk(len(chunk))
 
+        def end(peer: str | None) -> None:
+            if not ended.done():
+                ended.set_result(peer)
+
         # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
         size_max = 4 * file.size_bytes + (1 << 20)
-        download = self.files.fetch(
-            file.name, size_max, take, lambda peer: None if ended.done() else ended.set_result(peer), peers=[self.name]
-        )
+        download = self.files.fetch(file.name, size_max, take, end, peers=[self.name])
         try:
             if await ended is None:
                 raise StorageError("it lacks the segment, or does not answer")
@@ -95,11 +97,60 @@ class _Setback:
     """How often in a row a segment could not be fetched, and when it may be tried again."""
 
     count: int
-    retry_s: float
+    retry_at_s: float
 
 
 def _pause_s(failure_count: int) -> float:
     return backoff_s(failure_count - 1, _RETRY_S, _RETRY_S * 2**_DOUBLINGS_MAX)
+
+
+class _Failures:
+    """Remembers which segments and sources have failed, so that others are tried first."""
+
+    def __init__(self) -> None:
+        self._segments: dict[int, _Setback] = {}
+        # For each source, when it last failed.
+        self._source_failed_s: dict[str, float] = {}
+
+    def record_segment(self, number: int, now_s: float) -> None:
+        previous = self._segments.get(number)
+        count = 1 if previous is None else previous.count + 1
+        self._segments[number] = _Setback(count, now_s + _pause_s(count))
+
+    def forget_segment(self, number: int) -> None:
+        self._segments.pop(number, None)
+
+    def has_failed(self, number: int) -> bool:
+        return number in self._segments
+
+    def may_try(self, number: int, now_s: float) -> bool:
+        setback = self._segments.get(number)
+        return setback is None or setback.retry_at_s <= now_s
+
+    def record_source(self, source: HistorySource, now_s: float) -> None:
+        self._source_failed_s[source.name] = now_s
+
+    def best_first(self, sources: list[HistorySource]) -> list[HistorySource]:
+        """Return the sources that have not failed, and then the others, ending with the one that failed last."""
+        return sorted(sources, key=lambda source: self._source_failed_s.get(source.name, float("-inf")))
+
+
+class _Problem:
+    """Holds why the last segment could not be fetched, and logs that now and then."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._logged_s: float | None = None
+        self.message = ""
+
+    def report(self, message: str) -> None:
+        self.message = message
+        if self._logged_s is None or self._now_s() - self._logged_s > _LOG_EVERY_S:
+            self._logged_s = self._now_s()
+            log_line(logger, logging.WARNING, "history cannot be fetched, will retry", error=message)
+
+    def clear(self) -> None:
+        self.message = ""
 
 
 class HistoryFetcher:
@@ -120,17 +171,15 @@ class HistoryFetcher:
         # The segments that requests have asked for, the earliest first. The values mean nothing.
         self._wanted: dict[int, None] = {}
         self._in_progress: set[int] = set()
-        self._setbacks: dict[int, _Setback] = {}
+        self._failures = _Failures()
         # The background downloads go on below this segment, and begin again at the newest when none is left there.
         self._next = 0
         self._tasks: dict[int, asyncio.Task[None]] = {}
         # Only one segment that nobody waits for is given to the background worker at a time.
         self._turn = asyncio.Lock()
-        self._rests_until_s = float("-inf")
-        # For each source, when it last failed. `_problem` says why the last segment could not be fetched, or is "".
-        self._failed_s: dict[str, float] = {}
-        self._problem = ""
-        self._logged_s = float("-inf")
+        self._rests_until_s = self._loop.time()
+        self._problem = _Problem(self._loop.time)
+        # The name of the source that has delivered last.
         self._source = ""
         self._meter = FetchMeter()
         self._is_stopped = False
@@ -145,7 +194,8 @@ class HistoryFetcher:
         if not archive.is_partial and not self._raft.history.is_partial:
             return None
         missing = min(len(archive.sealed.missing), archive.segments)
-        return HistoryInfo(archive.segments, missing, self._problem, self._raft.history.is_holding_up_log, self._source)
+        is_holding_up_log = self._raft.history.is_holding_up_log
+        return HistoryInfo(archive.segments, missing, self._problem.message, is_holding_up_log, self._source)
 
     def read_refusal(self) -> str:
         """Return why a read that needs the current state would wait here for an unknown time, or ""."""
@@ -166,7 +216,7 @@ class HistoryFetcher:
     def _describe(self) -> str:
         """Describe the progress to a client. Only the status has the problem, which can name the backup's URL."""
         info = self.info
-        hint = "; `raftpay status` says what is in the way" if self._problem else ""
+        hint = "; `raftpay status` says what is in the way" if self._problem.message else ""
         progress = "" if info is None else f" ({info.progress} so far{hint})"
         return f"{self._raft.options.name} is still fetching its history{progress}"
 
@@ -184,7 +234,8 @@ class HistoryFetcher:
         history.fetched_bytes = self._meter.fetched_bytes
         history.left_bytes = self._meter.left_bytes(len(self._archive.sealed.missing))
         if self._archive.is_partial and not self._is_stopped:
-            for place in range(_DOWNLOADS + (next(self._urgent(), None) is not None)):
+            has_urgent = self._next_urgent() is not None
+            for place in range(_DOWNLOADS + 1 if has_urgent else _DOWNLOADS):
                 if place not in self._tasks or self._tasks[place].done():
                     self._tasks[place] = self._loop.create_task(self._run(place), name="fetch history")
 
@@ -202,7 +253,8 @@ class HistoryFetcher:
         """
         self._wanted.update(dict.fromkeys(wait.segments))
         while len(self._wanted) > _WANTED_MAX:
-            del self._wanted[next(iter(self._wanted))]
+            earliest = next(iter(self._wanted))
+            del self._wanted[earliest]
         if wait is self.applying_waits:
             self._resume_applying = then
             self._raft.history.is_holding_up_log = True
@@ -238,34 +290,33 @@ class HistoryFetcher:
         """Return whether a download may take this segment now."""
         if number not in self._archive.sealed.missing or number in self._in_progress:
             return False
-        return number not in self._setbacks or self._setbacks[number].retry_s <= self._loop.time()
+        return self._failures.may_try(number, self._loop.time())
 
-    def _note_setback(self, number: int) -> None:
-        count = 1 + (self._setbacks[number].count if number in self._setbacks else 0)
-        self._setbacks[number] = _Setback(count, self._loop.time() + _pause_s(count))
-
-    def _urgent(self) -> Iterator[int]:
+    def _next_urgent(self) -> int | None:
         first = self.applying_waits.segments if self.applying_waits is not None else []
-        return filter(self._is_free, [*first, *self._wanted])
+        free = filter(self._is_free, [*first, *self._wanted])
+        return next(free, None)
 
     @property
     def _is_anything_needed(self) -> bool:
-        return any(map(self._in_progress.__contains__, self._wanted))
+        return not self._in_progress.isdisjoint(self._wanted)
 
     def _next_in_order(self) -> int | None:
         missing = self._archive.sealed.missing
         for end in (self._next, self._archive.segments):
-            if (number := next(filter(self._is_free, missing.newest_first(range(end))), None)) is not None:
-                self._next = number
-                return number
+            for number in missing.newest_first(range(end)):
+                if self._is_free(number):
+                    self._next = number
+                    return number
         return None
 
     async def _run(self, place: int) -> None:
         """Fetch segments until none is free. The last of the downloads takes only those that requests have needed."""
         is_urgent = place == _DOWNLOADS
+        choose_next = self._next_urgent if is_urgent else self._next_in_order
         failures = 0
         try:
-            while (number := next(self._urgent(), None) if is_urgent else self._next_in_order()) is not None:
+            while (number := choose_next()) is not None:
                 size_bytes = sum(file.size_bytes for file in self._archive.sealed.headers[number].files)
                 self._meter.begin(number, size_bytes)
                 self._in_progress.add(number)
@@ -277,10 +328,10 @@ class HistoryFetcher:
                 self._wake()
                 if is_fetched:
                     failures = 0
-                    self._setbacks.pop(number, None)
+                    self._failures.forget_segment(number)
                     continue
                 failures += 1
-                self._note_setback(number)
+                self._failures.record_segment(number, self._loop.time())
                 if failures % _FAILURES_MAX == 0:
                     await pause(_pause_s(failures // _FAILURES_MAX))
             self._wake()  # The node may have sealed the last missing segment itself.
@@ -293,7 +344,7 @@ class HistoryFetcher:
 
     def _count_chunk(self, number: int, size_bytes: int) -> None:
         # A segment that keeps failing is no progress.
-        if number in self._in_progress and number not in self._setbacks:
+        if number in self._in_progress and not self._failures.has_failed(number):
             self._meter.add(number, size_bytes)
 
     def _ranked_sources(self, number: int) -> list[HistorySource]:
@@ -302,8 +353,8 @@ class HistoryFetcher:
         names = sorted(
             raft.files.connected(), key=lambda name: (raft.history.is_known_partial(name), name == raft.leader)
         )
-        sources = [*(PeerSource(raft.files, name, partial(self._count_chunk, number)) for name in names), *self.sources]
-        return sorted(sources, key=lambda source: self._failed_s.get(source.name, float("-inf")))
+        peers = [PeerSource(raft.files, name, partial(self._count_chunk, number)) for name in names]
+        return self._failures.best_first([*peers, *self.sources])
 
     async def _fetch(self, number: int, *, is_urgent: bool) -> bool:
         """Try each source in turn for a segment, and return whether the segment is here now."""
@@ -320,46 +371,45 @@ class HistoryFetcher:
             except StorageError as failure:
                 error = detached(failure)
             else:
-                if not isinstance(error := await self._fill(number, contents, is_urgent=is_urgent), CorruptionError):
+                error = await self._fill(number, contents, is_urgent=is_urgent)
+                if not isinstance(error, CorruptionError):
                     self._source = source.name
                     return await self._settle(error)
                 for file in files:
                     source.note_damaged(file)
-            self._failed_s[source.name] = self._loop.time()
+            self._failures.record_source(source, self._loop.time())
             # Name the other sources before the peers, because their errors say more.
-            problems.insert(len(problems) * isinstance(source, PeerSource), f"{source.name}: {error.found}")
-        self._note_problem(f"segment {number} cannot be fetched: {'; '.join(problems) or 'no other node is connected'}")
+            place = len(problems) if isinstance(source, PeerSource) else 0
+            problems.insert(place, f"{source.name}: {error.found}")
+        reasons = "; ".join(problems) or "no other node is connected"
+        self._problem.report(f"segment {number} cannot be fetched: {reasons}")
         return False
 
     async def _fill(self, number: int, contents: Mapping[str, bytes], *, is_urgent: bool) -> StorageError | None:
         if is_urgent or number in self._wanted:
             return await self._background.finish(self._archive.fill(number, contents))
         async with self._turn:
-            if not self._is_anything_needed and (rest_s := self._rests_until_s - self._loop.time()) > 0:
+            rest_s = self._rests_until_s - self._loop.time()
+            if rest_s > 0 and not self._is_anything_needed:
                 await pause(rest_s)
             begun_s = self._loop.time()
             applied_index = self._raft.applied_index
             error = await self._background.finish(self._archive.fill(number, contents))
             if self._raft.applied_index > applied_index:
-                self._rests_until_s = self._loop.time() + min(self._loop.time() - begun_s, _REST_S_MAX)
+                took_s = self._loop.time() - begun_s
+                self._rests_until_s = self._loop.time() + min(took_s, _REST_S_MAX)
             return error
 
     async def _settle(self, error: StorageError | None) -> bool:
         """Return whether storing succeeded. A full disk is waited out, and any other error stops the node."""
         if isinstance(error, DiskFullError):
-            self._note_problem("the disk is full")
+            self._problem.report("the disk is full")
             await pause(_RETRY_S)
         elif error is not None:
             raise error
         else:
-            self._problem = ""
+            self._problem.clear()
         return error is None
-
-    def _note_problem(self, problem: str) -> None:
-        self._problem = problem
-        if self._loop.time() - self._logged_s > _LOG_EVERY_S:
-            self._logged_s = self._loop.time()
-            log_line(logger, logging.WARNING, "history cannot be fetched, will retry", error=problem)
 
     async def _finish(self) -> None:
         async with self._turn:
@@ -369,8 +419,7 @@ class HistoryFetcher:
         if not self._archive.is_partial:
             self._raft.history.is_partial = False
             self._wanted.clear()
-            self._failed_s.clear()
-            self._setbacks.clear()
+            self._failures = _Failures()
             log_line(logger, logging.INFO, "history is complete", segments=self._archive.segments)
             for listener in self.on_complete:
                 listener()

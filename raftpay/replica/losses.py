@@ -37,32 +37,38 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
     lost_id = 0
     lineage = epoch.line[0].lineage
     was_live = False
-    for one in epoch.line:
-        lost_id = one.origin_id if was_live else lost_id
-        was_live = one.is_open or one.successor != 0
-        if not was_live or one.is_copy:
+    for ancestor in epoch.line:
+        if was_live:
+            lost_id = ancestor.origin_id
+        was_live = ancestor.is_open or ancestor.successor != 0
+        if not was_live or ancestor.is_copy:
             continue
-        if one.lineage != lineage:
-            loss = LossInfo(lost_id, one.index, one.time, lineage, "open" if one.tracks_loss else "untracked")
-            loss = replace(loss, bypassed_id=one.bypassed_id)
+        if ancestor.lineage != lineage:
+            state: LossState = "open" if ancestor.tracks_loss else "untracked"
+            loss = LossInfo(lost_id, ancestor.index, ancestor.time, lineage, state, bypassed_id=ancestor.bypassed_id)
             if stored := settings.get(f"{_CLOSED}{lost_id:x}"):
                 closing = msgpack.decode(stored, type=_Closing)
                 loss = replace(loss, state=closing.state, closed_by=closing.by, reason=closing.reason)
             losses.append(loss)
-        lineage = one.lineage
+        lineage = ancestor.lineage
     return losses
 
 
 def with_skipped(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
     prefix = f"{_SKIPPED}{loss.bootstrap_id:x}/"
-    parts = (msgpack.decode(value, type=list[str]) for key, value in settings.items() if key.startswith(prefix))
-    return replace(loss, skipped=tuple(sorted({name for part in parts for name in part})))
+    ids = set[str]()
+    for key, value in settings.items():
+        if key.startswith(prefix):
+            ids.update(msgpack.decode(value, type=list[str]))
+    return replace(loss, skipped=tuple(sorted(ids)))
 
 
 def closing_event(by: str, bootstrap_id: int, state: LossState, reason: str) -> AuditEvent:
     """Return the audit event that marks the data loss of the cluster `bootstrap_id` as reconciled or waived."""
-    what = f"{'waive' if state == 'waived' else 'close'}_loss {bootstrap_id:x} {reason}".rstrip()
-    return AuditEvent(by, what, SetSetting(f"{_CLOSED}{bootstrap_id:x}", msgpack.encode(_Closing(state, by, reason))))
+    action = "waive_loss" if state == "waived" else "close_loss"
+    what = f"{action} {bootstrap_id:x} {reason}".rstrip()
+    value = msgpack.encode(_Closing(state, by, reason))
+    return AuditEvent(by, what, SetSetting(f"{_CLOSED}{bootstrap_id:x}", value))
 
 
 def skipping_event(by: str, bootstrap_id: int, ids: Sequence[str]) -> AuditEvent:

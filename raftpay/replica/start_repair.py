@@ -63,7 +63,8 @@ class StartRepair:
             try:
                 stored = StoredReplica.open(self.disk, self.options)
             except CorruptionError as error:
-                if (repaired := await self.repair(error)) in repairs:
+                repaired = await self.repair(error)
+                if repaired in repairs:
                     raise  # The disk does not keep what is written to it.
                 repairs.append(repaired)
             else:
@@ -170,6 +171,8 @@ def _advice(plan: AskPeers, peers: FilePeer) -> str:
     steps = ["No peer could repair that"]
     if absent := sorted(peers.addresses.keys() - peers.ever_reached):
         steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]
-    if shared := [file.name for file in plan.files if not (is_table_file(file.name) and is_replaceable(file.name))]:
+    names = [file.name for file in plan.files]
+    shared = [name for name in names if not (is_table_file(name) and is_replaceable(name))]
+    if shared:
         steps.append(f"If no node has {', '.join(shared)}: {COPY_ADVICE}, and start this node again")
     return ". ".join([*steps, _LAST_ADVICE])

@@ -35,7 +35,8 @@ class StoredTables:
         self._readers: OrderedDict[bytes, TableReader] = OrderedDict()
 
     def write(self, kind: TableKind, blocks: Iterable[bytes]) -> Generator[None, None, TableRef]:
-        return TableRef(kind, *(yield from self._folder.write(kind, blocks)))
+        written = yield from self._folder.write(kind, blocks)
+        return TableRef(kind, *written)
 
     def intact_digests(self) -> Container[bytes]:
         return {digest_in(name) for name in self._folder.names() if name not in self._folder.damaged}
@@ -52,7 +53,8 @@ class StoredTables:
 
     def close(self) -> None:
         while self._readers:
-            self._readers.popitem()[1].close()
+            _, reader = self._readers.popitem()
+            reader.close()
 
     def _open(self, ref: TableRef) -> TableReader:
         return self._folder.open(table_name(ref.kind, ref.digest), ref.size_bytes, ref.checksum)
@@ -74,13 +76,18 @@ class StoredTables:
         if reader is None:
             unopened = Unopened(table_name(ref.kind, ref.digest), lambda: self._open(ref).close())
             self._cache.before_opening(self._folder.disk, unopened)
-            reader = self._readers[ref.digest] = self._open(ref)
+            reader = self._open(ref)
+            self._readers[ref.digest] = reader
             if isinstance(reader.file, RealFile):
                 reader.file.expect_random_reads()
             if len(self._readers) > self.open_max:
-                self._readers.popitem(last=False)[1].close()
+                _, least_recent = self._readers.popitem(last=False)
+                least_recent.close()
         self._readers.move_to_end(ref.digest)
         span = reader.span(number)
         read = partial(reader.block, pread=partial(self._cache.pread, reader.file))
+        start, end, _ = span
         # The cache counts each entry as one page, so larger blocks are left to the kernel's cache.
-        return self._cache.page(ref.digest, span, read) if 0 < span[1] - span[0] <= PAGE_BYTES else read(span)
+        if 0 < end - start <= PAGE_BYTES:
+            return self._cache.page(ref.digest, span, read)
+        return read(span)

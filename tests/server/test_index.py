@@ -102,7 +102,7 @@ async def test_a_node_builds_its_index_by_account_and_repairs_it(run_cluster, mo
         client = await begin(cluster)
         node = await cluster.leader()
         index = node.replica.archive.by_account
-        await until(lambda: len(node.replica.ledger.boundaries) == 1 and not node.replica.sealer._is_indexing)
+        await until(lambda: len(node.replica.ledger.boundaries) == 1 and not node.replica.sealer._indexer.is_working)
         run = index.runs[0]
         before = bytes_of(node, run.name)
         flip(node, run.name, 4096 * run.layout.levels[-1][0])

@@ -11,7 +11,8 @@ from raftpay.history.archive import Archive
 from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
-from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
+from raftpay.replica.scrub_items import JournalItem, ScrubParts
+from raftpay.replica.scrubber import Scrubber
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore

@@ -55,7 +55,9 @@ class EntryFetcher:
             witnesses = list(gap.witnesses)
             if witnesses:
                 witnesses[-1] = await self._skip_older_terms(witnesses[-1], gap.terms.start)
-            entries = await self._read_range(gap) if await self._has(witnesses) else []
+            if not await self._has(witnesses):
+                return
+            entries = await self._read_range(gap)
             if not entries or not await self._has(witnesses):
                 return
             for entry in entries:
@@ -72,9 +74,10 @@ class EntryFetcher:
             if not payloads:
                 term += 1
                 continue
+            percent_before = 100 * len(entries) // wanted_count
             entries += (Entry(index, term, payload) for index, payload in enumerate(payloads, first))
             # An older peer sends one entry at a time, so a line is logged only for each percent.
-            if 100 * len(entries) // wanted_count > 100 * (len(entries) - len(payloads)) // wanted_count:
+            if 100 * len(entries) // wanted_count > percent_before:
                 log_line(
                     logger, logging.INFO, "fetching lost entries", peer=self.peer, have=len(entries), of=wanted_count
                 )

@@ -57,7 +57,9 @@ class FileFetcher:
         offers = [(last, peer) for peer in self._peers.reached for last in await self._peers.list_snapshots(peer)]
         for last, peer in sorted(offers, reverse=True):
             # A newer state would hide from the node that its disk is an old copy, which has forgotten its votes.
-            if last.log_index < index or self._peers.is_old_copy or await self._try_fetch_snapshot(peer, last):
+            if last.log_index < index or self._peers.is_old_copy:
+                return
+            if await self._try_fetch_snapshot(peer, last):
                 return
 
     async def _try_fetch_snapshot(self, peer: str, last: EntryId) -> bool:
@@ -68,7 +70,8 @@ class FileFetcher:
             is_here = await self._try_download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART)
             if is_here and await self._try_fetch_named_files():
                 # A node has always reached the term that committed its entries. raft/outline.py relies on that.
-                if (term := max(last.term, self._peers.term_of(peer))) > hard_state.term:
+                term = max(last.term, self._peers.term_of(peer))
+                if term > hard_state.term:
                     hard_state.save(term, None)
                     self._inventory.journal.record_vote_progress(hard_state.vote_progress)
                 run_steps(self._store.receive(_SNAPSHOT_PART, *last, written))

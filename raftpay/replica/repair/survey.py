@@ -39,8 +39,11 @@ class Inventory:
     def base(self) -> EntryId:
         """Return the last entry of the newest snapshot that has its table files. Loading reads no details."""
         lacking = {name for name in self._damaged if not name.endswith(".details")}
-        usable = (info for info in self.snapshots if lacking.isdisjoint(file.name for file in info.header.table_files))
-        return max((EntryId(info.index, info.term) for info in usable), default=EntryId(0, 0))
+        base = EntryId(0, 0)
+        for info in self.snapshots:
+            if lacking.isdisjoint(file.name for file in info.header.table_files):
+                base = max(base, EntryId(info.index, info.term))
+        return base
 
     @property
     def first_gap(self) -> Gap | None:
@@ -83,7 +86,8 @@ class Inventory:
             return ()
         # A start trusts a catalog without looking for its segments, so the catalogs must go first.
         derived = (f"{DERIVED_FOLDER}/{name}" for name in disk.list(DERIVED_FOLDER))
-        catalogs = [name for name in derived if is_catalog(name) and number_in(name) >= min(map(number_in, unnamed))]
+        first_number = min(map(number_in, unnamed))
+        catalogs = [name for name in derived if is_catalog(name) and number_in(name) >= first_number]
         return (*catalogs, *filter(disk.exists, unnamed))
 
 
@@ -109,13 +113,17 @@ def _damaged_files(store: SnapshotStore, blamed: tuple[str, ...]) -> dict[str, S
     damaged = dict[str, StateFile]()
     for file, is_here in expand_file_lists(disk, dict.fromkeys(named)):
         if is_here:
-            is_damaged = (file.name in blamed or _is_read_at_start(disk, file.name)) and not is_intact(disk, file)
+            is_suspect = file.name in blamed or _is_read_at_start(disk, file.name)
+            is_damaged = is_suspect and not is_intact(disk, file)
         else:
-            is_damaged = not (is_segment_file(file.name) and number_in(file.name) <= postponed_max)
+            is_postponed = is_segment_file(file.name) and number_in(file.name) <= postponed_max
+            is_damaged = not is_postponed
         if is_damaged:
             damaged.setdefault(file.name, file)
     return damaged
 
 
 def _is_read_at_start(disk: Disk, name: str) -> bool:
-    return is_table_file(name) or (is_segment_file(name) and try_read_lookup_header(disk, lookup_of(name)) is None)
+    if is_table_file(name):
+        return True
+    return is_segment_file(name) and try_read_lookup_header(disk, lookup_of(name)) is None

@@ -19,7 +19,8 @@ from typing import Final
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
 from raftpay.history.chain import LOOKUP_SUFFIX
-from raftpay.replica.scrubber import Scrubber, ScrubItem, ScrubParts
+from raftpay.replica.scrub_items import ScrubItem, ScrubParts
+from raftpay.replica.scrubber import Scrubber
 from raftpay.storage.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_segment_header
 from raftpay.storage.journal_scrub import ExpectedSegment
 from raftpay.storage.overlay import SpillDisk
@@ -131,7 +132,7 @@ class WatchedScrubbing(Scrubber):
         return sorted(damaged & names) + [
             reading.name
             for reading in segments
-            if reading.name in damaged - self._left.keys() and self._is_damaged(reading)
+            if reading.name in damaged - self._unrepaired.keys() and self._is_damaged(reading)
         ]
 
     def _is_damaged(self, reading: ExpectedSegment) -> bool:
