@@ -209,7 +209,8 @@ class Fence(ABC):
         await self._client_worker.stop()
 
     async def _rest(self) -> None:
-        await sleep_unless(max(0.0, self._interval_s - self._clocks.waited_s(self._round_began)), self._is_awaited)
+        left_s = self._interval_s - self._clocks.waited_s(self._round_began)
+        await sleep_unless(max(0.0, left_s), self._is_awaited)
 
     def _is_due(self) -> bool:
         """Return whether to poll the target for a successor, which the leader of an open ledger always does.
@@ -230,7 +231,8 @@ class Fence(ABC):
         self._round_began = self._clocks.loop_now()
         if not self._is_due():
             return
-        if is_new_term := self._is_new_term():
+        is_new_term = self._is_new_term()
+        if is_new_term:
             self._term = _PolledTerm(self._raft.term, self._round_began)
         if self._succession is not Succession.TAKEN_OVER:
             await self._poll(is_new_term=is_new_term)
@@ -328,7 +330,8 @@ class LeasedFence(Fence):
         await super()._round(end)
         # A member whose cluster file has no [backup] is not fenced, and may become leader. The others therefore record
         # `lease-0` ("no lease"), which keeps a standby from promoting itself.
-        has_unfenced_peer = any(health.has_seen_target is None for health in self._raft.health.peers.values())
+        peers = self._raft.health.peers
+        has_unfenced_peer = any(health.has_seen_target is None for health in peers.values())
         if has_unfenced_peer and self._target.is_used and self._machine.epoch.is_open:
             await self._worker.run(lambda: self._target.succession().watch(0.0))
 

@@ -74,11 +74,13 @@ class RestoreTicket:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Read a ticket as `str` writes it. Raises ConfigError."""
-        if (found := _TICKET.fullmatch(text.strip())) is None:
+        match = _TICKET.fullmatch(text.strip())
+        if match is None:
             raise ConfigError(
                 f"--join: found {text!r}, expected the ticket that `raftpay restore --node` printed on the first host"
             )
-        return cls(int(found[1], 16), int(found[2]), int(found[3]), int(found[4], 16), int(found[5], 16))
+        origin_id, index, place, nonce, new_id = match.groups()
+        return cls(int(origin_id, 16), int(index), int(place), int(nonce, 16), int(new_id, 16))
 
     def __str__(self) -> str:
         return f"{self.origin_id:x}-{self.index}-{self.place}-{self.nonce:x}-{self.new_id:x}"
@@ -96,9 +98,10 @@ class HostRestore:
         self.node = config.node(name)
         self.joined = joined
         self._config = config
-        self._options = f"{config.cluster_id} {is_copy} {config.standby is not None and not is_copy} {point}"
-        own = sorted(config.nodes).index(name)
-        self._place = own if joined is None else joined.place
+        is_standby = config.standby is not None and not is_copy
+        self._options = f"{config.cluster_id} {is_copy} {is_standby} {point}"
+        own_place = sorted(config.nodes).index(name)
+        self._place = own_place if joined is None else joined.place
         self._nonce = secrets.randbits(_NONCE_BITS) if joined is None else joined.nonce
         if joined is None and self.node.spare:
             raise ConfigError(f"{name} is a spare: restore a voter first, and then {name} with --join")
@@ -108,7 +111,7 @@ class HostRestore:
                 "and give all hosts the same release, the same nodes and [standby] in the cluster file, and the same "
                 "options --copy, --to-index, --to-time and --before"
             )
-        if joined is not None and joined.place == own:
+        if joined is not None and joined.place == own_place:
             raise ConfigError(
                 f"this ticket comes from the restore of {name}, which cannot be repeated: it would forget its votes. "
                 f"If the other nodes have a leader, start {name} with an empty directory. If they have none and the "
@@ -119,8 +122,11 @@ class HostRestore:
     def members(self, origin_id: int, index: int) -> dict[str, Member]:
         """Return the first member list for the ledger of this cluster after this log entry."""
         digest = hashlib.sha256(f"{self._nonce} {origin_id} {index} {self._options}".encode()).digest()
-        first = "".join(sorted(self._config.nodes)[self._place : self._place + 1])
-        return with_one_voter(first_members(self._config), first, int.from_bytes(digest[:_INCARNATION_BYTES]) + 1)
+        incarnation = int.from_bytes(digest[:_INCARNATION_BYTES]) + 1
+        names = sorted(self._config.nodes)
+        # A ticket for another cluster file may name a place that this one lacks. The constructor then refuses it.
+        first_name = names[self._place] if self._place < len(names) else ""
+        return with_one_voter(first_members(self._config), first_name, incarnation)
 
     def ticket(self, origin_id: int, index: int) -> RestoreTicket:
         new_id = bootstrap_id(encode_members(self.members(origin_id, index)))

@@ -97,7 +97,8 @@ class DiskSurvey(Struct, frozen=True, kw_only=True):
         """Return whether the surviving disks could elect a leader. Only disks named in the member list count."""
         known = {(survivor.node, survivor.incarnation) for survivor in self.survivors}
         all_voters = voters(self.members)
-        return 2 * sum((name, self.members[name].incarnation) in known for name in all_voters) > len(all_voters)
+        surviving = [name for name in all_voters if (name, self.members[name].incarnation) in known]
+        return 2 * len(surviving) > len(all_voters)
 
 
 def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
@@ -108,7 +109,7 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
     """
     sides = survey_sides(paths)
     if len(sides) > 1:
-        listed = "; ".join(", ".join(one.path for one in side.survivors) for side in sides)
+        listed = "; ".join(", ".join(disk.path for disk in side.survivors) for side in sides)
         raise Rejected(
             f"the log has forked into these sides: {listed}. Give all of them to `raftpay recover plan {ROLLED_BACK}`, "
             'and one side only to each `raftpay reconcile`: see "The log has forked" in the runbook'
@@ -120,37 +121,46 @@ def survey_sides(paths: Sequence[Path]) -> list[DiskSurvey]:
     """Do as `survey_disks`, but return a survey for each side of a fork, beginning with the longest committed log."""
     with ExitStack() as opened:
         logs = {path: _open_log(path, opened) for path in paths}
-        found = {(read_identity(path)[0], log.bootstrap_id) for path, log in logs.items()}
-        if len(found) != 1:
-            of = "; ".join(
+        clusters = {(read_identity(path)[0], log.bootstrap_id) for path, log in logs.items()}
+        if len(clusters) != 1:
+            listed = "; ".join(
                 f"{path}: {read_identity(path)[0]}, bootstrap id {log.bootstrap_id:x}" for path, log in logs.items()
             )
             raise Rejected(
-                f"these directories are not from one cluster: {of}. Name the directories of one cluster only"
+                f"these directories are not from one cluster: {listed}. Name the directories of one cluster only"
             )
-        sides: list[set[Path]] = []
-        for path in sorted(logs, key=lambda path: -logs[path].journal.committed_index):
-            for side in sides:
-                if not any(_have_forked(logs[path], logs[other]) for other in side):
-                    side.add(path)
-                    break
-            else:
-                sides.append({path})
-        return [_survey({path: log for path, log in logs.items() if path in side}) for side in sides]
+        return [_survey(side) for side in _split_by_side(logs)]
+
+
+def _split_by_side(logs: dict[Path, RaftLog]) -> list[dict[Path, RaftLog]]:
+    """Group the logs that have not forked from each other. Within a group they keep their order."""
+    sides: list[set[Path]] = []
+    for path in sorted(logs, key=lambda path: -logs[path].journal.committed_index):
+        for side in sides:
+            if not any(_have_forked(logs[path], logs[other]) for other in side):
+                side.add(path)
+                break
+        else:
+            sides.append({path})
+    return [{path: log for path, log in logs.items() if path in side} for side in sides]
 
 
 def _have_forked(one: RaftLog, other: RaftLog) -> bool:
     if try_find_fork(one.timed_outline(), other.timed_outline()) is not None:
         return True
-    return not shared_indexes(one.outline(), other.outline()) and any(
-        known.fork_index and known.incarnation == peer.hard_state.incarnation
-        for log, peer in ((one, other), (other, one))
-        for known in saved_watermarks(log.hard_state).values()
-    )
+    if shared_indexes(one.outline(), other.outline()):
+        return False
+    return _has_recorded_fork(one, peer=other) or _has_recorded_fork(other, peer=one)
+
+
+def _has_recorded_fork(log: RaftLog, *, peer: RaftLog) -> bool:
+    watermarks = saved_watermarks(log.hard_state).values()
+    return any(mark.fork_index and mark.incarnation == peer.hard_state.incarnation for mark in watermarks)
 
 
 def _survey(logs: dict[Path, RaftLog]) -> DiskSurvey:
-    best, committed_index = best_log([logs[path] for path in sorted(logs, key=_lacks_history)])
+    complete_first = sorted(logs, key=_lacks_history)
+    best, committed_index = best_log([logs[path] for path in complete_first])
     survivors = {log: _describe(path, log) for path, log in logs.items()}
     return DiskSurvey(
         cluster_id=read_identity(Path(survivors[best].path))[0],
@@ -171,9 +181,11 @@ def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
     # Only logs that have the highest entry known to be committed qualify; they have all earlier entries too. Among
     # them, the highest last term and then the highest index wins, as in an election (Raft paper 5.4.1).
     proof = max(logs, key=lambda log: log.journal.committed_index).journal
-    committed = proof.committed_index, proof.term_at(proof.committed_index)
-    able = [log for log in logs if holds_entry(log.journal, *committed)]
-    return max(able, key=lambda log: (log.journal.last_term, log.journal.last_index)), committed[0]
+    committed_index = proof.committed_index
+    committed_term = proof.term_at(committed_index)
+    qualified = [log for log in logs if holds_entry(log.journal, committed_index, committed_term)]
+    best = max(qualified, key=lambda log: (log.journal.last_term, log.journal.last_index))
+    return best, committed_index
 
 
 def has_entry(survivor: Survivor, index: int, term: int) -> bool:
@@ -196,28 +208,28 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
         return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
     except CorruptionError as error:
         # The usual advice to rebuild the node is removed, because there may be no peers left to rebuild it from.
-        found = error.found
-        raise CorruptionError(f"{path}: {found}. {_UNREADABLE_ADVICE}") from error
+        raise CorruptionError(f"{path}: {error.found}. {_UNREADABLE_ADVICE}") from error
 
 
 def _describe(path: Path, log: RaftLog) -> Survivor:
     journal = log.journal
-    known = saved_watermarks(log.hard_state)
+    forked = {peer for peer, mark in saved_watermarks(log.hard_state).items() if mark.fork_index}
+    _, node = read_identity(path)
     return Survivor(
         path=str(path),
-        node=read_identity(path)[1],
+        node=node,
         incarnation=log.hard_state.incarnation,
         term=log.hard_state.term,
         last_index=journal.last_index,
         last_term=journal.last_term,
         committed_index=journal.committed_index,
-        forked=tuple(peer for peer in sorted(log.configurations.members) if peer in known and known[peer].fork_index),
+        forked=tuple(peer for peer in sorted(log.configurations.members) if peer in forked),
     )
 
 
 @contextmanager
 def surviving_ledger(
-    found: DiskSurvey,
+    survey: DiskSurvey,
     sizes: WindowSizes,
     *,
     to_index: int | None = None,
@@ -232,10 +244,11 @@ def surviving_ledger(
     History that the disk lacks is read as needed from the backup that it names, or from `backup_urls`, with the key
     `identity`.
     """
-    best = found.best
-    replica = StoredReplica.open(OverlayDisk(Path(best.path)), _replica_options(found, sizes))
+    best = survey.best
+    replica = StoredReplica.open(OverlayDisk(Path(best.path)), _replica_options(survey, sizes))
     try:
-        if (missing := MissingHistory(replica.disk, backup_urls, identity)).urls:
+        missing = MissingHistory(replica.disk, backup_urls, identity)
+        if missing.urls:
             replica.archive.read_missing = missing.read
         start = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
         last = best.last_index if to_index is None else to_index
@@ -243,26 +256,26 @@ def surviving_ledger(
             raise Rejected(
                 f"--to-index: found {last}, expected {start} to {best.last_index}, as {best.path} can replay"
             )
-        for entry in entries_between(replica.journal, start + 1, min(last, found.committed_index)):
+        for entry in entries_between(replica.journal, start + 1, min(last, survey.committed_index)):
             apply_entry(entry, replica.machine)
         complete_until = _last_transfer_time(replica.ledger)
         # Note where the committed events end. The lost majority may have committed different entries after this point,
         # and readers of the change feed may have seen those.
         end = replica.ledger.changes.end or replica.ledger.changes.start
-        for entry in entries_between(replica.journal, max(start, found.committed_index) + 1, last):
+        for entry in entries_between(replica.journal, max(start, survey.committed_index) + 1, last):
             apply_entry(entry, replica.machine)
         if last < best.last_index and replica.archive.segments > replica.ledger.boundaries[-1].number:
             raise Rejected(f"{best.path} has applied and sealed entries after {last}: choose a later --to-index")
         yield RebuiltLedger(
-            found.cluster_id,
-            found.founding_id,
+            survey.cluster_id,
+            survey.founding_id,
             last,
             replica.journal.term_at(last),
             complete_until,
             replica,
             committed_end=end,
-            is_of_majority=found.has_majority,
-            is_forked=any(one.forked for one in found.survivors),
+            is_of_majority=survey.has_majority,
+            is_forked=any(disk.forked for disk in survey.survivors),
             unapplied=tuple(events_in(entries_between(replica.journal, last + 1, best.last_index))),
         )
     finally:
@@ -339,13 +352,18 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
 
     @property
     def disks(self) -> list[Survivor]:
-        return list(dict.fromkeys(one for side in (self.found, *self.others) for one in side.survivors))
+        survivors = [disk for side in (self.found, *self.others) for disk in side.survivors]
+        return list(dict.fromkeys(survivors))
 
     @property
     def unseen_side(self) -> list[str]:
         """Return the nodes on the other side of a fork, if the plan has seen none of their disks."""
-        seen = {one.node for one in self.disks}
-        return sorted({peer for one in self.disks if seen.isdisjoint(one.forked) for peer in one.forked})
+        seen = {disk.node for disk in self.disks}
+        unseen = set[str]()
+        for disk in self.disks:
+            if seen.isdisjoint(disk.forked):
+                unseen.update(disk.forked)
+        return sorted(unseen)
 
 
 def make_plan(
@@ -360,9 +378,12 @@ def make_plan(
 
     Raises Rejected if the disks are a majority, so that no recovery is needed, and StorageError if they cannot be read.
     """
-    found = survey_disks([path.resolve() for path in paths])
-    if found.has_majority and (to_index is None or to_index == found.best.last_index):
-        for failed in filter(None, (try_read_failure(OverlayDisk(path)) for path in paths)):
+    survey = survey_disks([path.resolve() for path in paths])
+    if survey.has_majority and (to_index is None or to_index == survey.best.last_index):
+        for path in paths:
+            failed = try_read_failure(OverlayDisk(path))
+            if failed is None:
+                continue
             if failed.is_out_of_memory:
                 raise Rejected(
                     f"these disks are a majority, and nothing is lost: entry {failed.index} failed only for lack of "
@@ -372,37 +393,37 @@ def make_plan(
                 f"these disks are a majority, but {failed}. If no node can apply it, plan again with "
                 f"--to-index {failed.index - 1}"
             )
-        names = ", ".join(survivor.node for survivor in found.survivors)
+        names = ", ".join(survivor.node for survivor in survey.survivors)
         raise Rejected(
             f"these are the disks of {names}, a majority of the voters. If any is an older copy, such as a snapshot of "
             f"its volume, plan again with {ROLLED_BACK}. Otherwise nothing is lost: unless another cluster has "
             "replaced this one, start these nodes with their disks and the others with empty ones"
         )
-    return plan_from_disks(found, sizes, to_index=to_index, identity=identity, backup_urls=backup_urls)
+    return plan_from_disks(survey, sizes, to_index=to_index, identity=identity, backup_urls=backup_urls)
 
 
 def plan_from_disks(
-    found: DiskSurvey,
+    survey: DiskSurvey,
     sizes: WindowSizes,
     *,
     to_index: int | None = None,
     identity: Path | None,
     backup_urls: Sequence[str],
 ) -> RecoveryPlan:
-    source = _find_history(found, sizes, backup_urls, identity)
-    with surviving_ledger(found, sizes, to_index=to_index, identity=identity, backup_urls=[source]) as state:
+    source = _find_history(survey, sizes, backup_urls, identity)
+    with surviving_ledger(survey, sizes, to_index=to_index, identity=identity, backup_urls=[source]) as state:
         plan = RecoveryPlan(
-            found=found,
-            digest=state.replica.ledger.state_digest(),
+            found=survey,
+            digest=state.ledger.state_digest(),
             complete_until=state.complete_until,
-            doubtful=transfers_after(state.replica.ledger, state.complete_until),
-            units=units_in(state.replica.ledger.settings),
-            caution=_caution(state.replica.machine.epoch),
+            doubtful=transfers_after(state.ledger, state.complete_until),
+            units=units_in(state.ledger.settings),
+            caution=_caution(state.epoch),
             to_index=to_index,
             unapplied=state.unapplied,
             history_source=source,
         )
-        if state.index < found.best.last_index and _applies_next(state):
+        if state.index < survey.best.last_index and _applies_next(state):
             warning = (
                 f"Entry {state.index + 1} can be applied here, so what is left out may have been acknowledged. "
                 "Check the number, or start the nodes with this release instead."
@@ -411,46 +432,44 @@ def plan_from_disks(
         return plan
 
 
-def _find_history(found: DiskSurvey, sizes: WindowSizes, backup_urls: Sequence[str], identity: Path | None) -> str:
+def _find_history(survey: DiskSurvey, sizes: WindowSizes, backup_urls: Sequence[str], identity: Path | None) -> str:
     """Return the URL of a backup with all the history that the best disk lacks, or "" if it lacks none.
 
     Raises HistoryMissingError if there is no such backup, because the new cluster could then never become complete.
     """
-    disk = OverlayDisk(Path(found.best.path))
+    disk = OverlayDisk(Path(survey.best.path))
     if not is_partial(disk):
         return ""
-    with closing(StoredReplica.open(disk, _replica_options(found, sizes))) as replica:
+    with closing(StoredReplica.open(disk, _replica_options(survey, sizes))) as replica:
         sealed = replica.archive.sealed
-        files = [
-            file for number in sealed.missing.newest_first(range(len(sealed))) for file in sealed.headers[number].files
-        ]
+        numbers = sealed.missing.newest_first(range(len(sealed)))
+        files = [file for number in numbers for file in sealed.headers[number].files]
     if not files:
         return ""
     missing = MissingHistory(disk, backup_urls, identity)
     if (url := missing.try_find_all(files)) is None:
         asked = f", and it cannot all be read from {' or '.join(missing.urls)}" if missing.urls else ""
         raise HistoryMissingError(
-            0, f"{found.best.path}: its node has not fetched all history yet{asked}. {_PARTIAL_ADVICE}"
+            0, f"{survey.best.path}: its node has not fetched all history yet{asked}. {_PARTIAL_ADVICE}"
         )
     return url
 
 
-def _replica_options(found: DiskSurvey, sizes: WindowSizes) -> ReplicaOptions:
-    return ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
+def _replica_options(survey: DiskSurvey, sizes: WindowSizes) -> ReplicaOptions:
+    return ReplicaOptions(JournalOptions(cluster_id=survey.cluster_id, reserve_bytes=0), sizes=sizes)
 
 
 def _applies_next(state: RebuiltLedger) -> bool:
     """Try to apply the next log entry, and return whether that worked. Do not use `state` afterwards."""
     try:
-        apply_entry(
-            next(entries_between(state.replica.journal, state.index + 1, state.index + 1)), state.replica.machine
-        )
+        entry = next(entries_between(state.replica.journal, state.index + 1, state.index + 1))
+        apply_entry(entry, state.replica.machine)
     except StorageError:
         return False
     return True
 
 
-def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
+def check_backup(survey: DiskSurvey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
     """Compare the surviving disks with the backup at the URL `target`.
 
     The decryption key `identity` is needed only if the backup has entries that the disks do not know to be committed.
@@ -458,14 +477,14 @@ def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_in
     try:
         backups = open_backups(target, identity)
         try:
-            history = backups.history(found.cluster_id, found.founding_id, is_whole=False)
+            history = backups.history(survey.cluster_id, survey.founding_id, is_whole=False)
         except Rejected:
             return BackupCheck(target, BackupReach.ABSENT, "it has no backup of this cluster")
         if to_index is not None and history.last_index > to_index and not history.successor:
             return BackupCheck(
                 target, BackupReach.FURTHER, f"it reaches log entry {history.last_index:,}, this plan only {to_index:,}"
             )
-        return BackupCheck(target, *_reach(found, backups, history))
+        return BackupCheck(target, *_reach(survey, backups, history))
     except (ConfigError, StorageError, Rejected) as error:
         return BackupCheck(target, BackupReach.UNKNOWN, str(error).rstrip("."))
 
@@ -489,9 +508,9 @@ def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
     return [check for check in checks if check.reach not in harmless]
 
 
-def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory) -> tuple[BackupReach, str]:
+def _reach(survey: DiskSurvey, backups: BackupRepository, history: BackupHistory) -> tuple[BackupReach, str]:
     end = history.end
-    best = found.best
+    best = survey.best
     if history.successor:
         return BackupReach.REPLACED, _replaced(history.successor)
     if end > best.last_index:
@@ -499,11 +518,11 @@ def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory)
     with ExitStack() as opened:
         is_lacking = lacks_end_of(history, _open_log(Path(best.path), opened).journal)
     # A gap in the backup hides nothing if the disks have committed what follows it.
-    has_all = not is_lacking and all(block.last <= found.committed_index for block in history.blocks)
+    has_all = not is_lacking and all(block.last <= survey.committed_index for block in history.blocks)
     if (history.cut_off and not has_all) or history.damage:
         return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
     # Compare the terms too: a deposed leader's log can be longer than the backup and still lack committed entries.
-    if end > found.committed_index and not has_entry(best, end, _last_term(backups, history)):
+    if end > survey.committed_index and not has_entry(best, end, _last_term(backups, history)):
         return BackupReach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
     if is_lacking:
         return BackupReach.FURTHER, f"it has another log entry {end:,} than the disks"
@@ -515,25 +534,25 @@ def lacks_end_of(history: BackupHistory, journal: Journal) -> bool:
     if history.last_index > journal.last_index:
         return True
     last = max((block.last for block in history.blocks), default=0)
-    return any(not links_agree(block.after, link_at(journal, last)) for block in history.blocks if block.last == last)
+    heads = [block for block in history.blocks if block.last == last]
+    return any(not links_agree(head.after, link_at(journal, last)) for head in heads)
 
 
 def _replaced(successor: int) -> str:
-    return "another cluster has taken over" + (
-        "" if successor == DAMAGED_SUCCESSOR else f" (bootstrap id {successor:x})"
-    )
+    if successor == DAMAGED_SUCCESSOR:
+        return "another cluster has taken over"
+    return f"another cluster has taken over (bootstrap id {successor:x})"
 
 
 def _caution(epoch: Epoch) -> str:
     if epoch.is_open or epoch.is_copy:
         return ""
-    found = (
-        _replaced(epoch.successor)
-        if epoch.successor
-        else "they are a standby's, or of a restored cluster that never opened"
-    )
+    if epoch.successor:
+        reason = _replaced(epoch.successor)
+    else:
+        reason = "they are a standby's, or of a restored cluster that never opened"
     return (
-        f"These disks do not have the live ledger: {found}. Use the live cluster, or restore its backup. Recover them "
+        f"These disks do not have the live ledger: {reason}. Use the live cluster, or restore its backup. Recover them "
         "only if both are permanently gone, or there will be two ledgers."
     )
 
@@ -589,7 +608,7 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
         url = _find_history(plan.found, sizes, [plan.history_source], identity)
         rebuilding = surviving_ledger(plan.found, sizes, to_index=plan.to_index, identity=identity, backup_urls=[url])
     with rebuilding as state:
-        if state.replica.ledger.state_digest() != plan.digest:
+        if state.ledger.state_digest() != plan.digest:
             raise _changed()
         # Readers may have got the events of another side of a fork. Without its disks, any event can be one of those.
         shared_end = lineage_start(state) if plan.unseen_side else plan.shared_end
@@ -597,7 +616,8 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
         run_steps(state.replica.archive.finish())
         source = None
         if state.replica.archive.is_partial:
-            source = url, MissingHistory(state.replica.disk, [], identity).keys().reading_file()
+            keys = MissingHistory(state.replica.disk, [], identity).keys()
+            source = url, keys.reading_file()
         yield dataclasses.replace(
             state,
             complete_until=min(state.complete_until, plan.complete_until),
@@ -607,22 +627,23 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
 
 
 def backup_ledger(
-    found: DiskSurvey, url: str, sizes: WindowSizes, identity: Path | None
+    survey: DiskSurvey, url: str, sizes: WindowSizes, identity: Path | None
 ) -> AbstractContextManager[RebuiltLedger]:
     """Rebuild the whole backup of the disks' cluster, in a folder beside them. Raises Rejected if it has a gap."""
     backups = open_backups(url, identity)
-    history = backups.history(found.cluster_id, found.founding_id, is_whole=False)
+    history = backups.history(survey.cluster_id, survey.founding_id, is_whole=False)
     if history.cut_off:
         raise Rejected(history.cut_off)
-    beside = Path(found.best.path).parent
-    return rebuild_ledger(backups, history.recipe(history.end), beside if os.access(beside, os.W_OK) else None, sizes)
+    beside = Path(survey.best.path).parent
+    scratch = beside if os.access(beside, os.W_OK) else None
+    return rebuild_ledger(backups, history.recipe(history.end), scratch, sizes)
 
 
 def lineage_start(state: RebuiltLedger) -> LedgerPosition:
     """Return the position to which readers rewound after the ledger's last loss, or else the start of its events."""
-    losses = state.replica.machine.epoch.lineages(state.bootstrap_id).losses
+    losses = state.epoch.lineages(state.bootstrap_id).losses
     position = try_position(losses[-1].rewind_to) if losses else None
-    return position or state.replica.ledger.changes.start
+    return position or state.ledger.changes.start
 
 
 def _changed() -> Rejected:

@@ -43,7 +43,8 @@ class Takeover:
         self._machine = target.replica.machine
         self._now_s = asyncio.get_running_loop().time
         # The timestamp of the old cluster's latest backup, and the monotonic time at which this node first saw it.
-        self._seen = -1, 0.0
+        self._last_backup_ns: int | None = None
+        self._last_backup_seen_s = 0.0
         # The time since which this node has known that its own cluster is the successor, or None.
         self._claimed_s: float | None = None
         self.bypassed_id = 0
@@ -54,7 +55,8 @@ class Takeover:
 
     async def predecessor(self) -> Predecessor:
         """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the target is unreachable."""
-        return (await self._survey())[1]
+        _, predecessor = await self._survey()
+        return predecessor
 
     async def claim_ledger(self, replaces: int | None) -> bool:
         """Record this cluster as the old cluster's successor, and return once this ledger can be opened.
@@ -66,23 +68,26 @@ class Takeover:
         cluster has taken over. Raises OutcomeUnknown until the old cluster's lease has ended; call again then.
         """
         own = self._raft.bootstrap_id
-        line, found = await self._survey()
+        chain, predecessor = await self._survey()
         try:
-            if own not in line:
-                await self._check_is_gone(found, replaces)
-            line, lease_s = await self._worker.run(partial(self._claim, found.founding_id, own))
+            if own not in chain:
+                await self._check_is_gone(predecessor, replaces)
+            chain, lease_s = await self._worker.run(partial(self._claim, predecessor.founding_id, own))
         except StorageError as error:
             raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
-        if line[-1] != own:
-            raise Rejected(replaced_message(line[-1]) if own in line else _taken_over(line[-1]))
-        self.bypassed_id = 0 if line[1] == own else line[-2]
-        self._claimed_s = self._now_s() if self._claimed_s is None else self._claimed_s
-        if (left_s := self._claimed_s + lease_s - self._now_s()) > 0:
+        if chain[-1] != own:
+            raise Rejected(replaced_message(chain[-1]) if own in chain else _taken_over(chain[-1]))
+        is_direct_successor = chain[1] == own
+        self.bypassed_id = 0 if is_direct_successor else chain[-2]
+        if self._claimed_s is None:
+            self._claimed_s = self._now_s()
+        left_s = self._claimed_s + lease_s - self._now_s()
+        if left_s > 0:
             raise OutcomeUnknown(
                 f"the other cluster was told to close its ledger. If it is cut off, it may take payments for another "
                 f"{left_s:.0f} s (lease_s): run `raftpay open` again then"
             )
-        if line[1] != own or not has_synchronous_origin(self._target.replica.disk):
+        if not is_direct_successor or not has_synchronous_origin(self._target.replica.disk):
             return False
         try:
             return await self._worker.run(self._has_whole_log)
@@ -101,11 +106,13 @@ class Takeover:
         log = backups.log(cluster_id, epoch.origin_id)
         blocks = log.with_tail(log.since(epoch.index), epoch.index)
         states = backups.newest_states(cluster_id, epoch.origin_id, 1)
-        return max([epoch.index, *(one.last for one in blocks), *(one.index for one in states)]) == epoch.index
+        has_later_block = any(block.last > epoch.index for block in blocks)
+        has_later_state = any(state.index > epoch.index for state in states)
+        return not has_later_block and not has_later_state
 
     async def _survey(self) -> tuple[list[int], Predecessor]:
         try:
-            line, found = await self._worker.run(self._read)
+            chain, predecessor = await self._worker.run(self._read)
         except StorageError as error:
             raise NotCommitted(
                 f"only the backup target shows whether another cluster has this ledger open: {error}. It may only be "
@@ -113,62 +120,67 @@ class Takeover:
                 "all nodes of the old cluster and of its standby permanently, or there will be two ledgers. Then write "
                 "a new target into the cluster file, and restart these nodes"
             ) from error
-        if found.time != self._seen[0]:
-            self._seen = found.time, self._now_s()
-        return line, found
+        if predecessor.time != self._last_backup_ns:
+            self._last_backup_ns = predecessor.time
+            self._last_backup_seen_s = self._now_s()
+        return chain, predecessor
 
     def _read(self) -> tuple[list[int], Predecessor]:
         """Return the ids of the backed-up cluster and its successors, and the cluster that this one replaces."""
         backups = self._target.open()
         cluster_id = self._target.cluster_id
         own = self._raft.bootstrap_id
-        line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
-        last = line[line.index(own) - 1] if own in line else line[-1]
-        states = backups.newest_states(cluster_id, last)
-        noted = read_origin_nodes(self._target.replica.disk) if last == line[0] else {}
-        head = backups.log(cluster_id, last).head(max([self._machine.epoch.index, *(state.index for state in states)]))
-        return line, Predecessor(
-            founding_id=last,
+        chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
+        predecessor_id = chain[chain.index(own) - 1] if own in chain else chain[-1]
+        states = backups.newest_states(cluster_id, predecessor_id)
+        noted = read_origin_nodes(self._target.replica.disk) if predecessor_id == chain[0] else {}
+        known_index = max([self._machine.epoch.index, *(state.index for state in states)])
+        head = backups.log(cluster_id, predecessor_id).head(known_index)
+        head_ns = 0 if head is None else head.time_ns
+        return chain, Predecessor(
+            founding_id=predecessor_id,
             nodes=next((state.peers for state in states if state.peers), noted),
-            time=max([0 if head is None else head.time_ns, *(state.taken_ns for state in states)]),
-            is_fenced=bool(SuccessorRecord(backups.store, cluster_id, last).leases_s()),
+            time=max([head_ns, *(state.taken_ns for state in states)]),
+            is_fenced=bool(SuccessorRecord(backups.store, cluster_id, predecessor_id).leases_s()),
         )
 
-    async def _check_is_gone(self, found: Predecessor, replaces: int | None) -> None:
-        other = f"the cluster with the bootstrap id {found.founding_id:x}"
+    async def _check_is_gone(self, predecessor: Predecessor, replaces: int | None) -> None:
+        other = f"the cluster with the bootstrap id {predecessor.founding_id:x}"
         if replaces is None:
-            if found.founding_id != self._machine.epoch.origin_id:
-                raise Rejected(_taken_over(found.founding_id))
+            if predecessor.founding_id != self._machine.epoch.origin_id:
+                raise Rejected(_taken_over(predecessor.founding_id))
             own = {member.peer for member in self._raft.members.values()}
-            if objection := await self._worker.run(partial(self._knock, found, own)):
+            if objection := await self._worker.run(partial(self._knock, predecessor, own)):
                 raise Rejected(f"opening this ledger would close {other} permanently, and {objection}")
-        elif replaces != found.founding_id:
+        elif replaces != predecessor.founding_id:
             raise Rejected(f"opening this ledger closes {other}, not {replaces:x}. Nothing was changed")
         # The old cluster's clock may be ahead, which makes its backup look too young. So the time for which this node
         # has seen no new backup counts too.
-        silent_s = max((self._target.environment.clock_ns() - found.time) / 1e9, self._now_s() - self._seen[1])
+        backup_age_s = (self._target.environment.clock_ns() - predecessor.time) / 1e9
+        watched_s = self._now_s() - self._last_backup_seen_s
+        silent_s = max(backup_age_s, watched_s)
         if silent_s < _SILENCE_S:
             raise NotCommitted(
                 f"opening this ledger would close {other} permanently, and that backed up {silent_s:.0f} s ago. If it "
                 f"is stopped, run this again after {_SILENCE_S:.0f} s. {_TEST_ADVICE}"
             )
 
-    def _knock(self, found: Predecessor, own: Collection[str]) -> str:
+    def _knock(self, predecessor: Predecessor, own: Collection[str]) -> str:
         """Try to connect to the old cluster's nodes, and return why they may still be running, or "" if they are down.
 
         Addresses that this cluster now uses count as down.
         """
         knock = self._target.environment.knock
-        answers = parallel_map(lambda address: address not in own and knock(address), list(found.nodes.values()))
-        places = [f"{name} at {address}" for name, address in found.nodes.items()]
+        answers = parallel_map(lambda address: address not in own and knock(address), list(predecessor.nodes.values()))
+        places = [f"{name} at {address}" for name, address in predecessor.nodes.items()]
         if running := [place for place, answer in zip(places, answers, strict=True) if answer]:
             return f"it is running: {', '.join(running)}. {_TEST_ADVICE}. If it is not, stop those nodes first"
         silent = [place for place, answer in zip(places, answers, strict=True) if answer is None]
-        if 2 * len(silent) > len(places) or (found.time and not places):
+        if 2 * len(silent) > len(places) or (predecessor.time and not places):
             why = f"no answer from {', '.join(silent)}" if places else "its addresses are not known"
             return (
                 f"it may still be running: {why}. {_TEST_ADVICE}. If that cluster is permanently gone, run "
-                f"`raftpay open --replace {found.founding_id:x}`"
+                f"`raftpay open --replace {predecessor.founding_id:x}`"
             )
         return ""
 
@@ -179,12 +191,13 @@ class Takeover:
         # A cluster of an earlier release has marked no folder.
         backups.mark_ends(cluster_id, predecessor, own)
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
-        line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id, is_confirmed=True)
-        return line, max(
-            longest_lease_s(backups, cluster_id, other, SuccessorRecord(backups.store, cluster_id, other).promises())
-            for other in line
-            if other != own
-        )
+        chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id, is_confirmed=True)
+        leases_s = []
+        for other in chain:
+            if other != own:
+                promises = SuccessorRecord(backups.store, cluster_id, other).promises()
+                leases_s.append(longest_lease_s(backups, cluster_id, other, promises))
+        return chain, max(leases_s)
 
 
 def replaced_message(bootstrap_id: int) -> str:

@@ -77,14 +77,16 @@ class TargetProbe:
         """Return whether to probe. A node goes on after a failure, to show when it is fit to lead again."""
         if not self._target.is_used or not self._machine.epoch.is_open:
             return False
-        leader = self._raft.health.peers.get(self._raft.leader or "")
+        peers = self._raft.health.peers
+        leader = peers.get(self._raft.leader or "")
         is_awaited_there = leader is not None and leader.target is not None and leader.target.are_payments_waiting
         return self._is_probing_or_failed or is_awaited_there or self._is_awaited_here()
 
     async def _rest(self) -> None:
         was_due = self._is_due()
         interval_s = _INTERVAL_S if self._passed_count < _QUICK_PROBES_MAX else _RARE_INTERVAL_S
-        await sleep_unless(max(0.0, self._began_s + interval_s - self._now_s()), lambda: self._is_due() != was_due)
+        left_s = self._began_s + interval_s - self._now_s()
+        await sleep_unless(max(0.0, left_s), lambda: self._is_due() != was_due)
 
     async def _round(self) -> None:
         self._began_s = self._now_s()

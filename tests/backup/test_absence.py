@@ -9,7 +9,7 @@ from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.backup.stores.store import open_store
 from raftpay.backup.takeover_records import SuccessorRecord, successor_chain
 from raftpay.errors import CorruptionError, StorageError
-from raftpay.failover.auto_promotion import ArmingRecord, ArmingState
+from raftpay.failover.arming import ArmingRecord, ArmingState
 from raftpay.storage.journal import Entry
 from tests.scripted_s3 import Reply, error
 

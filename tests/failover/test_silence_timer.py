@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.failover.standby import SilenceTimer
+from raftpay.failover.silence_timer import SilenceTimer
 
 
 class Checks:

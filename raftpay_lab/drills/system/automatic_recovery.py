@@ -20,7 +20,7 @@ from typing import Final
 from raftpay.backup.stores.store import open_store
 from raftpay.client import Client
 from raftpay.errors import LocalClusterError
-from raftpay.failover.auto_promotion import ArmingRecord
+from raftpay.failover.arming import ArmingRecord
 from raftpay.ledger import Account, Transfer
 from raftpay.local.sickness import Sickness
 from raftpay_lab.charts.timeline import TimeSpan

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from raftpay.client import AsyncClient
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
-from raftpay.failover.auto_promotion import ArmingRecord
+from raftpay.failover.arming import ArmingRecord
 from raftpay.protocol.recovery import SILENCE_S_MIN
 from raftpay_lab.sim.checks.linearizability import CLOCK_RATE_ERROR_MAX
 from raftpay_lab.sim.scenarios.backup_scenario import TARGET, QuietPeriod, SimBackup

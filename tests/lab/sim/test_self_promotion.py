@@ -12,9 +12,11 @@ from pyrage.x25519 import Identity
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.takeover_records import TrustRecord
-from raftpay.failover import standby
-from raftpay.failover.auto_promotion import ArmingState, AutoPromoter
-from raftpay.failover.standby import SilenceTimer, StandbyFollower
+from raftpay.failover import silence_timer
+from raftpay.failover.arming import ArmingState
+from raftpay.failover.auto_promotion import AutoPromoter
+from raftpay.failover.silence_timer import SilenceTimer
+from raftpay.failover.standby import StandbyFollower
 from raftpay.ledger import Account
 from raftpay.protocol.recovery import SILENCE_S_MIN
 from raftpay.replica.automatic_steps import pause_of, steps_of
@@ -143,7 +145,7 @@ def outcome(name):
 @pytest.mark.parametrize("name", CONDITIONS)
 def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(name, monkeypatch):
     # A failed check also leaves a gap between two good ones, which must not stand in for the condition under test.
-    monkeypatch.setattr(standby, "_USUAL_GAP_S", standby.GAP_S)
+    monkeypatch.setattr(silence_timer, "_USUAL_GAP_S", silence_timer.GAP_S)
     _, words, *mutations = CONDITIONS[name]
 
     has_decided, said = outcome(name)

@@ -1,0 +1,155 @@
+"""Reads and changes the arming record, which lets a standby promote itself (auto_promotion.py).
+
+The arming record is kept in the backup target, so it can be changed while all nodes are stopped:
+
+    promotion-CLUSTER/NUMBER     one version of the arming record; the highest number is in force
+
+Each change creates the next number, which only one writer can do. The standby records its decision to promote itself in
+the same way. So a command that pauses or disarms it either comes first and prevents the decision, or comes second and
+sees the decision.
+"""
+
+import hmac
+import re
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from raftpay.backup.catalog import STATES
+from raftpay.backup.keys import BackupKeys
+from raftpay.backup.stores.store import ObjectStore, get_expected, open_store
+from raftpay.backup.takeover_records import arming_folder, with_checksum
+from raftpay.config import ClusterConfig
+from raftpay.errors import CorruptionError, StorageError
+from raftpay.protocol.relays import Nanoseconds
+
+_NUMBER: Final = re.compile("[0-9]{10}")
+_ATTEMPTS_MAX: Final = 8
+# Text in the arming record is short and has no control characters, because it reaches the ledger and terminals.
+_Text = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z", max_length=300)]
+
+
+class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Holds the content of the arming record, which says whether a standby may promote itself."""
+
+    # `standby` and `origin` are the bootstrap ids of the armed standby and of its primary, or 0 if none is armed.
+    standby: int = 0
+    origin: int = 0
+    # The standby promotes itself after the primary has been silent for this many seconds.
+    silence_s: float = 0.0
+    # True if the standby accepts payments right after promoting itself, without waiting for an operator.
+    admits: bool = False
+    # The name of the operator who armed the standby.
+    by: _Text = ""
+    # The recovery command that has disarmed the standby, or "".
+    cancelled_by: _Text = ""
+    # Why the standby has decided to take over, or "" if it has not. The decision cannot be undone.
+    evidence: _Text = ""
+    paused_until_ns: Nanoseconds = 0
+    seal: str = ""
+
+    def sealed(self, keys: BackupKeys) -> "ArmingState":
+        """Return a copy with an HMAC, made with the backup's decryption key, that proves that the standby wrote it.
+
+        Without that key, somebody with write access to the target can prevent a promotion, but can make up neither an
+        arming nor a decision. The seal does not cover the record's number, so a copy of an earlier arming is valid.
+        """
+        if keys.identity is None:
+            return self
+        content = msgspec.json.encode(
+            (self.standby, self.origin, float(self.silence_s), self.admits, self.by, self.evidence)
+        )
+        secret = str(keys.identity).encode()
+        return replace(self, seal=hmac.digest(secret, content, "sha256").hex())
+
+    @property
+    def decision(self) -> str:
+        """Return a sentence for an operator about the standby's decision to promote itself, or "" if there is none."""
+        if not self.evidence:
+            return ""
+        return (
+            f"the standby with the bootstrap id {self.standby:x} has promoted itself, or is doing so: {self.evidence}"
+        )
+
+
+class ArmingRecord:
+    """Reads and updates the arming record for one cluster id in the backup target. All methods raise StorageError."""
+
+    def __init__(self, store: ObjectStore, cluster_id: str) -> None:
+        self._store = store
+        self._folder = arming_folder(cluster_id)
+
+    def read(self) -> tuple[int, ArmingState]:
+        """Return the number and the content of the current record. Raises CorruptionError if the record is damaged."""
+        number = self._last()
+        return number, self._get(number)
+
+    def try_follow(self, number: int, new: ArmingState) -> bool:
+        """Write `new` as version `number + 1` of the record. Returns False if another writer was faster."""
+        name = self._name(number + 1)
+        data = with_checksum(msgspec.json.encode(new))
+        return self._store.put_new(name, data) or self._store.get(name) == data
+
+    def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
+        """Replace the record with `changed(record)` atomically, and return the previous record.
+
+        A damaged record is treated as one that arms no standby.
+        """
+        for _ in range(_ATTEMPTS_MAX):
+            number = self._last()
+            # A change that finds nothing to do writes nothing, so no conflict would reveal a listing that ended early.
+            while self._store.has(self._name(number + 1)):
+                number += 1
+            try:
+                old = self._get(number)
+            except CorruptionError:
+                old = ArmingState()
+            new = changed(old)
+            if new == old or self.try_follow(number, new):
+                return old
+        raise StorageError(f"{self._folder} in the backup target keeps changing. Try again")
+
+    def cancel(self, by: str) -> ArmingState:
+        """Disarm the standby on behalf of the command `by`, unless it is taking over. Returns the previous record."""
+        return self.change(lambda old: replace(old, cancelled_by=by) if old.standby and not old.evidence else old)
+
+    def _name(self, number: int) -> str:
+        return f"{self._folder}/{number:010d}"
+
+    def _last(self) -> int:
+        numbers = [int(name) for name in self._store.list(self._folder) if _NUMBER.fullmatch(name)]
+        return max(numbers, default=0)
+
+    def _get(self, number: int) -> ArmingState:
+        if not number:
+            return ArmingState()
+        data = get_expected(self._store, self._name(number)) or b""
+        text, _, _ = data.rpartition(b" ")
+        if text and data == with_checksum(text):
+            try:
+                return msgspec.json.decode(text, type=ArmingState)
+            except ValueError:
+                pass
+        raise CorruptionError(f"{self._name(number)} in the backup target is damaged. Run `raftpay standby arm` again")
+
+
+def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
+    """Keep any standby from promoting itself before `until_ns`; 0 ends the pause. This works without nodes or keys.
+
+    Returns a warning if a standby has already decided to take over, or else "". Raises StorageError and ConfigError.
+    """
+    places = [config.backup.target if config.backup else "", config.standby.source if config.standby else ""]
+    urls = [url for url in dict.fromkeys(places) if url]
+    # Skip targets without a backup. They may be unmounted volumes, where no standby would see the pause.
+    stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]
+    if urls and not stores:
+        raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
+    records = [ArmingRecord(store, config.cluster_id) for store in stores]
+    before = [record.change(lambda old: replace(old, paused_until_ns=until_ns)) for record in records]
+    decisions = [old.decision for old in before if old.decision]
+    if decisions and until_ns:
+        return f"Before this, {decisions[0]}. No pause undoes that."
+    return ""
