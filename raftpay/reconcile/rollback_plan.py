@@ -47,7 +47,7 @@ def make_rollback_plan(
     if url:
         # If the backup cannot be restored, the plan names it as an obstacle, as that of any recovery does.
         with suppress(StorageError, Rejected), backup_ledger(chosen, url, sizes, identity) as state:
-            digest = state.replica.ledger.state_digest()
+            digest = state.ledger.state_digest()
             plan = RecoveryPlan(
                 found=chosen, digest=digest, complete_until=state.complete_until, doubtful=[], backup_source=url
             )
@@ -80,11 +80,11 @@ def _with_others(
     times = [plan.complete_until]
     for side in others:
         with read(side) as other:
-            if (end := try_shared_end(state.replica.ledger, other.replica.ledger)) is not None:
+            if (end := try_shared_end(state.ledger, other.ledger)) is not None:
                 ends.append(max(end, lineage_start(state)))
             if not plan.backup_source or end is not None:
                 # The rollback may have come at any time after the last payment that the sides share.
-                times.append(last_shared_time(state.replica.ledger, other.replica.ledger))
+                times.append(last_shared_time(state.ledger, other.ledger))
     return replace(
         plan, is_rolled_back=True, others=others, complete_until=min(times), shared_end=min(ends, default=None)
     )
