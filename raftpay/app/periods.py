@@ -73,7 +73,9 @@ class Period:
 
         The two ends can have different UTC offsets because of daylight saving time.
         """
-        at = datetime.fromtimestamp(time // 10**9, self.zones[self.last - time < time - self.first])
+        first_zone, last_zone = self.zones
+        is_nearer_last = self.last - time < time - self.first
+        at = datetime.fromtimestamp(time // 10**9, last_zone if is_nearer_last else first_zone)
         return at.isoformat().replace("+00:00", "Z")
 
 

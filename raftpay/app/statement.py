@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, Protocol, Self
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from raftpay.app.periods import Period
 from raftpay.client import AsyncClient, Client
@@ -106,8 +106,13 @@ class StatementState:
         self.closing = closing or _NOTHING_YET
         # If nothing was booked in the period, open with the closing balance. `opening` was read later, so it could
         # include newer transfers.
-        self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
-        self.debits = self.credits = self.line_count = 0
+        if self.closing.timestamp < period.first:
+            self.opening = self.closing
+        else:
+            self.opening = opening or _NOTHING_YET
+        self.debits = 0
+        self.credits = 0
+        self.line_count = 0
         # The query for the next page, or None after the last page. It excludes transfers after the closing balance.
         self._query: AccountQuery | ValueQuery | None = (
             ValueQuery(account.id, *period.days, position, PAGE_TRANSFERS)
@@ -144,8 +149,11 @@ def _opening_query(account: AccountRecord, period: Period, position: str) -> Bal
 
 
 def _balances(sheet: BalanceSheet, time: int) -> BalanceRecord:
-    dp, d, cp, c = astuple(sheet.items[0])[-4:] if sheet.items else (0, 0, 0, 0)
-    return BalanceRecord(min(time, sheet.time), dp, d, cp, c)
+    timestamp = min(time, sheet.time)
+    if not sheet.items:
+        return BalanceRecord(timestamp, 0, 0, 0, 0)
+    sums = sheet.items[0]
+    return BalanceRecord(timestamp, sums.debits_pending, sums.debits_posted, sums.credits_pending, sums.credits_posted)
 
 
 class Statement(StatementState):

@@ -203,7 +203,7 @@ class Supervisor:
         async with self._request_lock:
             if self._stop_asked.is_set():
                 raise LocalClusterError("the local cluster is stopping")
-            answer = await asyncio.to_thread(self._do, request)
+            answer = await asyncio.to_thread(self._act_on_nodes, request)
         self._say(answer.message)
         return answer
 
@@ -216,7 +216,7 @@ class Supervisor:
             raise LocalClusterError("the local cluster is stopping")
         return self._answer(leader=await asyncio.to_thread(self._cluster.leader))
 
-    def _do(self, request: ControlRequest) -> ControlReply:
+    def _act_on_nodes(self, request: ControlRequest) -> ControlReply:
         """Execute a control request that acts on nodes. This blocks, so it runs in a thread."""
         cluster = self._cluster
         if request.action == "heal":
@@ -305,7 +305,7 @@ class Supervisor:
                 # Name the nodes that are still slow, in case `cure leader` hit the wrong node after a leader change.
                 message += self._still_sick()
             case "wipe":
-                cluster.wipe(name, force=True)  # `_do` has checked all the nodes together.
+                cluster.wipe(name, force=True)  # `_act_on_nodes` has checked all the nodes together.
                 message = f"{name}{was} is down and its data is deleted; start it with `raftpay local start {name}`"
             case _:
                 message = self._start(name)
