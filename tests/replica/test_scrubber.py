@@ -9,7 +9,8 @@ from raftpay.config import ScrubConfig
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.history.chain import lookup_of, number_in
 from raftpay.raft.io.file_transfer import entry_name
-from raftpay.replica.scrubber import Scrubber, ScrubParts
+from raftpay.replica.scrub_items import ScrubParts
+from raftpay.replica.scrubber import Scrubber
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.marker_files import read_scrub_position, save_scrub_position
