@@ -33,7 +33,7 @@ _INCARNATION_BYTES: Final = 7
 
 
 def first_members(config: ClusterConfig) -> dict[str, Member]:
-    """Return the first member list of a restored cluster: the nodes of the cluster file, each with a new disk id."""
+    """Return the first member list of a restored cluster: the cluster file's nodes, each with a new incarnation."""
     return {
         node.name: Member(
             node.peer,
@@ -122,6 +122,7 @@ class HostRestore:
     def members(self, origin_id: int, index: int) -> dict[str, Member]:
         """Return the first member list for the ledger of this cluster after this log entry."""
         digest = hashlib.sha256(f"{self._nonce} {origin_id} {index} {self._options}".encode()).digest()
+        # An incarnation of 0 would mean that none is known.
         incarnation = int.from_bytes(digest[:_INCARNATION_BYTES]) + 1
         names = sorted(self._config.nodes)
         # A ticket for another cluster file may name a place that this one lacks. The constructor then refuses it.

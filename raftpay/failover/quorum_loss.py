@@ -180,9 +180,9 @@ def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
     """Return the log to recover from, the first among equals, and the highest index known to be committed."""
     # Only logs that have the highest entry known to be committed qualify; they have all earlier entries too. Among
     # them, the highest last term and then the highest index wins, as in an election (Raft paper 5.4.1).
-    proof = max(logs, key=lambda log: log.journal.committed_index).journal
-    committed_index = proof.committed_index
-    committed_term = proof.term_at(committed_index)
+    most_committed = max(logs, key=lambda log: log.journal.committed_index).journal
+    committed_index = most_committed.committed_index
+    committed_term = most_committed.term_at(committed_index)
     qualified = [log for log in logs if holds_entry(log.journal, committed_index, committed_term)]
     best = max(qualified, key=lambda log: (log.journal.last_term, log.journal.last_index))
     return best, committed_index
@@ -347,7 +347,7 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     backup_source: str = ""
     # The groups of disks that may have further payments, for `raftpay reconcile`.
     others: list[DiskSurvey] = []
-    # The position after which one of those has other events than the recovered ledger, if any has.
+    # The last position that all those groups share with the recovered ledger, or None if no group's events differ.
     shared_end: LedgerPosition | None = None
 
     @property
@@ -580,7 +580,7 @@ def execute_plan(
     *,
     sizes: WindowSizes,
     identity: Path | None = None,
-    has_backup_more: bool = False,
+    is_backup_ahead: bool = False,
 ) -> RestoreSummary:
     """Start a new cluster from the plan's ledger, in the empty data directories that the cluster file names.
 
@@ -590,7 +590,7 @@ def execute_plan(
     point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
     if plan.is_rolled_back:
         point = ROLLED_BACK
-    elif has_backup_more and not point:
+    elif is_backup_ahead and not point:
         point = BACKUP_IGNORED
     return restore_into(
         plan.found.cluster_id, _planned_ledger(plan, sizes, identity), config, now_ns, point=point, is_recovered=True

@@ -26,7 +26,8 @@ class NewActivity:
         self._payments = _PaymentFilter(_accounts_and_amount)
         # The pairs of accounts with a payment or hold that the old ledger does not have.
         self._pairs = _PaymentFilter(_accounts_in_either_direction)
-        # For each hold that was adjusted or partly captured: when the old ledger had the same request, or TIME_MAX.
+        # For each hold that was adjusted or partly captured: when the old ledger had the same request.
+        # A request that it never had counts as later than all of its own, at TIME_MAX.
         self._hold_changed_at: dict[str, int] = {}
         # The old ledger's holds that were captured by a request that the old ledger never had.
         self.captured_holds: set[str] = set()
@@ -37,7 +38,7 @@ class NewActivity:
         self.has_transactions = False
 
     def record_transfer(self, now: TransferRecord, then: TransferRecord | None) -> None:
-        """`then` is the old ledger's transfer with the same id, if it has one."""
+        """`now` is the new ledger's transfer. `then` is the old ledger's with the same id, if it has one."""
         self.has_retries |= is_retry(now)
         self.has_transactions |= bool(now.transaction_id)
         if then is None and not now.flags & ADJUST and not self._trusts_ids:
@@ -66,7 +67,10 @@ class NewActivity:
         return hold in self._pairs
 
     def has_changed_hold_of(self, lost: TransferRecord) -> bool:
-        """Return whether a new request has changed its hold, or, if it is an adjustment, a later one is back."""
+        """Return whether a request that the old ledger never had has changed the hold of this lost transfer.
+
+        A lost adjustment is also outdated by a later change from the old ledger that has been made again.
+        """
         changed_at = self._hold_changed_at.get(lost.target_id, 0)
         if changed_at == TIME_MAX:
             return True

@@ -242,7 +242,10 @@ def test_the_status_says_for_how_long_the_backup_has_lacked_something(node, fail
     node.run_s(7.3)
 
     info = shipper.info
-    assert (info.behind_s > 6, bool(info.problem), bool(info.failure)) == (bool(failing),) * 3
+    is_failing = bool(failing)
+    assert (info.behind_s > 6) == is_failing
+    assert bool(info.problem) == is_failing
+    assert bool(info.failure) == is_failing
 
 
 def test_a_node_reports_when_the_backup_was_verified(node):
@@ -558,7 +561,7 @@ def test_no_piece_of_an_intact_backup_is_removed(node, shipper):
 
 
 @pytest.mark.usefixtures("small_pieces")
-def test_a_piece_that_only_a_listing_lacks_is_no_reason_to_remove_its_file(node, shipper):
+def test_a_file_stays_if_its_piece_exists_but_is_missing_from_a_listing(node, shipper):
     name, piece, *_ = stored(node, f"history/{node.archive.files[0].digest.hex()}")
     node.backups.objects.check_piece(name, listed=[])
 

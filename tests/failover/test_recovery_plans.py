@@ -410,18 +410,18 @@ def test_a_file_that_is_no_plan_is_named(tmp_path, text):
 
 
 @table(
-    "forked_from, to_index, has_backup_more, point, shared",
+    "forked_from, to_index, is_backup_ahead, point, shared",
     {
-        "an ordinary recovery": case((), None, has_backup_more=False, point="", shared=3),
-        "the backup is ignored": case((), None, has_backup_more=True, point="--ignore-backup", shared=3),
-        "to an entry": case((), 4, has_backup_more=True, point="--to-index 4", shared=3),
-        "the other side of a fork is gone": case(["n2"], None, has_backup_more=False, point="", shared=0),
+        "an ordinary recovery": case((), None, is_backup_ahead=False, point="", shared=3),
+        "the backup is ignored": case((), None, is_backup_ahead=True, point="--ignore-backup", shared=3),
+        "to an entry": case((), 4, is_backup_ahead=True, point="--to-index 4", shared=3),
+        "the other side of a fork is gone": case(["n2"], None, is_backup_ahead=False, point="", shared=0),
     },
 )
-def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index, has_backup_more, point, shared):
+def test_the_new_nodes_know_what_may_be_missing(tmp_path, forked_from, to_index, is_backup_ahead, point, shared):
     plan = make_plan([write_disk(tmp_path / "n1", "111|11", forked_from=forked_from)], SIZES, to_index=to_index)
 
-    epoch = recover(tmp_path, plan, has_backup_more=has_backup_more)
+    epoch = recover(tmp_path, plan, is_backup_ahead=is_backup_ahead)
 
     disk = RealDisk(tmp_path / "new/n1")
     assert epoch.is_open is False

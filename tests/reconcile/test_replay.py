@@ -35,9 +35,10 @@ from raftpay.ledger.slices import run_slices
 from raftpay.ledger.types import SpendId, Step
 from raftpay.money.units import setting_of
 from raftpay.payments.register import register_record
-from raftpay.reconcile import planner, replay
+from raftpay.reconcile import replay
 from raftpay.reconcile.events import events_since
 from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.refusals import lost_refusals
 from raftpay.reconcile.replay import replay_plan
 from raftpay.reconcile.report import reconcile
 from raftpay_lab.sim.world.disk import SimDisk
@@ -258,7 +259,7 @@ def test_refused_ids_come_back_from_sealed_history():
             run(archive.seal(segment.rows()))
             old.drop_before(segment.number + 1)
 
-    replay_plan(partial(planner.lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
+    replay_plan(partial(lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
 
     assert archive.segments > 1
     assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))
@@ -273,7 +274,7 @@ def test_a_refusal_right_after_the_last_common_payment_is_found_wherever_a_segme
             send(ledger, replace(OTHER, id=f"t{number}"))
     send(old, PAID)
 
-    assert named(planner.lost_refusals(old, None, new)) == ["paid"]
+    assert named(lost_refusals(old, None, new)) == ["paid"]
 
 
 @pytest.mark.parametrize(("decimals", "back"), [(6, ["other"]), (2, [])])

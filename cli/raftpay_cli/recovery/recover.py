@@ -180,7 +180,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
             if check.reach is not BackupReach.ABSENT:
                 disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
     has_more = any(check.reach is BackupReach.FURTHER for check in obstacles(checks))
-    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES, identity=identity, has_backup_more=has_more)
+    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES, identity=identity, is_backup_ahead=has_more)
     settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
     emit(
         msgspec.to_builtins(restored),

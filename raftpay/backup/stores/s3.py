@@ -158,7 +158,8 @@ class S3Requests:
             with _library_errors():
                 return request(self._client(kind._replace(is_proxied=is_proxied)))
         except S3ReplyError as error:
-            if error.status or error.code:
+            has_replied = error.status or error.code
+            if has_replied:
                 raise
             trouble = trouble or self._names.look_for_trouble()
             if not trouble:
@@ -246,6 +247,7 @@ def _start(after: str) -> str:
         return path
     # The character before "0" is "/", which would name a subfolder.
     lower_character = "." if path.endswith("0") else chr(ord(path[-1]) - 1)
+    # "~" sorts after every character of our names.
     return f"{path[:-1]}{lower_character}~"
 
 

@@ -37,7 +37,7 @@ class Inventory:
 
     @property
     def base(self) -> EntryId:
-        """Return the last entry of the newest snapshot that has its table files. Loading reads no details."""
+        """Return the last entry of the newest snapshot that has its table files. It loads without `.details`."""
         lacking = {name for name in self._damaged if not name.endswith(".details")}
         base = EntryId(0, 0)
         for info in self.snapshots:
@@ -53,7 +53,7 @@ class Inventory:
         return Survey(
             journal=self._journal_state(),
             damaged_files=tuple(self._damaged.values()),
-            unnamed_history=self._unnamed_history(),
+            unnamed_history=self._unreferenced_history(),
             unusable_snapshots=tuple(info.name for info in self.snapshots if info.index > self.base.log_index),
             has_fetched=bool(self.fetched),
         )
@@ -78,7 +78,7 @@ class Inventory:
         is_on_disk = self._does_journal_open and not self.journal.filled_count
         return JournalState.INTACT if is_on_disk else JournalState.SALVAGED
 
-    def _unnamed_history(self) -> tuple[str, ...]:
+    def _unreferenced_history(self) -> tuple[str, ...]:
         disk = self.store.disk
         named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
         unnamed = [name for name in self._blamed if is_segment_file(name) and name not in named]

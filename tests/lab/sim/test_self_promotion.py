@@ -87,15 +87,19 @@ def never(check):
 NO_LARGE_PROBE = Skipped(AutoPromoter._check_room)
 # What happens, what the standby then says, and the condition taken out. The first cluster is lost, unless ALIVE has it.
 CONDITIONS = {
-    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(AutoPromoter._is_named, value=True)),
+    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(AutoPromoter._is_armed_by, value=True)),
     "armed by itself": (forged, "not written by", Instead(ArmingState.sealed, lambda self, keys: self)),
     "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(AutoPromoter._cancelled)),
     "every leader has a lease": (
         lambda s: s.store.put_new(f"{s.lease}0", b""),
         "lease_s",
-        never(AutoPromoter._no_lease),
+        never(AutoPromoter._lease_problem),
     ),
-    "the target shows a lease": (lambda s: s.store.remove(f"{s.lease}2"), "lease_s", never(AutoPromoter._no_lease)),
+    "the target shows a lease": (
+        lambda s: s.store.remove(f"{s.lease}2"),
+        "lease_s",
+        never(AutoPromoter._lease_problem),
+    ),
     "two leases": (lambda s: s.store.put_new(f"{s.lease}9", b""), "", Returns(AutoPromoter._silence_s, SILENCE_S)),
     "the silence": (lambda s: s.change(silence_s=SILENCE_S_MIN), "", Returns(AutoPromoter._silence_s, SILENCE_S)),
     "no new entry": (
