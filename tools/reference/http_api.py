@@ -125,6 +125,8 @@ def _type(schema: Json) -> str:
             return f"list of {_type(item)}"
         case {"additionalProperties": dict(value)}:
             return f"map of {_type(value)}"
+        case {"multipleOf": 1}:
+            return "integer"
         case {"type": "integer" | "number" as number}:
             return str(number)
         case {"format": str(name)} | {"type": str(name)}:
