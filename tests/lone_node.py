@@ -49,6 +49,10 @@ CLUSTER = "pay-1"
 URL = "s3://backups/pay"
 # The bootstrap ids of the cluster that this node's ledger comes from, of its own, and of a third one.
 OLD, OWN, RIVAL = 0xA, 0xB, 0xC
+# The log starts with this many empty entries, so the first payment is entry 3.
+START_INDEX = 2
+# A restored ledger has the old cluster's log up to this entry.
+RESTORED_INDEX = 10
 SIZES = WindowSizes(block_entries=8, segment_entries=32, group_accounts=2)
 JOURNAL = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id=CLUSTER)
 PARTS = StoredParts(archive=partial(Archive.open, store=PlainStore()))
@@ -286,7 +290,7 @@ class LoneNode(StoredReplica):
         """Commit this many entries with a transfer each, and return the last index. A journal file has about 16."""
         for index in range(self.raft.last_index + 1, self.raft.last_index + count + 1):
             payment = CreateTransfers([Transfer(f"t{index}", "alice", "bob", 1, reference="x" * 140)])
-            requests = [ACCOUNTS, payment] if index == 3 else [payment]
+            requests = [ACCOUNTS, payment] if index == START_INDEX + 1 else [payment]
             self.raft.commit(command(self.clock_ns() + 10 * index, *requests))
         self.journal.sync()
         if is_applied:
@@ -322,8 +326,8 @@ class LoneNode(StoredReplica):
         self.machine.epoch = msgspec.structs.replace(self.machine.epoch, **fields)
 
     def restore(self, *, lineage):
-        """Close the ledger, as if it had been restored from entry 10 of the old cluster."""
-        self.machine.epoch = self.machine.epoch.restored(OLD, lineage=lineage, index=10, time=0)
+        """Close the ledger, as if it had been restored from the old cluster's backup."""
+        self.machine.epoch = self.machine.epoch.restored(OLD, lineage=lineage, index=RESTORED_INDEX, time=0)
 
     def begin_synchronous_backup(self):
         """It begins in term 2 of the first epoch, which is the old cluster's after `restore`."""
@@ -335,7 +339,7 @@ class LoneNode(StoredReplica):
         return SuccessorRecord(self.backups.store, CLUSTER, bootstrap_id)
 
     def put_state(self, bootstrap_id, *, age_s=0, **fields):
-        usual = {"cluster_id": CLUSTER, "node": "n1", "index": 10, "digest": "", "snapshot": None}
+        usual = {"cluster_id": CLUSTER, "node": "n1", "index": RESTORED_INDEX, "digest": "", "snapshot": None}
         state = SavedState(founding_id=bootstrap_id, taken_ns=self.clock_ns() - age_s * 10**9, **(usual | fields))
         self.backups.add(state)
         return state

@@ -46,10 +46,5 @@ def raises_like(error):
     return pytest.raises(type(error), match=str(error) or None)
 
 
-def says(text, part):
-    """Return whether the text has this part. An empty part asks for an empty text."""
-    return part in text if part else not text
-
-
 def nothing(*_):
     """The change that a case makes if it is the ordinary one."""

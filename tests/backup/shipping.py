@@ -14,9 +14,19 @@ PUT_STATE = "put states/v"
 LIST_LOG = "pages log-pay-1-b.2"
 LIST_STATES = "pages states"
 
+# The shipper's timers are repeated here, so that a change of one fails a test. It checks the target this often.
+CHECK_INTERVAL_S = 10
+# A node steps in once an entry is overdue by this time, multiplied by the number of nodes whose turn comes earlier.
+STUCK_S = 3
+# The status shows a problem as a failure once it has lasted this long.
+LASTING_S = 5
+
 
 def start(node, *, leads=False, name="n1", **config):
-    """By default the node is the follower whose turn it is to ship."""
+    """By default the node is the follower whose turn it is to ship, which it does twice a second.
+
+    The leader's turn comes next, and then that of a follower named n4.
+    """
     if not leads:
         node.raft.step_down()
     node.backup_config = BackupConfig(URL, **config)
@@ -38,7 +48,7 @@ def stored(node, folder):
 
 
 def slow_down_target(node):
-    """A round trip takes so long that a lease of 30 s is tight."""
+    """A round trip takes so long that a lease of 30 s is tight: fewer than 16 of them fit into it."""
     for _ in range(2):
         node.target.note_round_trip(2)
 

@@ -6,9 +6,9 @@ from raftpay.backup.repository import KEY
 from raftpay.history.missing import mark_partial
 from raftpay.storage.atomic_files import run_steps
 from tests.backup.saving import fill_segment, object_of
-from tests.backup.shipping import PUT_BLOCK, PUT_STATE, count_requests, shipped_spans, start, stored
-from tests.lone_node import OWN, command, unavailable
-from tests.tables import case, says, table
+from tests.backup.shipping import CHECK_INTERVAL_S, PUT_BLOCK, PUT_STATE, count_requests, shipped_spans, start, stored
+from tests.lone_node import OWN, START_INDEX, command, unavailable
+from tests.tables import case, table
 
 
 def started(node, **options):
@@ -19,21 +19,25 @@ def started(node, **options):
     return shipper
 
 
-@table(
-    "has_state, problem",
-    {
-        "the first state": case(has_state=False, problem="a snapshot is on its way"),
-        "a later state": case(has_state=True, problem=""),
-    },
-)
-def test_a_slow_state_is_a_problem_only_if_the_target_has_no_other(node, has_state, problem):
-    if has_state:
-        node.put_state(OWN, index=2)
+def start_with_a_slow_state(node):
+    """Return a shipper that is in the middle of saving a state."""
     node.before[PUT_STATE] = lambda: node.delay_request(9)
     shipper = start(node)
     node.run_s(4)
-    assert says(shipper.info.problem, problem)
-    assert (shipper.info.behind_s < 1) == has_state
+    return shipper
+
+
+def test_a_slow_first_state_is_a_problem(node):
+    shipper = start_with_a_slow_state(node)
+    assert "a snapshot is on its way" in shipper.info.problem
+    assert shipper.info.behind_s >= 1
+
+
+def test_a_slow_state_is_no_problem_if_the_target_has_another(node):
+    node.put_state(OWN, index=START_INDEX)
+    shipper = start_with_a_slow_state(node)
+    assert shipper.info.problem == ""
+    assert shipper.info.behind_s < 1
 
 
 def test_a_state_waits_for_its_very_last_entry(node):
@@ -55,11 +59,11 @@ def test_entries_that_are_dropped_unshipped_while_a_state_is_saved_get_another_a
     shipper = start(node)
     node.run_s(0.7)
     node.before.clear()
-    node.pay(20)
+    last = node.pay(20)
     node.take_snapshot(compacts=True)
     node.run_s(2.5)
     assert len(stored(node, "states")) == 2
-    assert shipper.shipped_index == 22
+    assert shipper.shipped_index == last
 
 
 def test_a_repair_ends_where_the_gap_does(node):
@@ -79,7 +83,7 @@ def test_a_target_that_was_emptied_gets_its_key_and_the_trusted_cas_again(node):
     node.raft.options.tls = SimpleNamespace(cas_fingerprint="1" * 64)
     shipper = started(node)
     requests = count_requests(node, "pages trust-")
-    node.run_s(8)
+    node.run_s(CHECK_INTERVAL_S - 2)
     assert requests.total() == 1
 
     node.objects.clear()
@@ -96,17 +100,17 @@ def test_a_node_whose_turn_comes_again_checks_the_target_at_once(node):
     del node.objects[stored(node, "log-")[0]]
     node.raft.leader = "n2"
     node.run_s(1.2)
-    assert shipped_spans(node) == [(1, 2)]
+    assert shipped_spans(node) == [(1, START_INDEX)]
 
 
 def test_nothing_counts_as_backed_up_until_a_damaged_block_is_replaced(node):
     shipper = started(node)
     node.objects[stored(node, "log-")[0]] = b"damaged"
     node.before[PUT_BLOCK] = lambda: node.delay_request(2)
-    node.run_s(11)
+    node.run_s(CHECK_INTERVAL_S + 1)
     assert shipper.shipped_index == 0
     node.run_s(2)
-    assert shipper.shipped_index == 2
+    assert shipper.shipped_index == START_INDEX
 
 
 def test_a_node_that_is_fetching_history_replaces_a_damaged_file_that_it_has_already(node):
@@ -118,7 +122,7 @@ def test_a_node_that_is_fetching_history_replaces_a_damaged_file_that_it_has_alr
     name = object_of(node.archive.files[0])
     intact = node.objects[name]
     node.objects[name] = b"damaged"
-    node.run_s(11)
+    node.run_s(CHECK_INTERVAL_S + 1)
     assert node.objects[name] == intact
 
 
@@ -132,36 +136,47 @@ def test_the_log_that_has_expired_is_not_shipped_again(node):
 
 def test_of_a_lost_block_that_a_snapshot_covers_standbys_get_all_that_the_journal_has(node):
     shipper = started(node)
-    node.pay(20)
+    last = node.pay(20)
     node.run_s(0.6)
     del node.objects[stored(node, "log-")[-1]]
     node.take_snapshot(compacts=True)
     shipper.request_snapshot()
     node.run_s(1)
-    assert shipped_spans(node) == [(1, 2), (node.journal.first_index, 22)]
-    assert shipper.shipped_index == 22
+    assert shipped_spans(node) == [(1, START_INDEX), (node.journal.first_index, last)]
+    assert shipper.shipped_index == last
 
 
-@table(
-    "index, block, problem, wants_snapshot",
-    {
-        "it ends with the snapshot": case(3, {"payload": command(1)}, "", wants_snapshot=False),
-        "it continues another snapshot": case(4, {"before": "f" * 16}, "at entry 3", wants_snapshot=True),
-        "it has a later entry": case(5, {"payload": command(1)}, "at entry 5", wants_snapshot=True),
-        "no snapshot could lead past it yet": case(6, {"payload": command(1)}, "at entry 6", wants_snapshot=False),
-    },
-)
-def test_a_block_of_another_cluster_spoils_the_backup_from_the_snapshot_on(node, index, block, problem, wants_snapshot):
-    reasons = []
-    node.raft.snapshots = SimpleNamespace(index=3, request=reasons.append)
+def check_with_foreign_block(node, index, **block):
+    """The backup has a snapshot at entry 3 and the log up to 6. Return its problem, and the requests for a snapshot."""
+    requests = []
+    node.raft.snapshots = SimpleNamespace(index=3, request=requests.append)
     shipper = started(node)
     node.pay()
     node.take_snapshot()
-    for count in (0, 2, 1):
+    for count in (0, 2, 1):  # The blocks end with the entries 3, 5 and 6.
         node.pay(count)
         node.run_s(0.6)
     node.put_log(OWN, index, index, **block)
     shipper.request_snapshot()
     node.run_s(0.6)
-    assert says(shipper.info.problem, problem)
-    assert bool(reasons) == wants_snapshot
+    return shipper.info.problem, requests
+
+
+def test_a_block_of_another_cluster_that_ends_with_the_snapshot_does_no_harm(node):
+    problem, snapshot_requests = check_with_foreign_block(node, 3, payload=command(1))
+    assert problem == ""
+    assert snapshot_requests == []
+
+
+@table(
+    "index, block, place, wants_snapshot",
+    {
+        "it continues another snapshot": case(4, {"before": "f" * 16}, "at entry 3", wants_snapshot=True),
+        "it has a later entry": case(5, {"payload": command(1)}, "at entry 5", wants_snapshot=True),
+        "no snapshot could lead past it yet": case(6, {"payload": command(1)}, "at entry 6", wants_snapshot=False),
+    },
+)
+def test_a_block_of_another_cluster_spoils_the_backup_from_the_snapshot_on(node, index, block, place, wants_snapshot):
+    problem, snapshot_requests = check_with_foreign_block(node, index, **block)
+    assert place in problem
+    assert bool(snapshot_requests) == wants_snapshot

@@ -16,42 +16,51 @@ from raftpay.storage.snapshots import StateFile
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.saving import commit, fill_segment, rebuilt, save, transfers
 from tests.lone_node import CLUSTER, PARTS, URL, copy_of, lose_history
-from tests.tables import case, says, table
+from tests.tables import case, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 def save_one_segment(node, *, has_summaries=True):
+    """The snapshot ends with entry 4, which fills the segment with ids like "u05"."""
     node.machine.names_summaries = has_summaries
     node.pay()
     fill_segment(node, "u")
     return save(node).snapshot
 
 
-@table(
-    "last_id, lacks_history, message",
-    {
-        "a full restore": case(is_lazy=False, last_id="v", lacks_history=False, message=""),
-        "a lazy restore": case(last_id="v", lacks_history=True, message=""),
-        "a lazy restore whose log repeats an old id": case(last_id="u05", lacks_history=False, message=""),
-        "a lazy restore from a snapshot without summaries": case(
-            has_summaries=False, last_id="v", lacks_history=False, message="All history must be fetched"
-        ),
-    },
-    is_lazy=True,
-    has_summaries=True,
-)
-def test_a_lazy_restore_leaves_the_history_that_it_does_not_need_in_the_backup(
-    node, tmp_path, is_lazy, has_summaries, last_id, lacks_history, message
-):
-    save_one_segment(node, has_summaries=has_summaries)
+def check_restore(node, tmp_path, last_id, *, is_lazy, lacks_history):
+    """Back up one more transfer after the snapshot, and check the restored ledger. Return what the restore has said."""
     node.ship(5, commit(node, transfers(last_id)))
     said = []
     with rebuilt(node, tmp_path, lazy=LazyRestore(URL, said.append) if is_lazy else None) as state:
         assert state.replica.ledger.state_digest() == node.ledger.state_digest()
         assert state.replica.archive.is_partial == lacks_history
         assert state.history_source == ((URL, b"") if lacks_history else None)
-    assert says("".join(said), message)
+    return "".join(said)
+
+
+@table(
+    "last_id, lacks_history",
+    {
+        "a full restore": case(is_lazy=False, last_id="v", lacks_history=False),
+        "a lazy restore": case(last_id="v", lacks_history=True),
+        "a lazy restore whose log repeats an old id": case(last_id="u05", lacks_history=False),
+    },
+    is_lazy=True,
+)
+def test_a_lazy_restore_leaves_the_history_that_it_does_not_need_in_the_backup(
+    node, tmp_path, is_lazy, last_id, lacks_history
+):
+    save_one_segment(node)
+    said = check_restore(node, tmp_path, last_id, is_lazy=is_lazy, lacks_history=lacks_history)
+    assert said == ""
+
+
+def test_a_lazy_restore_from_a_snapshot_without_summaries_fetches_all_history_and_says_so(node, tmp_path):
+    save_one_segment(node, has_summaries=False)
+    said = check_restore(node, tmp_path, "v", is_lazy=True, lacks_history=False)
+    assert "All history must be fetched" in said
 
 
 @table(
@@ -63,6 +72,8 @@ def test_a_lazy_restore_leaves_the_history_that_it_does_not_need_in_the_backup(
     },
 )
 def test_a_replay_that_asks_for_many_files_gets_the_older_ones_ahead(monkeypatch, asked, downloads, is_told):
+    """Each letter is a file, and "a" is the oldest. `downloads` has what is fetched for each file that is asked for."""
+
     def read(name, _digest):
         names.append(name)
         if name == "a":
@@ -87,7 +98,8 @@ def test_a_copied_state_has_the_ledger_and_its_indexes_even_after_a_power_cut(no
     source = copy_of(node.disk)
     if lacks_history:
         lose_history(source, node.snapshots.newest)
-    for disk in map(SimDisk, range(4)):
+    for seed in range(4):  # The seed decides what the power cut loses.
+        disk = SimDisk(seed)
         copy_state(source, disk, CLUSTER, snapshot)
         disk.crash()
         assert sorted(disk.list(DERIVED_FOLDER)) == sorted(source.list(DERIVED_FOLDER))

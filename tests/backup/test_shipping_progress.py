@@ -3,8 +3,17 @@
 import pytest
 
 from raftpay.backup import log_shipper
-from tests.backup.shipping import PUT_BLOCK, shipped_end, shipped_spans, slow_down_target, start, stored
-from tests.lone_node import OWN, command, unavailable
+from tests.backup.shipping import (
+    CHECK_INTERVAL_S,
+    PUT_BLOCK,
+    STUCK_S,
+    shipped_end,
+    shipped_spans,
+    slow_down_target,
+    start,
+    stored,
+)
+from tests.lone_node import OWN, START_INDEX, command, unavailable
 from tests.tables import case, nothing, table
 
 
@@ -26,7 +35,7 @@ def connect_peers(node, *, is_connected):
 @pytest.fixture
 def leader(node):
     """It has a lease and a complete backup, and cannot add to that."""
-    node.ship(1, 2)
+    node.ship(1, START_INDEX)
     node.before[PUT_BLOCK] = unavailable
     shipper = start(node, leads=True, lease_s=30, interval_s=0.2)
     node.run_s(0.1)
@@ -36,24 +45,24 @@ def leader(node):
 # ---- the lease
 
 
-@pytest.mark.parametrize(("last", "age_s"), [(3, 4), (4, 2), (5, 0)])
-def test_the_backup_is_as_old_as_the_first_payment_that_it_lacks(node, leader, last, age_s):
+@table("lacking, age_s", {"it lacks two payments": (2, 4), "it lacks one": (1, 2), "it lacks none": (0, 0)})
+def test_the_backup_is_as_old_as_the_first_payment_that_it_lacks(node, leader, lacking, age_s):
     pay_every_two_seconds(node, 3)
-    node.ship(3, last)
+    node.ship(START_INDEX + 1, node.raft.last_index - lacking)
     node.run_s(0.3)
     assert backup_age_s(node, leader) == age_s
 
 
 def test_each_block_of_a_long_backlog_renews_the_lease(node, leader, monkeypatch):
-    monkeypatch.setattr(log_shipper, "READ_BYTES_MAX", 1)
+    monkeypatch.setattr(log_shipper, "READ_BYTES_MAX", 1)  # Each entry gets a block of its own.
     pay_every_two_seconds(node, 3)
     node.before[PUT_BLOCK] = lambda: node.delay_request(1)
-    node.run_s(2.4)
-    assert backup_age_s(node, leader) == 4
+    node.run_s(2.4)  # Two of the three blocks arrive.
+    assert backup_age_s(node, leader) == 4  # The third payment was made 2 + 2.4 seconds ago.
 
 
 def test_what_a_synchronous_backup_has_stored_counts_at_once_and_still_after_it_has_ended(node, leader):
-    node.raft.gate.passed_index = 4
+    node.raft.gate.passed_index = START_INDEX + 2
     pay_every_two_seconds(node, 2)
     assert leader.backed_up_at == node.target.clocks.lease_now()
 
@@ -71,18 +80,19 @@ def test_what_a_synchronous_backup_has_stored_counts_at_once_and_still_after_it_
     },
 )
 def test_a_leader_waits_for_a_follower_to_ship_only_while_its_earlier_lease_lasts(node, deposed_s, ships):
-    node.ship(1, 2)
+    node.ship(1, START_INDEX)
     start(node, leads=True, lease_s=3)
     node.run_s(0.1)
     node.raft.is_ready = False
     node.run_s(deposed_s)
     node.raft.is_ready = True
-    node.pay()
+    last = node.pay()
     node.run_s(0.6)
-    assert (shipped_end(node) == 3) == ships
+    assert (shipped_end(node) == last) == ships
 
 
 def put_block_of_format_1(node):
+    """Its name has the first entry, the last entry, the time and the digest."""
     node.objects[f"log-pay-1-b/{1:020d}-{4:020d}-{0:020d}-{0:064d}"] = b""
 
 
@@ -96,6 +106,7 @@ def put_block_of_format_1(node):
     },
 )
 def test_a_new_leader_gets_its_lease_from_the_log_that_follows_the_state(node, put_log, has_lease):
+    """The state ends with entry 3, and the node's log with entry 4."""
     node.pay(2)
     node.put_state(OWN, index=3)
     put_log(node)
@@ -115,6 +126,7 @@ def test_a_new_leader_gets_its_lease_from_the_log_that_follows_the_state(node, p
     },
 )
 def test_a_wait_for_the_backup_ends_once_another_node_has_closed_its_gap(node, options, change):
+    """The target has a state at entry 3 and a block with entry 5, so it lacks entry 4."""
     node.pay(3)
     node.put_state(OWN, index=3)
     node.ship(5, 5)
@@ -147,7 +159,7 @@ def test_a_follower_that_finds_a_fork_repairs_the_target_no_more(node):
     node.put_log(OWN, 3, node.pay(), payload=command(1))
     node.raft.term += 1
     node.route.changes.clear()
-    node.run_s(11)
+    node.run_s(CHECK_INTERVAL_S + 1)
     assert "log entry 3" in shipper.problem
     assert node.route.changes == []
 
@@ -159,18 +171,18 @@ def test_a_follower_that_finds_a_fork_repairs_the_target_no_more(node):
     "known_leader, seconds, has_caught_up",
     {
         "a leader": case(leads=True, known_leader="n1", seconds=0.1, has_caught_up=True),
-        "a follower that has just started": case(known_leader="n2", seconds=2.5, has_caught_up=False),
+        "a follower that has just started": case(known_leader="n2", seconds=STUCK_S - 0.5, has_caught_up=False),
         "a follower that has had time to learn the commit index": case(
-            known_leader="n2", seconds=4, has_caught_up=True
+            known_leader="n2", seconds=STUCK_S + 1, has_caught_up=True
         ),
-        "a follower that knows no leader": case(known_leader=None, seconds=4, has_caught_up=False),
+        "a follower that knows no leader": case(known_leader=None, seconds=STUCK_S + 1, has_caught_up=False),
     },
     leads=False,
 )
 def test_only_a_node_that_knows_the_commit_index_can_tell_that_the_backup_has_caught_up(
     node, leads, known_leader, seconds, has_caught_up
 ):
-    node.ship(1, 2)
+    node.ship(1, START_INDEX)
     shipper = start(node, leads=leads)
     node.raft.leader = known_leader
     node.run_s(seconds)
@@ -184,7 +196,7 @@ def test_only_a_node_that_knows_the_commit_index_can_tell_that_the_backup_has_ca
 def test_a_node_that_was_removed_vouches_for_the_backup_no_more(node):
     shipper = start(node)
     node.run_s(1)
-    assert shipper.shipped_index == 2
+    assert shipper.shipped_index == START_INDEX
     node.raft.is_voter = False
     node.run_s(1)
     assert shipper.shipped_index == 0
@@ -193,8 +205,8 @@ def test_a_node_that_was_removed_vouches_for_the_backup_no_more(node):
 def test_a_leader_without_followers_ships_itself(node):
     connect_peers(node, is_connected=False)
     start(node, leads=True)
-    node.run_s(4)
-    assert shipped_spans(node) == [(1, 2)]
+    node.run_s(STUCK_S + 1)
+    assert shipped_spans(node) == [(1, START_INDEX)]
 
 
 # ---- taking turns
@@ -207,8 +219,8 @@ def test_a_follower_that_is_behind_the_target_goes_on_as_soon_as_it_has_caught_u
         node.run_s(0.1)
         node.raft.term += 1
     node.ship(1, node.pay(is_applied=False))
-    node.run_s(2.3)
-    node.raft.release(3)
+    node.run_s(2.3)  # The next regular round is 1.7 s away.
+    node.raft.release(node.raft.last_index)
     node.run_s(0.2)
     assert shipper.is_confirmed
     assert shipper.info.behind_s < 0.3
@@ -217,7 +229,7 @@ def test_a_follower_that_is_behind_the_target_goes_on_as_soon_as_it_has_caught_u
 def test_a_node_that_becomes_the_first_goes_on_where_the_other_has_stopped(node):
     shipper = start(node, name="n4", lease_s=3)
     node.run_s(0.1)
-    node.ship(1, 2)
+    node.ship(1, START_INDEX)
     node.run_s(3)
     node.ship(3, node.pay())
     node.pay()
@@ -229,7 +241,7 @@ def test_a_node_that_becomes_the_first_goes_on_where_the_other_has_stopped(node)
 
 def test_a_node_that_has_stood_in_and_then_been_the_first_makes_way_when_the_other_is_back(node):
     shipper = start(node, name="n4", lease_s=3)
-    node.run_s(3)
+    node.run_s(3)  # It steps in after two thirds of the lease.
     assert shipper.info.is_shipping
     connect_peers(node, is_connected=False)
     node.run_s(0.5)
@@ -238,7 +250,7 @@ def test_a_node_that_has_stood_in_and_then_been_the_first_makes_way_when_the_oth
 
 
 def let_another_node_ship(node):
-    node.ship(3, 22)
+    node.ship(START_INDEX + 1, node.raft.last_index - 1)
 
 
 @table(
@@ -254,20 +266,20 @@ def test_after_an_outage_nothing_is_shipped_twice_or_merged_across_the_gap(node,
     shipper = start(node)
     node.run_s(1)
     node.before[PUT_BLOCK] = unavailable
-    node.pay(21)
+    node.pay(21)  # That is more than a journal file holds.
     node.run_s(0.7)
     meanwhile(node)
     node.before.clear()
     node.run_s(2)
     indexes = [index for first, last in shipped_spans(node) for index in range(first, last + 1)]
     assert len(indexes) == len(set(indexes))
-    assert shipper.shipped_index == 23
+    assert shipper.shipped_index == node.raft.last_index
     assert shipper.info.problem == ""
 
 
-@pytest.mark.parametrize("uncovered", [0, 1])
+@table("uncovered", {"it reaches that entry": 0, "it ends one entry short": 1})
 def test_a_snapshot_must_reach_the_last_entry_that_was_dropped_unshipped(node, uncovered):
-    node.ship(1, 2)
+    node.ship(1, START_INDEX)
     node.pay(20, is_applied=False)
     dropped = node.journal.segments[0].last_index
     node.raft.release(dropped - uncovered)

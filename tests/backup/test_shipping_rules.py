@@ -21,11 +21,26 @@ from raftpay.replica.replay import apply_entry
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.backup.shipping import count_requests, shipped_end, slow_down_target, start, stored
-from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, command, unavailable
-from tests.tables import case, nothing, says, table
+from tests.backup.shipping import (
+    CHECK_INTERVAL_S,
+    LASTING_S,
+    PUT_BLOCK,
+    PUT_STATE,
+    STUCK_S,
+    count_requests,
+    shipped_end,
+    slow_down_target,
+    start,
+    stored,
+)
+from tests.lone_node import CLUSTER, OLD, OWN, PARTS, RIVAL, START_INDEX, command, unavailable
+from tests.tables import case, nothing, table
 
 DAY_S = 86_400
+# The shipper merges this many small blocks into one.
+MERGED_BLOCKS = 60
+# So many payments fill a segment of history, which a snapshot seals.
+SEALING_PAYMENTS = 40
 
 
 def assert_restorable(node, shipper):
@@ -62,13 +77,19 @@ def test_only_a_member_of_a_ledger_that_took_payments_writes_to_the_target(node,
     vars(node.raft).update(raft)
     shipper = start(node)
 
-    node.run_s(10)
+    node.run_s(CHECK_INTERVAL_S)
 
-    assert bool(node.objects) == shipper.info.is_shipping == ships
+    assert bool(node.objects) == ships
+    assert shipper.info.is_shipping == ships
 
 
-@pytest.mark.parametrize(
-    ("options", "wait_s"), [({"leads": True}, 3), ({"name": "n4"}, 6), ({"name": "n4", "lease_s": 3}, 2)], ids=str
+@table(
+    "options, wait_s",
+    {
+        "the leader": ({"leads": True}, STUCK_S),
+        "the second follower": ({"name": "n4"}, 2 * STUCK_S),
+        "the second follower, after two thirds of a short lease": ({"name": "n4", "lease_s": 3}, 2),
+    },
 )
 def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_else_ship(node, options, wait_s):
     shipper = start(node, **options)
@@ -76,7 +97,7 @@ def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_els
     node.run_s(wait_s - 0.1)
     assert shipped_end(node) == 0
     node.run_s(0.8)
-    assert shipped_end(node) == 2
+    assert shipped_end(node) == START_INDEX
     node.ship(3, node.pay())
     node.run_s(1)
     assert not shipper.info.is_shipping
@@ -90,21 +111,21 @@ def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_els
 @table(
     "change",
     {
-        "a caller waits": lambda node, shipper: node.loop.create_task(shipper.wait_covered(3)),
+        "a caller waits": lambda node, shipper: node.loop.create_task(shipper.wait_covered(node.raft.last_index)),
         "a synchronous backup needs a snapshot": lambda _, shipper: shipper.request_snapshot(),
         "the target is too slow to wait": lambda node, _: slow_down_target(node),
     },
 )
 def test_a_leader_ships_at_once_if_payments_depend_on_it(node, change):
-    node.ship(1, 2)
+    node.ship(1, START_INDEX)
     shipper = start(node, leads=True, lease_s=30)
     node.run_s(0.1)
-    node.pay()
+    last = node.pay()
 
     change(node, shipper)
     node.run_s(0.2)
 
-    assert shipped_end(node) == 3
+    assert shipped_end(node) == last
 
 
 @table(
@@ -128,10 +149,11 @@ def test_the_first_voter_that_follows_and_is_up_ships_at_once(node, leads, peers
 
 
 def test_a_node_that_has_stood_in_for_a_while_saves_states_too(node):
+    """It takes over the states three seconds after the log."""
     shipper = start(node, leads=True)
 
-    node.run_s(5)
-    assert shipped_end(node) == 2
+    node.run_s(STUCK_S + 2)
+    assert shipped_end(node) == START_INDEX
     assert shipper.shipped_index == 0
     node.run_s(3)
     assert_restorable(node, shipper)
@@ -142,14 +164,14 @@ def test_a_node_that_has_stood_in_for_a_while_saves_states_too(node):
 
 
 def test_a_node_that_cannot_save_states_leaves_the_log_to_another(node):
-    node.before["put states/v"] = unavailable
+    node.before[PUT_STATE] = unavailable
     start(node)
-    node.run_s(5)
+    node.run_s(5)  # It gives up its turn after three seconds of failures.
 
     node.pay()
     node.run_s(2)
 
-    assert shipped_end(node) == 2
+    assert shipped_end(node) == START_INDEX
 
 
 @table(
@@ -163,12 +185,12 @@ def test_a_node_that_cannot_save_states_leaves_the_log_to_another(node):
 def test_a_follower_ships_before_its_interval_is_over_only_for_a_successor(node, config, change, is_hurried):
     start(node, **config)
     node.run_s(0.1)
-    node.pay()
+    last = node.pay()
 
     change(node)
     node.run_s(0.2)
 
-    assert (shipped_end(node) == 3) == is_hurried
+    assert (shipped_end(node) == last) == is_hurried
 
 
 @table(
@@ -182,6 +204,7 @@ def test_a_follower_ships_before_its_interval_is_over_only_for_a_successor(node,
 def test_a_state_is_saved_once_the_log_outweighs_a_limit_and_the_snapshot(
     node, monkeypatch, has_snapshot, count, states
 ):
+    """The limit of 400 bytes lies between one payment and three."""
     monkeypatch.setattr("raftpay.backup.snapshot_shipper._STATE_LOG_BYTES", 400)
     node.pay(4)
     if has_snapshot:
@@ -204,48 +227,70 @@ def test_a_healthy_backup_is_read_back_only_a_little_at_a_time(node, monkeypatch
     reads = []
     node.before["get log-"] = lambda: reads.append(round(node.schedule.now_s, -1))
 
-    node.run_s(22)
+    node.run_s(2 * CHECK_INTERVAL_S + 2)
 
-    assert reads == [10, 20]
+    assert reads == [CHECK_INTERVAL_S, 2 * CHECK_INTERVAL_S]
 
 
-@pytest.mark.parametrize("is_copy", [False, True])
-def test_a_missing_key_is_reported_before_a_restored_ledger_opens(node, tmp_path, is_copy):
-    node.change_epoch(is_open=False, is_copy=is_copy)
+def status_without_the_key(node, tmp_path):
     shipper = start(node, key=tmp_path / "backup.key")
+    node.run_s(LASTING_S + 1)
+    return shipper.info
 
-    node.run_s(6)
 
-    assert says(shipper.info.failure, "" if is_copy else "backup.key")
-    assert shipper.info.behind_s < 1
+def test_a_missing_key_is_reported_before_a_restored_ledger_opens(node, tmp_path):
+    node.change_epoch(is_open=False)
+
+    info = status_without_the_key(node, tmp_path)
+
+    assert "backup.key" in info.failure
+    assert info.behind_s < 1
+
+
+def test_a_test_copy_needs_no_key(node, tmp_path):
+    node.change_epoch(is_open=False, is_copy=True)
+
+    info = status_without_the_key(node, tmp_path)
+
+    assert info.failure == ""
+    assert info.behind_s < 1
 
 
 def test_small_blocks_are_merged_and_each_object_is_read_back_in_its_turn(node):
     shipper = start(node, interval_s=0.05)
-    for _ in range(62):
+    for _ in range(MERGED_BLOCKS + 2):
         node.pay()
         node.run_s(0.07)
-    assert (1, 62) in [(block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)]
+    assert (1, START_INDEX + MERGED_BLOCKS) in [
+        (block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)
+    ]
 
     rot(node, stored(node, "log-")[-1])
-    node.run_s(18)
+    node.run_s(18)  # That includes two checks, each of which reads back 32 objects.
 
     assert_restorable(node, shipper)
 
 
-@pytest.mark.parametrize("failing", ["", "put log-pay-1-b.2/0", "put states/v"])
-def test_the_status_says_for_how_long_the_backup_has_lacked_something(node, failing):
-    if failing:
-        node.before[failing] = unavailable
+def test_the_status_of_a_healthy_backup_has_no_complaint(node):
     shipper = start(node)
 
-    node.run_s(7.3)
+    node.run_s(LASTING_S + 2.3)
 
-    info = shipper.info
-    is_failing = bool(failing)
-    assert (info.behind_s > 6) == is_failing
-    assert bool(info.problem) == is_failing
-    assert bool(info.failure) == is_failing
+    assert shipper.info.behind_s < 1
+    assert shipper.info.problem == ""
+    assert shipper.info.failure == ""
+
+
+@table("failing", {"a block": PUT_BLOCK, "a state": PUT_STATE})
+def test_the_status_says_for_how_long_the_backup_has_lacked_something(node, failing):
+    node.before[failing] = unavailable
+    shipper = start(node)
+
+    node.run_s(LASTING_S + 2.3)
+
+    assert shipper.info.behind_s > LASTING_S + 1
+    assert shipper.info.problem
+    assert shipper.info.failure
 
 
 def test_a_node_reports_when_the_backup_was_verified(node):
@@ -263,19 +308,21 @@ def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is
     node.raft.options.tls = SimpleNamespace(cas_fingerprint="1" * 64)
     node.pay(2)
     node.pay(is_applied=False)
-    node.machine.samples.extend([(1, 11), (4, 44), (5, 55)])
+    node.machine.samples.extend([(1, 11), (4, 44), (5, 55)])  # Each is an index and a checksum of the ledger.
     shipper = start(node, lease_s=30)
 
     node.run_s(4)
 
     history = node.backups.history(CLUSTER)
-    (state,), (block,) = history.states, history.blocks
+    (state,) = history.states
+    (block,) = history.blocks
     assert state.index == 4
     assert state.link == block.after
     assert state.digest == node.ledger.state_digest()
     assert state.lease_s == 30
     assert state.peers["n3"] == "new3:1"
-    assert node.backups.read(block)[1] == [(1, 11), (4, 44)]
+    _, samples = node.backups.read(block)
+    assert samples == [(1, 11), (4, 44)]
     assert TrustRecord(node.backups.store, CLUSTER, OWN).differs_from("2" * 64)
     assert f"states/{END_MARKER}" in node.objects
     assert_restorable(node, shipper)
@@ -284,19 +331,8 @@ def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is
 # ---- another log in the target
 
 
-@pytest.mark.parametrize("is_after_election", [False, True])
-@table(
-    "last, error, fork",
-    {
-        "another entry than a follower has": case(4, None, "log entry 4", leads=False),
-        "an entry that a follower may yet get": case(6, None, "", leads=False),
-        "an entry that a leader has yet to apply": (5, None, ""),
-        "an entry that a leader lacks": (6, None, "log entry 6"),
-        "an entry that a deposed leader lacks": (6, NotLeaderError("n2"), ""),
-    },
-    leads=True,
-)
-def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_election, last, leads, error, fork):
+def meet_foreign_entry(node, index, *, leads, is_after_election, error=None):
+    """The node has applied entry 4 and logged entry 5. Check that its shipper adds nothing, and return the shipper."""
     shipper = start(node, leads=leads, lease_s=30)
     if is_after_election:
         node.run_s(0.8)
@@ -305,20 +341,52 @@ def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_e
     node.pay(is_applied=False)
     node.raft.error = error
     node.ship(3, 3)
-    node.put_log(OWN, last, last, payload=command(1))
+    node.put_log(OWN, index, index, payload=command(1))
     blocks = stored(node, "log-")
 
-    node.run_s(4)
+    node.run_s(STUCK_S + 1)
 
-    assert says(shipper.fork, fork)
-    assert says(shipper.problem, fork)
-    assert shipper.is_confirmed == (is_after_election and not fork)
     assert stored(node, "log-") == blocks
-    if fork:
-        del node.objects[blocks[-1]]
-        node.run_s(1)
-        assert shipper.is_confirmed is True
-        assert shipper.fork == ""
+    return shipper
+
+
+@pytest.mark.parametrize("is_after_election", [False, True])
+@table(
+    "index, leads",
+    {
+        "an entry that a follower may yet get": case(6, leads=False),
+        "an entry that a leader has yet to apply": case(5, leads=True),
+        "an entry that a deposed leader lacks": case(6, leads=True, error=NotLeaderError("n2")),
+    },
+    error=None,
+)
+def test_nothing_is_added_to_a_log_that_may_be_another_clusters(node, is_after_election, index, leads, error):
+    shipper = meet_foreign_entry(node, index, leads=leads, is_after_election=is_after_election, error=error)
+
+    assert shipper.fork == ""
+    assert shipper.problem == ""
+    assert shipper.is_confirmed == is_after_election  # What was confirmed before the election still counts.
+
+
+@pytest.mark.parametrize("is_after_election", [False, True])
+@table(
+    "index, leads",
+    {
+        "another entry than a follower has": case(4, leads=False),
+        "an entry that a leader lacks": case(6, leads=True),
+    },
+)
+def test_an_entry_that_must_be_another_clusters_is_reported_until_it_is_gone(node, is_after_election, index, leads):
+    shipper = meet_foreign_entry(node, index, leads=leads, is_after_election=is_after_election)
+
+    assert f"log entry {index}" in shipper.fork
+    assert f"log entry {index}" in shipper.problem
+    assert shipper.is_confirmed is False
+
+    del node.objects[stored(node, "log-")[-1]]
+    node.run_s(1)
+    assert shipper.is_confirmed is True
+    assert shipper.fork == ""
 
 
 def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
@@ -330,7 +398,7 @@ def test_a_fork_inside_the_log_is_reported_until_a_snapshot_leads_past_it(node):
         node.run_s(1)
     node.put_log(OWN, 3, 3, payload=command(1))
 
-    node.run_s(10)
+    node.run_s(CHECK_INTERVAL_S)
     assert "another cluster writes its log" in shipper.info.problem
     assert requests
     assert shipper.shipped_index == 0
@@ -371,14 +439,14 @@ def test_only_a_log_without_gaps_ends_a_wait_or_renews_a_lease(node, lease_s, bl
 
 @pytest.mark.parametrize("gap", [1, 2])
 def test_a_block_beyond_entries_that_were_never_shipped_counts_only_with_a_snapshot(node, gap):
-    node.pay(20)
+    last = node.pay(20)
     node.take_snapshot(compacts=True)
     node.put_log(OWN, 1, node.journal.first_index - 1 - gap)
-    node.before["put states/v"] = unavailable
+    node.before[PUT_STATE] = unavailable
     shipper = start(node, leads=True, lease_s=30)
 
     node.run_s(1)
-    assert shipped_end(node) == 22
+    assert shipped_end(node) == last
     assert shipper.backed_up_at is None
     node.before.clear()
     node.run_s(2)
@@ -409,18 +477,18 @@ def test_a_block_of_another_log_renews_no_lease(node, is_own, age_s):
 
 
 def test_what_a_follower_has_shipped_proves_nothing_about_what_was_acknowledged(node):
-    node.raft.gate.passed_index = 2
+    node.raft.gate.passed_index = START_INDEX
     shipper = start(node, lease_s=30)
 
     node.run_s(1.5)
 
-    assert shipper.shipped_index == 2
+    assert shipper.shipped_index == START_INDEX
     assert shipper.backed_up_at is None
 
 
 @pytest.mark.parametrize("folder", ["log-", "snapshots-", "tables-", "history/"])
 def test_a_state_is_saved_only_after_all_that_it_needs(node, folder):
-    node.pay(40)
+    node.pay(SEALING_PAYMENTS)
     node.take_snapshot()
     node.pay()
     node.backups.mark_ends(CLUSTER, OWN)
@@ -448,7 +516,7 @@ def test_a_snapshot_makes_up_for_entries_that_the_journal_has_dropped(node, is_s
     node.take_snapshot(compacts=True)
     assert node.journal.first_index > 3
 
-    node.run_s(11 if is_shipped else 2)
+    node.run_s(CHECK_INTERVAL_S + 1 if is_shipped else 2)
 
     assert_restorable(node, shipper)
 
@@ -466,7 +534,7 @@ def test_no_state_is_saved_for_a_snapshot_whose_log_was_dropped_during_its_uploa
 
     node.run_s(3)
 
-    assert [state.start for state in node.backups.newest_states(CLUSTER, OWN)] == [23]
+    assert [state.start for state in node.backups.newest_states(CLUSTER, OWN)] == [node.raft.last_index]
     assert_restorable(node, shipper)
 
 
@@ -476,7 +544,7 @@ def test_no_state_is_saved_for_a_snapshot_whose_log_was_dropped_during_its_uploa
 def test_a_lost_block_is_shipped_again_for_standbys_although_a_snapshot_covers_it(node):
     shipper = start(node)
     node.run_s(1)
-    node.pay()
+    last = node.pay()
     node.run_s(1)
     del node.objects[stored(node, "log-")[-1]]
     node.take_snapshot()
@@ -484,7 +552,7 @@ def test_a_lost_block_is_shipped_again_for_standbys_although_a_snapshot_covers_i
     shipper.request_snapshot()
     node.run_s(1)
 
-    assert shipped_end(node) == 3
+    assert shipped_end(node) == last
 
 
 @pytest.mark.parametrize("lost", [(4,), (5, 6), (4, 6)], ids=str)
@@ -506,7 +574,7 @@ def test_exactly_the_lost_entries_are_shipped_again_however_many_blocks_that_tak
 @pytest.fixture
 def shipper(node):
     """It has backed up a snapshot with history and table files, and two blocks of one entry each."""
-    node.pay(40)
+    node.pay(SEALING_PAYMENTS)
     node.take_snapshot()
     started = start(node)
     for _ in range(2):
@@ -528,7 +596,7 @@ def rot(node, name):
 def test_whatever_a_restore_needs_is_shipped_again(node, shipper, harm, folder, place):
     harm(node, stored(node, folder)[place])
 
-    node.run_s(11)
+    node.run_s(CHECK_INTERVAL_S + 1)
 
     assert_restorable(node, shipper)
 
@@ -545,7 +613,7 @@ def test_a_piece_that_a_failed_upload_has_left_does_not_hide_the_loss_of_another
     node.objects[f"{name}.{'0' * 64}"] = node.objects[piece]
     harm(node, piece)
 
-    node.run_s(60)
+    node.run_s(6 * CHECK_INTERVAL_S)
 
     assert_restorable(node, shipper)
 
@@ -554,7 +622,7 @@ def test_a_piece_that_a_failed_upload_has_left_does_not_hide_the_loss_of_another
 def test_no_piece_of_an_intact_backup_is_removed(node, shipper):
     requests = count_requests(node, "delete", "get history/")
 
-    node.run_s(60)
+    node.run_s(6 * CHECK_INTERVAL_S)
 
     assert requests["get history/"] >= len(stored(node, "history/"))
     assert requests["delete"] == 0
@@ -576,7 +644,7 @@ def test_a_node_misses_a_piece_that_it_has_shipped_without_reading_anything_back
     name, piece, *_ = stored(node, f"history/{node.archive.files[0].digest.hex()}")
     node.objects[f"{name}.{'0' * 64}"] = node.objects.pop(piece)
 
-    node.run_s(11)
+    node.run_s(CHECK_INTERVAL_S + 1)
 
     assert_restorable(node, shipper)
 
@@ -611,7 +679,7 @@ def test_a_damaged_object_that_cannot_be_replaced_stays_and_is_reported(node, sh
     rot(node, name)
     change(node)
 
-    node.run_s(11)
+    node.run_s(CHECK_INTERVAL_S + 1)
 
     assert advice in shipper.info.damage
     assert shipper.shipped_index == 0
@@ -637,7 +705,7 @@ def test_no_state_names_a_file_that_the_node_cannot_give(node, change, problem):
         checked.add(name)
 
     node.scrubber = SimpleNamespace(check_now=check_now)
-    node.pay(40)
+    node.pay(SEALING_PAYMENTS)
     node.take_snapshot()
     change(node)
     shipper = start(node)
@@ -651,10 +719,10 @@ def test_no_state_names_a_file_that_the_node_cannot_give(node, change, problem):
 
 @pytest.mark.parametrize("name", ["n1", "n4"], ids=["the shipper", "another node"])
 def test_a_target_with_another_key_gets_nothing(node, name):
-    node.objects[KEY] = b"age1" + b"q" * 58
+    node.objects[KEY] = b"age1" + b"q" * 58  # It has the form of a public key.
     shipper = start(node, name=name)
 
-    node.run_s(5.5)
+    node.run_s(LASTING_S + 0.5)
 
     assert "are encrypted for age1" in shipper.info.failure
     assert stored(node, ("log-", "states")) == []
@@ -671,7 +739,7 @@ def test_a_target_with_another_key_gets_nothing(node, name):
         "no limit": case(keep_days=None, change=nothing, is_kept=True),
         "its loss is open": case(keep_days=7, change=lambda node: node.change_epoch(tracks_loss=True), is_kept=True),
         "this backup is not proven": case(
-            keep_days=7, change=lambda node: node.before.update({"put states/v": unavailable}), is_kept=True
+            keep_days=7, change=lambda node: node.before.update({PUT_STATE: unavailable}), is_kept=True
         ),
     },
 )
@@ -698,6 +766,6 @@ def test_expiry_does_not_list_the_whole_target_in_every_round(node, monkeypatch)
     start(node, keep_days=7)
     node.pay()
 
-    node.run_s(20)
+    node.run_s(2 * CHECK_INTERVAL_S)
 
     assert len(calls) == 1

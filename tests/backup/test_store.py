@@ -438,8 +438,16 @@ def test_objects_that_were_moved_and_linked_are_listed(tmp_path):
     assert store.list("log") == {"1/a": 4, "b": 4}
 
 
+# What `put_new` tells a writer.
+CREATED = True
+EXISTS = False
+
+
 class RacedStore:
-    """Gives each writer the next of these answers: whether it has created the object, or an error."""
+    """Gives each writer the next of these answers: whether it has created the object, or an error.
+
+    In the check of a new store, four writers race and a fifth comes after them.
+    """
 
     def __init__(self, answers, *, has_probe):
         self.answers = list(answers)
@@ -458,10 +466,10 @@ class RacedStore:
 @table(
     "answers",
     {
-        "one wins": [True, False, False, False, False],
-        "the losers get errors": [True, *[StorageError("429")] * 3, False],
-        "another node was faster": [False] * 5,
-        "it was tested before": case([False], has_probe=True),
+        "one wins": [CREATED, EXISTS, EXISTS, EXISTS, EXISTS],
+        "the losers get errors": [CREATED, *[StorageError("429")] * 3, EXISTS],
+        "another node was faster": [EXISTS] * 5,
+        "it was tested before": case([EXISTS], has_probe=True),
     },
     has_probe=False,
 )
@@ -479,10 +487,10 @@ def test_a_store_that_lets_at_most_one_rival_writer_win_passes_and_keeps_the_pro
     "answers, error",
     {
         "nobody can write": ([StorageError("denied")], StorageError("denied")),
-        "two win a race": ([True, True, False, False, False], ConfigError("2 of 5")),
-        "all win a race": ([True, True, True, True, False], ConfigError("4 of 5")),
-        "a later writer wins too": ([True, False, False, False, True], ConfigError("2 of 5")),
-        "it was tested before, but overwrites now": case([True, True], ConfigError("2 of 2"), has_probe=True),
+        "two win a race": ([CREATED, CREATED, EXISTS, EXISTS, EXISTS], ConfigError("2 of 5")),
+        "all win a race": ([CREATED, CREATED, CREATED, CREATED, EXISTS], ConfigError("4 of 5")),
+        "a later writer wins too": ([CREATED, EXISTS, EXISTS, EXISTS, CREATED], ConfigError("2 of 5")),
+        "it was tested before, but overwrites now": case([CREATED, CREATED], ConfigError("2 of 2"), has_probe=True),
     },
     has_probe=False,
 )

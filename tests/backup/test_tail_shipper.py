@@ -11,9 +11,12 @@ from raftpay.errors import DamagedFileError, StorageError
 from raftpay.replica.backup_mode import end_event
 from tests.backup.shipping import count_requests, stored
 from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, unavailable
-from tests.tables import case, nothing, says, table
+from tests.tables import case, nothing, table
 
 UPLOAD = "put log-pay-1-b.tail/0"
+# The log indexes with which the `tail` fixture starts.
+BACKED_UP = 3
+LAST_WAITING = 5
 
 
 @pytest.fixture
@@ -22,17 +25,18 @@ def tail(node):
     node.backup_config = BackupConfig(URL, lease_s=2, synchronous=True)
     node.begin_synchronous_backup()
     node.ship(1, node.pay())
-    node.put_state(OWN, index=3)
+    node.put_state(OWN, index=BACKED_UP)
     node.pay(2, is_applied=False)
     node.raft.gate.note_applied_elsewhere = node.raft.release
     node.wants_snapshot = False
     shipper = TailShipper(node.target, SimpleNamespace(request_snapshot=lambda: setattr(node, "wants_snapshot", True)))
-    node.result_of(shipper.mark_target(2))
+    node.result_of(shipper.mark_target(term=2))
     yield shipper
     assert node.raft.failures == []
 
 
 def ship(node, tail, seconds=0.3):
+    """Let the shipper work, and return the index up to which the log is applied then."""
     tail.ship()
     node.run_s(seconds)
     return node.raft.applied_index
@@ -55,39 +59,71 @@ def foreign(index, **options):
     return lambda node: node.put_log(OWN, index, index, payload=command(1), **options)
 
 
+def assert_no_problem(node, tail):
+    assert tail.problem == ""
+    assert not tail.has_found_fork
+    assert not tail.has_failed_to_store
+    assert not node.wants_snapshot
+
+
 @table(
-    "change, applied, problem",
+    "change",
     {
-        "all is well": (nothing, 5, ""),
-        "an earlier leader has stored some": (lambda node: node.ship(4, 4, is_tail=True), 5, ""),
-        "an earlier leader has stored all": (lambda node: node.ship(4, 5, is_tail=True), 5, ""),
-        "an earlier leader has left a gap": (lambda node: node.ship(5, 5, is_tail=True), 5, ""),
-        "the backup has no lease": (lambda node: setattr(node.target, "config", BackupConfig(URL)), 5, ""),
-        "a follower": (lambda node: node.raft.step_down(), 3, ""),
-        "nothing of this term is committed": (next_term, 3, ""),
-        "a successor": (lambda node: node.record(OWN).claim(RIVAL), 3, ""),
-        "another target": (lambda node: lose(node, "end-"), 3, "lacks its marker"),
-        "no state": (lambda node: lose(node, "states/"), 3, "no snapshot"),
-        "the journal has dropped what the target lacks": (compact, 3, "no snapshot"),
-        "another entry in the log": (foreign(4), 3, "this cluster lacks"),
-        "another entry in the tail": (foreign(4, is_tail=True), 3, "this cluster lacks"),
-        "a later entry": (foreign(6), 3, "this cluster lacks"),
-        "a later state": (lambda node: node.put_state(OWN, index=6), 3, "this cluster lacks"),
-        "no upload": (lambda node: node.before.update({UPLOAD: unavailable}), 3, "writing"),
-        "no listing": (lambda node: node.before.update({"pages end-": unavailable}), 3, "listing"),
+        "all is well": nothing,
+        "an earlier leader has stored some": lambda node: node.ship(4, 4, is_tail=True),
+        "an earlier leader has stored all": lambda node: node.ship(4, 5, is_tail=True),
+        "an earlier leader has left a gap": lambda node: node.ship(5, 5, is_tail=True),
+        "the backup has no lease": lambda node: setattr(node.target, "config", BackupConfig(URL)),
     },
 )
-def test_a_new_leader_releases_entries_only_once_its_own_backup_has_them(node, tail, change, applied, problem):
+def test_a_new_leader_releases_entries_once_its_own_backup_has_them(node, tail, change):
     change(node)
 
-    assert ship(node, tail) == applied
+    assert ship(node, tail) == LAST_WAITING
 
-    assert says(tail.problem, problem)
+    assert_no_problem(node, tail)
+    assert node.backups.history(CLUSTER).end == LAST_WAITING
+
+
+@table(
+    "change",
+    {
+        "a follower": lambda node: node.raft.step_down(),
+        "nothing of this term is committed": next_term,
+        "a successor": lambda node: node.record(OWN).claim(RIVAL),
+    },
+)
+def test_a_node_without_authority_releases_nothing_and_reports_no_problem(node, tail, change):
+    change(node)
+
+    assert ship(node, tail) == BACKED_UP
+
+    assert_no_problem(node, tail)
+
+
+@table(
+    "change, problem",
+    {
+        "another target": (lambda node: lose(node, "end-"), "lacks its marker"),
+        "no state": (lambda node: lose(node, "states/"), "no snapshot"),
+        "the journal has dropped what the target lacks": (compact, "no snapshot"),
+        "another entry in the log": (foreign(4), "this cluster lacks"),
+        "another entry in the tail": (foreign(4, is_tail=True), "this cluster lacks"),
+        "a later entry": (foreign(6), "this cluster lacks"),
+        "a later state": (lambda node: node.put_state(OWN, index=6), "this cluster lacks"),
+        "the upload fails": (lambda node: node.before.update({UPLOAD: unavailable}), "writing"),
+        "the listing fails": (lambda node: node.before.update({"pages end-": unavailable}), "listing"),
+    },
+)
+def test_a_new_leader_that_cannot_rely_on_the_backup_releases_nothing_and_says_why(node, tail, change, problem):
+    change(node)
+
+    assert ship(node, tail) == BACKED_UP
+
+    assert problem in tail.problem
     assert tail.has_found_fork == (problem == "this cluster lacks")
     assert tail.has_failed_to_store == (problem == "writing")
     assert node.wants_snapshot == (problem == "no snapshot")
-    if applied == 5:
-        assert node.backups.history(CLUSTER).end == 5
 
 
 @pytest.mark.parametrize("request_", ["pages states", UPLOAD, "pages end-"])
@@ -103,15 +139,15 @@ def test_a_new_leader_releases_entries_only_once_its_own_backup_has_them(node, t
 def test_a_change_of_authority_before_the_last_answer_prevents_the_release(node, tail, request_, event):
     node.before[request_] = lambda: event(node)
 
-    assert ship(node, tail) == 3
+    assert ship(node, tail) == BACKED_UP
 
 
 @table(
     "is_tail, has_state, applied",
     {
-        "a block in the tail": case(is_tail=True, has_state=True, applied=3),
-        "a block in the log": case(is_tail=False, has_state=True, applied=5),
-        "a block in a log without a state": case(is_tail=False, has_state=False, applied=5),
+        "a block in the tail": case(is_tail=True, has_state=True, applied=BACKED_UP),
+        "a block in the log": case(is_tail=False, has_state=True, applied=LAST_WAITING),
+        "a block in a log without a state": case(is_tail=False, has_state=False, applied=LAST_WAITING),
     },
 )
 def test_after_a_takeover_only_what_another_node_has_applied_is_released(node, tail, is_tail, has_state, applied):
@@ -135,11 +171,12 @@ def test_a_block_that_overtakes_another_waits_for_it(node, tail, fails):
     ship(node, tail)
     node.pay(is_applied=False)
 
-    assert ship(node, tail) == 3
+    assert ship(node, tail) == BACKED_UP
     assert [block.last for block in node.backups.log(CLUSTER, OWN).tail(6)] == [6]
     node.run_s(1)
-    assert node.raft.applied_index == (3 if fails else 6)
-    assert ship(node, tail) == node.backups.history(CLUSTER).end == 6
+    assert node.raft.applied_index == (BACKED_UP if fails else 6)
+    assert ship(node, tail) == 6
+    assert node.backups.history(CLUSTER).end == 6
     assert tail.problem == ""
     assert tail.has_failed_to_store is False
 
@@ -156,7 +193,7 @@ def test_a_listing_renews_the_lease_from_its_start_and_only_if_it_shows_that_lea
     node.before["pages end-"] = lambda: node.delay_request(1)
     began_at = node.target.clocks.lease_now()
 
-    assert ship(node, tail, 1.5) == 5
+    assert ship(node, tail, 1.5) == LAST_WAITING
 
     assert tail.listed_at == (pytest.approx(began_at, abs=0.1) if renews else None)
 
@@ -165,7 +202,7 @@ def test_a_leader_goes_on_through_many_terms_with_more_entries_than_workers(node
     node.before[UPLOAD] = lambda: node.delay_request(0.1)
     for _ in range(2):
         next_term(node)
-        for _ in range(6):
+        for _ in range(6):  # There are four workers.
             node.pay(is_applied=False)
             tail.ship()
             ship(node, tail, 0.01)
@@ -177,7 +214,7 @@ def test_a_target_without_a_backup_is_not_marked(node, tail):
     node.objects.clear()
 
     with pytest.raises(StorageError, match="no snapshot"):
-        node.result_of(tail.mark_target(3))
+        node.result_of(tail.mark_target(term=3))
 
     assert node.objects == {}
 
@@ -207,7 +244,7 @@ def test_damage_is_left_to_the_scrubber_and_a_bug_stops_the_leader(node, tail, e
     node.scrubber = SimpleNamespace(check_now=check_now)
     node.journal.entries = fail
 
-    assert ship(node, tail) == 3
+    assert ship(node, tail) == BACKED_UP
     assert names == checked
     assert len(node.raft.failures) == (not checked)
     node.raft.failures.clear()
@@ -219,7 +256,7 @@ def test_a_stopped_shipper_releases_nothing(node, tail):
 
     node.pay(is_applied=False)
 
-    assert ship(node, tail) == 5
+    assert ship(node, tail) == LAST_WAITING
 
 
 def test_a_stopped_shipper_does_not_repeat_a_hanging_upload(node, tail):
@@ -235,14 +272,14 @@ def test_a_target_with_another_key_is_not_marked(node):
     node.put_state(OWN)
     node.objects[KEY] = b"age1" + b"q" * 58
     with pytest.raises(StorageError, match="encrypted for age1"):
-        node.result_of(TailShipper(node.target, None).mark_target(2))
+        node.result_of(TailShipper(node.target, None).mark_target(term=2))
     assert stored(node, "end-") == []
 
 
 def test_a_leader_that_is_deposed_while_it_lists_takes_the_next_leaders_entries_for_no_fork(node, tail):
     foreign(6)(node)
     node.before["pages states"] = node.raft.step_down
-    assert ship(node, tail) == 3
+    assert ship(node, tail) == BACKED_UP
     assert tail.problem == ""
 
 
@@ -252,7 +289,7 @@ def test_a_leader_that_is_deposed_while_it_uploads_begins_nothing_more(node, tai
     node.raft.step_down()
     node.pay(is_applied=False)
     requests = count_requests(node, UPLOAD, "pages states")
-    assert ship(node, tail) == 3
+    assert ship(node, tail) == BACKED_UP
     assert not requests
 
 
@@ -260,7 +297,7 @@ def test_a_leader_that_is_deposed_while_it_uploads_begins_nothing_more(node, tai
     "has_block, applied",
     {
         "there is a block": case(has_block=True, applied=4),
-        "there is no block": case(has_block=False, applied=3),
+        "there is no block": case(has_block=False, applied=BACKED_UP),
     },
 )
 def test_after_a_takeover_a_block_before_the_newest_state_shows_what_was_applied(node, tail, has_block, applied):
@@ -275,12 +312,12 @@ def test_after_a_takeover_a_block_before_the_newest_state_shows_what_was_applied
 def test_entries_that_the_journal_drops_before_their_upload_need_a_snapshot(node, tail):
     ship(node, tail)
     compact(node)
-    assert ship(node, tail) == 5
+    assert ship(node, tail) == LAST_WAITING
     assert node.wants_snapshot
 
 
 def test_each_release_renews_the_lease(node, tail):
-    node.record(OWN).watch(2)
+    node.record(OWN).watch(lease_s=2)
     ship(node, tail, 1)
     node.pay(is_applied=False)
     ship(node, tail)

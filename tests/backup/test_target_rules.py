@@ -103,12 +103,17 @@ def test_a_writer_finds_only_its_own_recent_probes(node):
 # ---- successors
 
 
+# What a read of the successor's object returns.
+FOUND = with_checksum(b"%x" % RIVAL)
+ABSENT = None
+
+
 def record_with(listed, reads):
-    """Return a record whose folder lists these names. `reads` says of each read whether it finds the successor."""
+    """Return a record whose folder lists these names, and whose reads get these replies in turn."""
     replies = iter(reads)
     store = SimpleNamespace(
         list=lambda _folder: listed,
-        get=lambda _name: with_checksum(b"c") if next(replies) else None,
+        get=lambda _name: next(replies),
         put_new=lambda *_: True,
     )
     return SuccessorRecord(store, CLUSTER, OWN)
@@ -117,27 +122,27 @@ def record_with(listed, reads):
 @table(
     "listed, reads, successor",
     {
-        "neither the listing nor the read shows one": (["lease-2"], [False], 0),
-        "the listing and the read show one": (["heir", "lease-2"], [True], RIVAL),
-        "only the read shows one": (["lease-2"], [True], RIVAL),
-        "it was recorded between the two": (["heir", "lease-2"], [False, True], RIVAL),
-        "the listing shows a successor, but not the lease": (["heir"], [True, True], RIVAL),
+        "neither the listing nor the read shows one": (["lease-2"], [ABSENT], 0),
+        "the listing and the read show one": (["heir", "lease-2"], [FOUND], RIVAL),
+        "only the read shows one": (["lease-2"], [FOUND], RIVAL),
+        "it was recorded between the two": (["heir", "lease-2"], [ABSENT, FOUND], RIVAL),
+        "the listing shows a successor, but not the lease": (["heir"], [FOUND, FOUND], RIVAL),
     },
 )
 def test_a_leader_has_a_successor_as_soon_as_a_read_finds_one(listed, reads, successor):
-    assert record_with(listed, reads).watch(2) == successor
+    assert record_with(listed, reads).watch(lease_s=2) == successor
 
 
 @table(
     "listed, reads",
     {
-        "a listed successor cannot be read": (["heir", "lease-2"], [False, False]),
-        "the lease does not appear": ([], [False, False]),
+        "a listed successor cannot be read": (["heir", "lease-2"], [ABSENT, ABSENT]),
+        "the lease does not appear": ([], [ABSENT, ABSENT]),
     },
 )
 def test_a_leader_concludes_nothing_from_a_target_that_contradicts_itself(listed, reads):
     with raises_like(CONTRADICTION):
-        record_with(listed, reads).watch(2)
+        record_with(listed, reads).watch(lease_s=2)
 
 
 def test_a_takeover_stops_a_leader_even_without_the_synchronous_marker(node):

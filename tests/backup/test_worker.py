@@ -8,7 +8,8 @@ import pytest
 from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker, sleep_unless
 from raftpay.errors import ConfigError, DamagedFileError, StorageError
 from raftpay.storage.background import pause
-from tests.tables import case, raises_like, says, table
+from tests.backup.shipping import LASTING_S
+from tests.tables import case, raises_like, table
 
 HANGS = (9999, "too late")
 THROTTLED = (0, StorageError("429"))
@@ -45,7 +46,8 @@ def checked_worker(node):
     worker = TimedWorker(node, new_thread, CallTimes())
     yield worker
 
-    assert call(node, worker, [(0, "next")])[0] == [0]
+    began_s, _ = call(node, worker, [(0, "next")])
+    assert began_s == [0]
     node.result_of(worker.stop())
     assert not threads
 
@@ -62,6 +64,7 @@ def checked_worker(node):
     },
 )
 def test_a_late_call_is_repeated_and_holds_up_no_later_one(node, attempts, size_bytes, times_s, answer):
+    """A small call is late after 4 s, and that time doubles with each repeat. A large one gets longer."""
     with checked_worker(node) as worker:
         began_s, task = call(node, worker, attempts, size_bytes=size_bytes)
 
@@ -88,18 +91,20 @@ def test_a_call_whose_attempts_fail_raises_and_holds_up_no_later_one(node, attem
 
 @pytest.mark.parametrize(("takes_s", "failures"), [(9, 0), (30, 2), (130, 6)])
 def test_a_worker_that_gives_up_waits_twice_as_long_each_time_up_to_a_limit(node, takes_s, failures):
+    """It waits for 10 s at first, and for 120 s at most."""
     worker = TimedWorker(node, node.environment.threads, CallTimes(), gives_up=True)
 
-    errors = [call(node, worker, [(takes_s, "done")])[1].exception() for _ in range(6)]
-
-    assert ["has not answered" in str(error) for error in errors] == [place < failures for place in range(6)]
+    for attempt in range(6):
+        _, task = call(node, worker, [(takes_s, "done")])
+        has_given_up = "has not answered" in str(task.exception())
+        assert has_given_up == (attempt < failures)
 
 
 def test_a_call_counts_as_hung_only_while_it_is_late(node):
     calls = CallTimes()
     with calls.timed():
         assert not calls.has_hung_call
-        node.run_s(11)
+        node.run_s(11)  # A first call is late after 10 s.
         assert calls.has_hung_call
     node.run_s(999)
     assert not calls.has_hung_call
@@ -118,36 +123,60 @@ def test_a_sleep_ends_early_for_somebody_who_waits(node, is_awaited, slept_s):
     assert round(node.schedule.now_s) == slept_s
 
 
-@table(
-    "errors, problem, is_lasting, checked",
-    {
-        "it has recovered": case([StorageError("away")] * 6 + [None], "", is_lasting=False, checked=[]),
-        "a brief failure": case([None] * 6 + [StorageError("away")], "away", is_lasting=False, checked=[]),
-        "a lasting failure": case([StorageError("away")] * 7, "away", is_lasting=True, checked=[]),
-        "a damaged local file": case(
-            [DamagedFileError("file", "damaged")], "damaged", is_lasting=False, checked=["file"]
-        ),
-        "a bug": case([KeyError(), None], "internal error", is_lasting=True, checked=[]),
-    },
-)
-def test_only_a_bug_or_a_stop_ends_a_job(node, errors, problem, is_lasting, checked):
+def run_job(node, errors):
+    """Run a round each second, with the next error or None. Return the worker, and the files that were scrubbed."""
     rounds = iter(errors)
-    names = []
+    scrubbed = []
 
     async def one_round():
         if error := next(rounds):
             raise error.with_traceback(None)
 
     async def check_now(name):
-        names.append(name)
+        scrubbed.append(name)
 
     worker = StoreWorker(SimpleNamespace(scrubber=SimpleNamespace(check_now=check_now)), node.environment.threads)
     worker.begin(worker.repeat("it failed", one_round, lambda: pause(1)))
     node.run_s(len(errors) - 0.5)
     node.result_of(worker.stop())
     node.run_s(1)
+    return worker, scrubbed
 
-    assert says(worker.problem, problem)
+
+def test_a_job_that_has_recovered_reports_no_problem(node):
+    worker, scrubbed = run_job(node, [StorageError("away")] * (LASTING_S + 1) + [None])
+
+    assert worker.problem == ""
+    assert not worker.lasting_problem
+    assert not worker.is_broken
+    assert scrubbed == []
+
+
+@table(
+    "errors, problem, is_lasting, checked",
+    {
+        "a brief failure": case(
+            [None] * (LASTING_S + 1) + [StorageError("away")], "away", is_lasting=False, checked=[]
+        ),
+        "a lasting failure": case([StorageError("away")] * (LASTING_S + 2), "away", is_lasting=True, checked=[]),
+        "a damaged local file": case(
+            [DamagedFileError("file", "damaged")], "damaged", is_lasting=False, checked=["file"]
+        ),
+    },
+)
+def test_a_job_reports_a_failure_and_goes_on(node, errors, problem, is_lasting, checked):
+    worker, scrubbed = run_job(node, errors)
+
+    assert problem in worker.problem
     assert bool(worker.lasting_problem) == is_lasting
-    assert worker.is_broken == ("internal" in problem)
-    assert names == checked
+    assert not worker.is_broken
+    assert scrubbed == checked
+
+
+def test_a_bug_ends_a_job(node):
+    worker, scrubbed = run_job(node, [KeyError(), None])
+
+    assert "internal error" in worker.problem
+    assert worker.lasting_problem
+    assert worker.is_broken
+    assert scrubbed == []

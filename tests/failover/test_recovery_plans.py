@@ -58,15 +58,17 @@ from tests.failover.disks import (
     write_disk,
     write_disks,
 )
-from tests.lone_node import ACCOUNTS, CLUSTER, OWN, PARTS, command, lose_history
+from tests.lone_node import ACCOUNTS, CLUSTER, OWN, PARTS, START_INDEX, command, lose_history
 from tests.replica import data_directory
-from tests.tables import case, raises_like, says, table
+from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 COVERED, ABSENT, FURTHER, SOURCE, REPLACED, UNKNOWN = BackupReach
 MAJORITY = Rejected("a majority of the voters. If any is an older copy")
+# The cluster knows the disk of n1 as incarnation 1, that of n2 as 2, and so on.
+UNKNOWN_INCARNATION = 77
 
 # ---- the disks
 
@@ -102,7 +104,7 @@ def test_disks_that_have_committed_different_entries_are_two_sides_of_a_fork(tmp
         "one voter": ({"n1": 1}, None),
         "two voters, to an earlier entry": ({"n1": 1, "n2": 2}, 3),
         "a voter and a learner": ({"n1": 1, "n4": 4}, None),
-        "a voter and a replaced disk": ({"n1": 1, "n2": 77}, None),
+        "a voter and a replaced disk": ({"n1": 1, "n2": UNKNOWN_INCARNATION}, None),
         "two copies of one disk": ({"n1": 1, "copy/n1": 1}, None),
     },
 )
@@ -154,7 +156,7 @@ def test_logs_that_no_longer_overlap_have_forked_if_a_node_has_noted_that(
     behind = node.copy_to(tmp_path / "n2")
     node.pay(2)
     node.take_snapshot()
-    noted = Watermark(node.hard_state.incarnation if is_same_disk else 77, 3, 3, fork_index)
+    noted = Watermark(node.hard_state.incarnation if is_same_disk else UNKNOWN_INCARNATION, 3, 3, fork_index)
     node.hard_state.save_watermarks(msgpack.encode({"n2": noted}))
 
     assert len(survey_sides([behind, node.copy_to(tmp_path / "n1")])) == side_count
@@ -179,7 +181,7 @@ def snapshot_at_4(node, tmp_path):
 @pytest.mark.parametrize("to_index", [4, 6])
 def test_a_disk_is_replayed_from_its_snapshot_on(node, snapshot_at_4, to_index):
     with surviving_ledger(snapshot_at_4, node.options.sizes, to_index=to_index) as state:
-        assert state.replica.ledger.transfer_count == to_index - 2
+        assert state.replica.ledger.transfer_count == to_index - START_INDEX
 
 
 def test_a_disk_cannot_go_back_before_its_snapshot(node, snapshot_at_4):
@@ -191,9 +193,9 @@ def test_a_disk_cannot_go_back_before_its_snapshot(node, snapshot_at_4):
 
 
 def test_half_of_the_voters_are_no_majority(tmp_path):
-    found = survey_disks(write_disks(tmp_path, ["11|", "11|"]))
+    survey = survey_disks(write_disks(tmp_path, ["11|", "11|"]))
 
-    assert not replace(found, members=found.members | {"n5": found.members["n3"]}).has_majority
+    assert not replace(survey, members=survey.members | {"n5": survey.members["n3"]}).has_majority
 
 
 def damage_hard_state(path):
@@ -230,22 +232,33 @@ def test_a_disk_in_use_or_of_another_cluster_is_refused(tmp_path):
         survey_disks(paths)
 
 
-@pytest.mark.parametrize(
-    ("log", "to_index", "certain", "doubtful", "left_out"),
-    [
-        ("11111|", None, 5, [], []),
-        ("111|11", None, 3, ["4.1", "5.1"], []),
-        ("111|11", 4, 3, ["4.1"], ["5.1"]),
-        ("11111|", 3, 3, [], ["4.1", "5.1"]),
-    ],
+@table(
+    "log, certain, doubtful",
+    {"all is committed": ("11111|", 5, []), "two entries are in doubt": ("111|11", 3, ["4.1", "5.1"])},
 )
-def test_a_plan_says_what_is_certain_in_doubt_and_left_out(tmp_path, log, to_index, certain, doubtful, left_out):
+def test_a_plan_for_the_whole_log_says_what_is_certain_and_in_doubt(tmp_path, log, certain, doubtful):
+    plan = make_plan(write_disks(tmp_path, [log]), SIZES)
+
+    assert plan.complete_until == time_of(certain)
+    assert [record.id for record in plan.doubtful] == doubtful
+    assert not plan.unapplied
+    assert plan.caution == ""
+
+
+@table(
+    "log, to_index, certain, doubtful, left_out",
+    {
+        "an entry in doubt": ("111|11", 4, 3, ["4.1"], ["5.1"]),
+        "committed entries": ("11111|", 3, 3, [], ["4.1", "5.1"]),
+    },
+)
+def test_a_plan_warns_of_what_it_leaves_out(tmp_path, log, to_index, certain, doubtful, left_out):
     plan = make_plan(write_disks(tmp_path, [log]), SIZES, to_index=to_index)
 
     assert plan.complete_until == time_of(certain)
     assert [record.id for record in plan.doubtful] == doubtful
     assert [event.id for event in plan.unapplied] == left_out
-    assert says(plan.caution, "may have been acknowledged" if left_out else "")
+    assert "may have been acknowledged" in plan.caution
 
 
 def test_the_doubt_begins_one_nanosecond_after_the_last_certain_transfer(node):
@@ -255,18 +268,24 @@ def test_the_doubt_begins_one_nanosecond_after_the_last_certain_transfer(node):
     assert [record.id for record in transfers_after(node.ledger, applied.timestamp)] == ["next"]
 
 
+def plan_for_disk_with(tmp_path, epoch):
+    change = REGULAR + encode_epoch_change(EpochChange(Epoch(), epoch, command(time_ns=9000).removeprefix(REGULAR)))
+    return make_plan([write_disk(tmp_path / "n1", "111|", last_payload=change)], SIZES)
+
+
 @table(
     "epoch, caution",
     {
         "replaced": (Epoch(is_open=False, successor=0xABC), "taken over (bootstrap id abc)"),
         "never opened": (Epoch(is_open=False), "never opened"),
-        "a test copy": (Epoch(is_open=False, is_copy=True), ""),
     },
 )
 def test_a_plan_warns_of_disks_that_do_not_have_the_live_ledger(tmp_path, epoch, caution):
-    change = REGULAR + encode_epoch_change(EpochChange(Epoch(), epoch, command(9000)[1:]))
+    assert caution in plan_for_disk_with(tmp_path, epoch).caution
 
-    assert says(make_plan([write_disk(tmp_path / "n1", "111|", last_payload=change)], SIZES).caution, caution)
+
+def test_a_plan_does_not_warn_that_a_test_copy_was_never_opened(tmp_path):
+    assert plan_for_disk_with(tmp_path, Epoch(is_open=False, is_copy=True)).caution == ""
 
 
 # ---- the backup
@@ -293,19 +312,20 @@ def test_a_plan_warns_of_disks_that_do_not_have_the_live_ledger(tmp_path, epoch,
 def test_a_backup_counts_as_covered_only_if_the_plan_is_known_to_have_all_its_entries(
     tmp_path, disk, backup, without, to_index, reach
 ):
-    found = survey_disks(write_disks(tmp_path, [disk]))
+    """`without` is the entry that the backup lacks."""
+    survey = survey_disks(write_disks(tmp_path, [disk]))
     write_backup(tmp_path / "backup", backup, without=without)
 
-    assert check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index).reach is reach
+    assert check_backup(survey, (tmp_path / "backup").as_uri(), None, to_index=to_index).reach is reach
 
 
 @pytest.mark.parametrize(("disk", "reach"), [("11111|", COVERED), ("1111|1", COVERED), ("111|11", UNKNOWN)])
 def test_the_blocks_of_a_backup_must_be_readable_only_if_it_ends_among_the_entries_in_doubt(tmp_path, disk, reach):
-    found = survey_disks(write_disks(tmp_path, [disk]))
+    survey = survey_disks(write_disks(tmp_path, [disk]))
     (block,) = write_backup(tmp_path / "backup", "1111").log(CLUSTER, BOOTSTRAP_ID).since(1)
     (tmp_path / "backup" / block.name).write_bytes(bytes(block.size_bytes))
 
-    assert check_backup(found, (tmp_path / "backup").as_uri(), None).reach is reach
+    assert check_backup(survey, (tmp_path / "backup").as_uri(), None).reach is reach
 
 
 def claim(folder, backups):
@@ -323,10 +343,10 @@ def claim(folder, backups):
     },
 )
 def test_a_backup_whose_log_the_disks_have_may_still_stand_in_the_way(tmp_path, change, to_index, reach):
-    found = survey_disks(write_disks(tmp_path, ["111|"]))
+    survey = survey_disks(write_disks(tmp_path, ["111|"]))
     change(tmp_path / "backup", write_backup(tmp_path / "backup", "111"))
 
-    check = check_backup(found, (tmp_path / "backup").as_uri(), None, to_index=to_index)
+    check = check_backup(survey, (tmp_path / "backup").as_uri(), None, to_index=to_index)
 
     assert check.reach is reach
     assert check.found
@@ -377,6 +397,7 @@ def recover(tmp_path, plan, **options):
 def test_after_a_rollback_the_ledger_has_all_of_the_backup_and_readers_rewind_to_what_all_copies_share(
     tmp_path, logs, backup, without, reach, last, shared, others
 ):
+    """The new ledger ends with entry `last`, all copies agree up to `shared`, and `others` counts the unused sides."""
     plan, _ = plan_rollback(tmp_path, logs, backup, without)
 
     epoch = recover(tmp_path, plan)
@@ -483,7 +504,8 @@ def sealed(node, monkeypatch):
     node.machine.names_summaries = True
     node.pay()
     for segment in "abc":
-        node.apply(CreateTransfers([Transfer(f"{segment}{number}", "alice", "bob", 1) for number in range(32)]))
+        ids = [f"{segment}{number}" for number in range(node.options.sizes.segment_entries)]
+        node.apply(CreateTransfers([Transfer(id_, "alice", "bob", 1) for id_ in ids]))
     snapshot = node.take_snapshot()
     refund = Transfer("refund", "", "", None, flags=TransferFlag.REVERSAL, target_id="t3")
     node.raft.release(node.raft.commit(command(node.ledger.time + 1, CreateTransfers([refund]))))

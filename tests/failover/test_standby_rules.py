@@ -1,4 +1,7 @@
-"""What a standby copies from the backup, and when it may take over. test_standby.py has whole clusters."""
+"""What a standby copies from the backup, and when it may take over. test_standby.py has whole clusters.
+
+The standby was restored from entry 10, so it copies entry 11 first. It looks at the backup once a second.
+"""
 
 import pytest
 
@@ -11,11 +14,14 @@ from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.epochs import Epoch, encode_followed
-from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, URL, ScriptedRaft, command, not_found, unavailable
-from tests.tables import case, nothing, raises_like, says, table
+from tests.lone_node import CLUSTER, OLD, OWN, RESTORED_INDEX, RIVAL, URL, ScriptedRaft, command, not_found, unavailable
+from tests.tables import case, nothing, raises_like, table
 
 WAITING = OutcomeUnknown("was told to close its ledger")
 CLOSED_FOR_US = Epoch(is_open=False, successor=OWN)
+# A standby is up to date if its last block is at most 15 seconds old.
+FRESH_S = 14
+STALE_S = 16
 
 
 def follow(node, **config):
@@ -29,7 +35,7 @@ def follow(node, **config):
 def standby(node):
     node.restore(lineage=0)
     node.put_state(OLD)
-    node.put_log(OLD, 1, 10)
+    node.put_log(OLD, 1, RESTORED_INDEX)
     return follow(node)
 
 
@@ -48,6 +54,7 @@ def fork(node):
 
 
 def diverge(node):
+    """After entry 11, the two ledgers have different checksums."""
     node.machine.samples.append((11, 111))
     node.put_log(OLD, 11, 11, samples=[(11, 222)])
     node.put_log(OLD, 12, 12)
@@ -68,27 +75,37 @@ def put_format_1(node, index):
     node.objects[name] = node.objects.pop(block.name)
 
 
-@table(
-    "blocks, index, problem",
-    {
-        "adjacent": ([(11, 12), (13, 13)], 13, ""),
-        "overlapping": ([(9, 12), (11, 14)], 14, ""),
-        "a gap": ([(11, 12), (14, 15)], 12, "entry 13 is not in the backup"),
-        "more than a page": ([(index, index) for index in range(11, 20)], 19, ""),
-        "a gap that a block beyond the page fills": ([(12, 12), (13, 13), (14, 14), (15, 15), (11, 16)], 16, ""),
-    },
-)
-def test_one_round_copies_each_entry_once_up_to_the_first_gap(node, standby, monkeypatch, blocks, index, problem):
+def copy_one_round(node, monkeypatch, blocks):
+    """Return how many entries the standby has logged. A page of a listing has four blocks."""
     monkeypatch.setattr("raftpay.failover.standby.PAGE_NAMES", 4)
-    logged = node.raft.last_index
+    before = node.raft.last_index
     for first, last in blocks:
         node.put_log(OLD, first, last)
-
     node.run_s(1)
+    return node.raft.last_index - before
+
+
+@table(
+    "blocks, index",
+    {
+        "adjacent": ([(11, 12), (13, 13)], 13),
+        "overlapping": ([(9, 12), (11, 14)], 14),
+        "more than a page": ([(index, index) for index in range(11, 20)], 19),
+        "a gap that a block beyond the page fills": ([(12, 12), (13, 13), (14, 14), (15, 15), (11, 16)], 16),
+    },
+)
+def test_one_round_copies_each_entry_once(node, standby, monkeypatch, blocks, index):
+    assert copy_one_round(node, monkeypatch, blocks) == index - RESTORED_INDEX
 
     assert standby.info.index == index
-    assert node.raft.last_index - logged == index - 10
-    assert says(standby.problem, problem)
+    assert standby.problem == ""
+
+
+def test_a_round_ends_at_the_first_gap_and_names_it(node, standby, monkeypatch):
+    assert copy_one_round(node, monkeypatch, [(11, 12), (14, 15)]) == 2
+
+    assert standby.info.index == 12
+    assert "entry 13 is not in the backup" in standby.problem
 
 
 @table(
@@ -161,14 +178,19 @@ def test_entries_that_another_leader_has_copied_meanwhile_are_no_fork(node, stan
 @table(
     "age_s, change",
     {
-        "up to date": (14, nothing),
-        "behind, with a loss accepted": case(16, nothing, accepts_loss=True),
-        "behind a synchronous backup": (16, lambda node: node.begin_synchronous_backup()),
-        "behind, but an earlier leader has begun": (16, lambda node: node.record(OLD).claim(OWN)),
+        "up to date": (FRESH_S, nothing),
+        "behind, with a loss accepted": case(STALE_S, nothing, accepts_loss=True),
+        "behind a synchronous backup": (STALE_S, lambda node: node.begin_synchronous_backup()),
+        "behind, but an earlier leader has begun": (STALE_S, lambda node: node.record(OLD).claim(OWN)),
         "behind, and only the tail says that the backup is synchronous": (
-            16,
+            STALE_S,
             lambda node: node.put_log(
-                OLD, 12, 12, payload=command(1, begin_event("admin", epoch_number=1, term=2)), age_s=16, is_tail=True
+                OLD,
+                12,
+                12,
+                payload=command(1, begin_event("admin", epoch_number=1, term=2)),
+                age_s=STALE_S,
+                is_tail=True,
             ),
         ),
     },
@@ -190,7 +212,7 @@ def test_a_takeover_begins_if_the_pause_will_be_short_or_cannot_be_avoided(
 
 
 def test_a_switch_does_not_begin_while_the_standby_is_behind(node, take_over):
-    node.put_log(OLD, 11, 11, age_s=14)
+    node.put_log(OLD, 11, 11, age_s=STALE_S - 2)
     node.run_s(2)
 
     with pytest.raises(NotCommitted, match="behind"):
@@ -201,7 +223,7 @@ def test_a_switch_does_not_begin_while_the_standby_is_behind(node, take_over):
 
 def wait_for_silent_primary(node, take_over, marked_url, wait_s, *, accepts_loss):
     """Check that a takeover still waits just before `wait_s`, and let that time pass."""
-    node.record(OLD).watch(2)
+    node.record(OLD).watch(lease_s=2)
     if marked_url:
         node.begin_synchronous_backup()
         node.record(OLD).mark_synchronous(2, marked_url)
@@ -287,7 +309,7 @@ def test_a_takeover_that_is_recorded_can_finish_in_a_target_that_takes_no_more_w
 
 @pytest.mark.parametrize("is_synchronous", [False, True])
 def test_the_log_must_be_read_to_its_end_after_the_lease_has_ended(node, take_over, is_synchronous):
-    node.record(OLD).watch(2)
+    node.record(OLD).watch(lease_s=2)
     node.record(OLD).mark_synchronous(2, URL)
     if is_synchronous:
         node.begin_synchronous_backup()
@@ -324,9 +346,9 @@ def test_a_standby_opens_once_the_primary_has_closed_for_it(node, take_over, cha
             CLOSED_FOR_US,
             {OLD: OWN, OWN: RIVAL},
             nothing,
-            Rejected("id c"),
+            Rejected(f"id {RIVAL:x}"),
         ),
-        "a rival came first": (Epoch(), {OLD: RIVAL}, nothing, Rejected("id c")),
+        "a rival came first": (Epoch(), {OLD: RIVAL}, nothing, Rejected(f"id {RIVAL:x}")),
         "the primary has closed for a rival": (Epoch(successor=RIVAL), {}, lose_target, OutcomeUnknown("may have")),
         "only a listing shows the rival": (
             Epoch(),
@@ -373,12 +395,18 @@ def test_silence_counts_only_while_the_leader_reads_the_backup_and_finds_nothing
     assert round(standby.silence.length_s) == silence_s
 
 
-@pytest.mark.parametrize(("age_s", "problem"), [(58, ""), (60, "nothing has been backed up for 61 s")])
-def test_the_status_warns_of_a_backup_that_has_stood_still_for_a_minute(node, standby, age_s, problem):
-    node.put_log(OLD, 11, 11, age_s=age_s)
+def test_a_backup_may_stand_still_for_less_than_a_minute(node, standby):
+    node.put_log(OLD, 11, 11, age_s=58)
     node.run_s(1)
 
-    assert says(standby.info.problem, problem)
+    assert standby.info.problem == ""
+
+
+def test_the_status_warns_of_a_backup_that_has_stood_still_for_a_minute(node, standby):
+    node.put_log(OLD, 11, 11, age_s=60)
+    node.run_s(1)
+
+    assert "nothing has been backed up for 61 s" in standby.info.problem
 
 
 def hang(node):
@@ -389,7 +417,11 @@ def hang(node):
     "source, then, problem",
     {
         "it has never answered": (hang, nothing, "the source does not answer"),
-        "it has stopped answering": (lambda node: node.put_log(OLD, 1, 10), hang, "nothing has been backed up"),
+        "it has stopped answering": (
+            lambda node: node.put_log(OLD, 1, RESTORED_INDEX),
+            hang,
+            "nothing has been backed up",
+        ),
         "it hangs after an error": (nothing, hang, "has no backup"),
         "it hangs after a gap": (
             lambda node: [node.put_log(OLD, index, index) for index in (11, 13)],
@@ -410,28 +442,34 @@ def test_after_a_minute_without_an_answer_the_status_names_the_most_specific_pro
 
 
 @table(
-    "source, problem",
+    "source",
     {
-        "only a state": (lambda node: node.put_state(OLD), ""),
-        "only a log": (lambda node: node.put_log(OLD, 1, 10), ""),
-        "a log that ends before the restored entry": (lambda node: node.put_log(OLD, 1, 8), ""),
-        "the backup of another cluster": (lambda node: node.put_state(RIVAL), "has no backup of the first cluster"),
+        "only a state": lambda node: node.put_state(OLD),
+        "only a log": lambda node: node.put_log(OLD, 1, RESTORED_INDEX),
+        "a log that ends before the restored entry": lambda node: node.put_log(OLD, 1, 8),
     },
 )
-def test_a_source_without_new_entries_must_have_some_backup_of_the_primary(node, source, problem):
+def test_any_backup_of_the_primary_will_do_in_a_source_without_new_entries(node, source):
     node.restore(lineage=0)
     source(node)
 
-    assert says(follow(node).info.problem, problem)
+    assert follow(node).info.problem == ""
+
+
+def test_a_source_with_only_the_backup_of_another_cluster_is_reported(node):
+    node.restore(lineage=0)
+    node.put_state(RIVAL)
+
+    assert "has no backup of the first cluster" in follow(node).info.problem
 
 
 @table(
     "change, age_s, is_taking_over, index",
     {
         "a fresh log": case(change=nothing, age_s=0, is_taking_over=False, index=10),
-        "a stale log": case(change=nothing, age_s=16, is_taking_over=False, index=11),
+        "a stale log": case(change=nothing, age_s=STALE_S, is_taking_over=False, index=11),
         "a stale log that is known to be synchronous": case(
-            change=lambda node: node.begin_synchronous_backup(), age_s=16, is_taking_over=False, index=10
+            change=lambda node: node.begin_synchronous_backup(), age_s=STALE_S, is_taking_over=False, index=10
         ),
         "a takeover": case(change=nothing, age_s=0, is_taking_over=True, index=10),
         "a takeover, synchronous by the log": case(
@@ -444,7 +482,7 @@ def test_the_tail_is_copied_only_in_a_synchronous_takeover_or_if_the_log_is_stal
     node, change, age_s, is_taking_over, index
 ):
     node.restore(lineage=0)
-    node.put_log(OLD, 1, 10, age_s=age_s)
+    node.put_log(OLD, 1, RESTORED_INDEX, age_s=age_s)
     change(node)
     standby = follow(node)
     node.put_log(OLD, 11, 11, is_tail=True)
@@ -475,7 +513,7 @@ def test_a_takeover_that_reports_no_loss_has_the_tail_wherever_a_page_of_blocks_
     assert node.machine.epoch.index == last + 1
 
 
-@pytest.mark.parametrize(("age_s", "index"), [(0, 11), (16, 12)])
+@pytest.mark.parametrize(("age_s", "index"), [(0, 11), (STALE_S, 12)])
 def test_blocks_of_the_old_format_are_looked_for_once_the_log_seems_stale(node, standby, age_s, index):
     node.put_log(OLD, 11, 11, age_s=age_s)
     put_format_1(node, 12)
@@ -517,7 +555,7 @@ def test_heartbeats_can_pass_while_a_long_block_is_copied(node, standby):
 
     node.run_s(1)
 
-    assert seen == {10 + 32, 50}
+    assert seen == {RESTORED_INDEX + 32, 50}  # The standby yields after every 32 entries.
 
 
 def test_a_new_leader_follows_at_once(node, standby):
@@ -525,7 +563,7 @@ def test_a_new_leader_follows_at_once(node, standby):
     node.run_s(0.7)
     node.put_log(OLD, 11, 11)
 
-    del node.raft.role, node.raft.is_ready
+    del node.raft.role, node.raft.is_ready  # The defaults of the class are those of a leader.
     node.run_s(0.1)
 
     assert standby.info.index == 11

@@ -11,7 +11,7 @@ from raftpay.payments.register import register_record
 from raftpay.reconcile.comparison import TransferFate, compare_transfers, shared_until
 from tests.ledger.random_commands import SECOND
 from tests.reconcile.parted_ledgers import DAY_NS, GRANT, OTHER, POST, applied, named, parted, plan_of, send
-from tests.tables import case, says, table
+from tests.tables import case, table
 
 AGAIN = TransferFate.AGAIN
 DECIDE = TransferFate.DECIDE
@@ -108,8 +108,6 @@ def test_an_action_that_came_back_hides_no_earlier_payment_that_did_not():
         "a closing, called off since": (CLOSING, [CLOSE], [VOID], OTHERWISE, "close it again"),
         "a closing, made since": (CLOSING, [CLOSE], [again(CLOSE)], OTHERWISE, "posted again"),
         "a closing that both have called off": (CLOSING, [VOID], [again(VOID)], NOTHING, "does not exist now"),
-        "a payment as large as the hold was": (HOLD, [payment(100)], [LOWER], LOST, ""),
-        "a payment as large as the hold is now": (HOLD, [payment(50)], [LOWER], LOST, ""),
         "a payment as large as a new capture": (HOLD, [payment(30)], [PART], DECIDE, "perhaps instead of it"),
         "an adjustment, as large as a new payment": (HOLD, [LOWER], [payment(100)], DECIDE, "belongs to another"),
     },
@@ -119,7 +117,16 @@ def test_a_lost_request_near_a_hold_is_judged_by_what_has_become_of_the_hold(hol
 
     assert first.record.id == lost[0].id
     assert first.fate is fate
-    assert says(first.why, why)
+    assert why in first.why
+
+
+@table("lost", {"as large as the hold was": payment(100), "as large as the hold is now": payment(50)})
+def test_the_adjustment_of_a_hold_is_no_substitute_for_a_lost_payment(lost):
+    first, *_ = findings(*parted([lost], [LOWER], shared=[HOLD]))
+
+    assert first.record.id == lost.id
+    assert first.fate is LOST
+    assert not first.why
 
 
 DATED = replace(OTHER, value_date=date(1970, 1, 2))

@@ -19,7 +19,7 @@ from raftpay.storage.marker_files import has_history_source, save_history_source
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.lone_node import CLUSTER, OWN, PARTS, URL
 from tests.replica.peer_files import PeerFiles
-from tests.tables import case, nothing, says, table
+from tests.tables import case, nothing, table
 
 
 @pytest.fixture
@@ -45,15 +45,22 @@ def partial(node):
     assert node.raft.failures == []
 
 
+def assert_every_sign_says(node, replica, *, lacks_history):
+    assert node.raft.history.is_partial == lacks_history
+    assert is_partial(replica.disk) == lacks_history
+    assert has_history_source(replica.disk) == lacks_history
+    assert bool(replica.fetcher.info) == lacks_history
+    assert bool(replica.fetcher.probe_refusal()) == lacks_history
+
+
 @table(
-    "copies, has_backup, is_complete",
+    "copies, has_backup",
     {
-        "the second peer": case(copies=["wrong", "intact"], has_backup=False, is_complete=True),
-        "the backup": case(copies=["wrong", "none"], has_backup=True, is_complete=True),
-        "nobody": case(copies=["wrong", "none"], has_backup=False, is_complete=False),
+        "the second peer": case(copies=["wrong", "intact"], has_backup=False),
+        "the backup": case(copies=["wrong", "none"], has_backup=True),
     },
 )
-def test_each_source_is_tried_until_one_has_the_right_rows(node, partial, copies, has_backup, is_complete):
+def test_each_source_is_tried_until_one_has_the_right_rows(node, partial, copies, has_backup):
     node.raft.files.copies = copies
     if not has_backup:
         node.objects.clear()
@@ -62,20 +69,30 @@ def test_each_source_is_tried_until_one_has_the_right_rows(node, partial, copies
     node.run_s(1)
 
     assert node.raft.files.warned == {"n2"}
-    signs = [node.raft.history.is_partial, is_partial(partial.disk), has_history_source(partial.disk)]
-    signs += [bool(partial.fetcher.info), bool(partial.fetcher.probe_refusal())]
-    assert signs == [not is_complete] * 5
-    if is_complete:
-        assert partial.ledger.lookup_transfers(["t3"]) == node.ledger.lookup_transfers(["t3"]) != [None]
-    else:
-        assert "is missing from the backup" in partial.fetcher.info.problem
+    assert_every_sign_says(node, partial, lacks_history=False)
+    (transfer,) = partial.ledger.lookup_transfers(["t3"])
+    assert transfer is not None
+    assert [transfer] == node.ledger.lookup_transfers(["t3"])
+
+
+def test_a_node_lacks_history_while_no_source_has_the_right_rows(node, partial):
+    node.raft.files.copies = ["wrong", "none"]
+    node.objects.clear()
+
+    partial.fetcher.look()
+    node.run_s(1)
+
+    assert node.raft.files.warned == {"n2"}
+    assert_every_sign_says(node, partial, lacks_history=True)
+    assert "is missing from the backup" in partial.fetcher.info.problem
 
 
 def test_the_next_entry_waits_for_its_history_and_a_request_is_refused_at_once(node, partial):
     fetcher = partial.fetcher
     node.objects.clear()
     ended = []
-    fetcher.applying_waits, request = HistoryWait([0]), HistoryWait([0])
+    fetcher.applying_waits = HistoryWait([0])
+    request = HistoryWait([0])
 
     fetcher.wait(fetcher.applying_waits, lambda: ended.append("entry"))
     fetcher.wait(request, lambda: ended.append("request"))
@@ -120,19 +137,25 @@ def test_files_that_are_on_disk_already_need_no_source(node, partial):
     assert partial.fetcher.info is None
 
 
-@table(
-    "error, problem",
-    {"a full disk is waited out": (DiskFullError("full"), "is full"), "a failed write": (StorageError("io"), "")},
-)
-def test_a_segment_that_was_not_stored_does_not_count(node, partial, error, problem):
-    partial.disk.interrupt(1, error)
+def fail_to_store_a_segment(node, replica, error):
+    replica.disk.interrupt(1, error)
+    replica.fetcher.look()
+    node.run_s(0.4)  # A second attempt would follow after 0.5 s.
 
-    partial.fetcher.look()
-    node.run_s(0.4)
 
-    assert says(partial.fetcher.info.problem, problem)
-    assert len(node.raft.failures) == (not problem)
-    node.raft.failures.clear()
+def test_a_segment_that_does_not_fit_on_the_disk_waits_for_room(node, partial):
+    fail_to_store_a_segment(node, partial, DiskFullError("full"))
+
+    assert "is full" in partial.fetcher.info.problem
+    assert node.raft.failures == []
+
+
+def test_a_segment_whose_write_fails_stops_the_node(node, partial):
+    fail_to_store_a_segment(node, partial, StorageError("io"))
+
+    assert partial.fetcher.info.problem == ""
+    assert len(node.raft.failures) == 1
+    node.raft.failures.clear()  # The fixture expects none at its end.
 
 
 def test_a_segment_that_nobody_has_is_asked_for_less_and_less_often(node, partial):
@@ -144,7 +167,8 @@ def test_a_segment_that_nobody_has_is_asked_for_less_and_less_often(node, partia
         partial.fetcher.look()
         node.run_s(0.1)
 
-    assert [round(2 * (later - earlier) - 0.2) / 2 for earlier, later in pairwise(times_s)] == [0.5, 1, 2]
+    pauses_s = [later - earlier for earlier, later in pairwise(times_s)]
+    assert pauses_s == pytest.approx([0.5, 1, 2], abs=0.15)  # An attempt also waits for the next look.
 
 
 def test_a_snapshot_ends_the_wait_of_the_entry_that_it_replaces(node, partial):

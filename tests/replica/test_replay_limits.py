@@ -11,7 +11,7 @@ from raftpay.replica.replay import apply_entry, entries_between, replay
 from raftpay.storage.journal import Entry
 from raftpay_lab.sim.world.plain_store import PlainStore
 from tests.lone_node import CLUSTER, SIZES, command, copy_of
-from tests.tables import case, raises_like, says, table
+from tests.tables import case, raises_like, table
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,8 @@ def test_a_replay_ends_at_the_chosen_entry_or_at_the_last_one_that_is_released(
 ):
     """Entries 5 to 7 have their index as their term, and the snapshot ends with the first of them."""
     node.pay()
-    node.raft.commit(command(node.ledger.time + 1, *[begin_event("admin", epoch_number=1, term=3)] * is_synchronous))
+    events = [begin_event("admin", epoch_number=1, term=3)] if is_synchronous else []
+    node.raft.commit(command(node.ledger.time + 1, *events))
     digests = {}
     for index in (5, 6, 7):
         node.raft.term = index
@@ -83,6 +84,12 @@ def damage_old_table(node):
     node.disk.flip_bit((old - new).pop().name, 20)
 
 
+def take_two_snapshots(node):
+    for _ in range(2):
+        node.pay(SIZES.segment_entries + 1)
+        node.take_snapshot()
+
+
 @table(
     "harm, is_thorough, problem",
     {
@@ -93,7 +100,6 @@ def damage_old_table(node):
             lambda node: node.disk.flip_bit(node.snapshots.newest.name, 20), is_thorough=False, problem="snapshots/"
         ),
         "a table of the older snapshot": case(damage_old_table, is_thorough=True, problem="tables/"),
-        "a quick replay overlooks a table of the older snapshot": case(damage_old_table, is_thorough=False, problem=""),
         "history that the snapshot does not list": case(
             omit_file_from_snapshot, is_thorough=True, problem="does not list archive/"
         ),
@@ -103,12 +109,17 @@ def damage_old_table(node):
     },
 )
 def test_a_replay_reports_the_damage_in_all_that_it_reads(node, harm, is_thorough, problem):
-    for _ in range(2):
-        node.pay(33)
-        node.take_snapshot()
+    take_two_snapshots(node)
     harm(node)
 
-    assert says("".join(replayed(node, is_thorough=is_thorough).problems), problem)
+    assert problem in "".join(replayed(node, is_thorough=is_thorough).problems)
+
+
+def test_a_quick_replay_does_not_read_the_tables_of_the_older_snapshot(node):
+    take_two_snapshots(node)
+    damage_old_table(node)
+
+    assert replayed(node, is_thorough=False).problems == []
 
 
 def test_a_compacted_journal_gives_the_rows_that_are_not_sealed_yet(node):
@@ -130,7 +141,9 @@ def test_a_replay_that_ends_before_the_journal_begins_has_the_term_of_what_was_c
         node.pay()
     node.take_snapshot(compacts=True)
 
-    assert replayed(node, last_index=3).last_term == node.journal.first_index - 1 > 3
+    last_compacted = node.journal.first_index - 1
+    assert last_compacted > 3
+    assert replayed(node, last_index=3).last_term == last_compacted
 
 
 def test_every_entry_is_read_once_however_few_fit_into_memory(node, monkeypatch):
@@ -143,7 +156,7 @@ def test_every_entry_is_read_once_however_few_fit_into_memory(node, monkeypatch)
 @table(
     "payload, error",
     {
-        "of a later release": (REGULAR + b"\x63", FormatVersionError("version 99")),
+        "of a later release": (REGULAR + bytes([99]), FormatVersionError("version 99")),
         "it meets a bug": (command(1), CorruptionError("log entry 3")),
     },
 )
@@ -163,9 +176,9 @@ def test_a_ledger_whose_debits_and_credits_differ_is_reported(node, monkeypatch)
 
 
 def test_a_segment_with_another_number_of_accounts_is_reported(node):
-    node.pay(33)
+    last = node.pay(SIZES.segment_entries + 1)
     node.take_snapshot()
 
     differences = replayed(node).beside(node.archive.sealed.manifest(0), [[0, 0]] * 4)
 
-    assert list(differences) == ["2 accounts are open at its end, 3 in the snapshot of entry 35"]
+    assert list(differences) == [f"2 accounts are open at its end, 3 in the snapshot of entry {last}"]

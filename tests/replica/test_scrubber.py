@@ -14,20 +14,24 @@ from raftpay.replica.scrubber import Scrubber
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.marker_files import read_scrub_position, save_scrub_position
-from tests.lone_node import JOURNAL
+from tests.lone_node import JOURNAL, START_INDEX
 from tests.replica.peer_files import PeerFiles
-from tests.tables import says, table
+from tests.tables import table
+
+# The log of the `scrubber` fixture ends with this entry.
+LAST_INDEX = 42
 
 
 @pytest.fixture
 def scrubber(node):
     """The node has a snapshot, sealed history, and a journal of which no entry is in memory."""
-    node.pay(40)
+    node.pay(LAST_INDEX - START_INDEX)
     info = node.take_snapshot()
     node.journal.close()
     node.journal = Journal.open(node.disk, JOURNAL)
     entries = node.journal.entries(1, node.journal.last_index, bytes_max=1 << 20)
-    node.raft.files = PeerFiles(node.disk.files() | {entry_name(one.index, one.term): one.payload for one in entries})
+    payloads = {entry_name(entry.index, entry.term): entry.payload for entry in entries}
+    node.raft.files = PeerFiles(node.disk.files() | payloads)
     # What Raft was asked to do without.
     node.given_up = []
     node.raft.snapshots = SimpleNamespace(
@@ -50,7 +54,7 @@ def run_with_syncs(node, seconds):
 
 def one_pass(node, scrubber):
     scrubber.start()
-    run_with_syncs(node, 15)
+    run_with_syncs(node, 15)  # That is one and a half of its intervals.
     scrubber.stop()
 
 
@@ -62,7 +66,7 @@ def rot(node, name, offset=20):
 def rot_entries(node, *indexes):
     segment = node.journal._segment_of(indexes[0])
     for index in indexes:
-        rot(node, segment.file.name, segment.offset_of(index) + 60)
+        rot(node, segment.file.name, segment.offset_of(index) + 60)  # That is in the entry's payload.
     return segment.file.name
 
 
@@ -76,74 +80,145 @@ def table_file(node, *, is_in_use):
     return next(name for name in names if (name in node.snapshots.tables.in_use) == is_in_use)
 
 
-@pytest.mark.parametrize("copies", [["wrong", "intact"], ["wrong", "none"]], ids=" and ".join)
-@table(
-    "harm, without_copy",
-    {
-        "entries": (lambda node: rot_entries(node, 4, 5, 7), "will be compacted past it"),
-        "history": (lambda node: rot(node, node.archive.files[0].name), "no peer has an intact copy"),
-        "lost history": (lambda node: lose(node, node.archive.files[-1].name), "no peer has an intact copy"),
-        "a table that is only on disk": (lambda node: rot(node, table_file(node, is_in_use=True)), "no peer has"),
-        "a table that is in memory": (lambda node: rot(node, table_file(node, is_in_use=False)), "a new snapshot"),
-    },
-)
-def test_only_an_intact_copy_repairs_a_file(node, scrubber, copies, harm, without_copy):
+def rot_several_entries(node):
+    return rot_entries(node, 4, 5, 7)
+
+
+def rot_table_that_is_in_memory(node):
+    return rot(node, table_file(node, is_in_use=False))
+
+
+IRREPLACEABLE = {
+    "history": lambda node: rot(node, node.archive.files[0].name),
+    "lost history": lambda node: lose(node, node.archive.files[-1].name),
+    "a table that is only on disk": lambda node: rot(node, table_file(node, is_in_use=True)),
+}
+
+
+def scrub_with_copies(node, scrubber, harm, copies):
+    """Check that a pass finds the harm, leaves no new file and does not stop the node. Return the harmed file."""
     names = set(node.disk.files())
     name = harm(node)
     node.raft.files.copies = copies
 
     one_pass(node, scrubber)
 
-    is_repaired = "intact" in copies
     assert scrubber.report.found == 1
-    assert scrubber.report.repaired == is_repaired
     assert node.raft.failures == []
-    assert says("".join(scrubber.damaged), "" if is_repaired else without_copy)
     assert set(node.disk.files()) <= names
-    if is_repaired:
-        assert not node.disk.is_damaged(name)
-    elif "compacted" in without_copy:
-        assert node.given_up == [node.journal.segments[0].last_index]
-    else:
-        assert node.given_up == ([name] if "snapshot" in without_copy else [])
-        assert (name in node.snapshots.tables.damaged) == (name in scrubber.table_files)
+    return name
 
 
-@table(
-    "harm, pending, failure",
-    {
-        "an entry that is in memory": (lambda node: rot_entries(node, node.pay()), "", ""),
-        "a journal file's header": (lambda node: rot(node, node.journal.segments[0].file.name), "", ""),
-        "the end of a journal file": (lambda node: rot(node, node.journal.segments[0].file.name, 4095), "", ""),
-        "a lookup file": (lambda node: rot(node, lookup_of(node.archive.files[-1].name)), "", ""),
-        "a snapshot": (lambda node: rot(node, node.snapshots.newest.name), "another one is being taken", ""),
-        "an old journal file is lost": (lambda node: lose(node, node.journal.segments[0].file.name), "compacted", ""),
-        "the last journal file is lost": (
-            lambda node: lose(node, node.journal.segments[-1].file.name),
-            "",
-            "writes to it",
-        ),
-        "the last committed entry": (lambda node: rot_entries(node, 41), "compacted", ""),
-        "an entry that may not be committed": (lambda node: rot_entries(node, 42), "", "cannot be repaired"),
-    },
-)
-@pytest.mark.parametrize("is_reported", [False, True], ids=["in a pass", "by a reader"])
-def test_without_peers_a_node_stops_only_for_damage_that_it_can_neither_repair_nor_leave_behind(
-    node, scrubber, harm, pending, failure, is_reported
-):
+@table("harm", {**IRREPLACEABLE, "entries": rot_several_entries, "a table in memory": rot_table_that_is_in_memory})
+def test_an_intact_copy_repairs_a_file(node, scrubber, harm):
+    name = scrub_with_copies(node, scrubber, harm, ["wrong", "intact"])
+
+    assert scrubber.report.repaired == 1
+    assert scrubber.damaged == []
+    assert not node.disk.is_damaged(name)
+
+
+@table("harm", IRREPLACEABLE)
+def test_without_an_intact_copy_a_file_that_is_needed_stays_damaged(node, scrubber, harm):
+    name = scrub_with_copies(node, scrubber, harm, ["wrong", "none"])
+
+    assert scrubber.report.repaired == 0
+    assert "no peer has an intact copy" in "".join(scrubber.damaged)
+    assert node.given_up == []
+    assert (name in node.snapshots.tables.damaged) == (name in scrubber.table_files)
+
+
+def test_without_an_intact_copy_the_log_is_compacted_past_damaged_entries(node, scrubber):
+    scrub_with_copies(node, scrubber, rot_several_entries, ["wrong", "none"])
+
+    assert scrubber.report.repaired == 0
+    assert "will be compacted past it" in "".join(scrubber.damaged)
+    assert node.given_up == [node.journal.segments[0].last_index]
+
+
+def test_without_an_intact_copy_a_table_that_is_in_memory_gets_a_new_snapshot(node, scrubber):
+    name = scrub_with_copies(node, scrubber, rot_table_that_is_in_memory, ["wrong", "none"])
+
+    assert scrubber.report.repaired == 0
+    assert "a new snapshot" in "".join(scrubber.damaged)
+    assert node.given_up == [name]
+    assert name in node.snapshots.tables.damaged
+    assert name in scrubber.table_files
+
+
+however_it_is_found = pytest.mark.parametrize("is_reported", [False, True], ids=["in a pass", "by a reader"])
+
+
+def scrub_without_peers(node, scrubber, harm, is_reported):
     name = harm(node)
-    node.raft.commit_index = 41
-
+    node.raft.commit_index = LAST_INDEX - 1
     if is_reported:
         scrubber.check_soon(name)
         run_with_syncs(node, 1)
     else:
         one_pass(node, scrubber)
 
-    assert says("".join(scrubber.damaged), pending)
-    assert says("".join(map(str, node.raft.failures)), failure)
-    assert bool(node.given_up) == bool(pending)
-    assert scrubber.report.repaired == (not pending and not failure)
+
+def reasons_to_stop(node):
+    return "".join(map(str, node.raft.failures))
+
+
+@table(
+    "harm",
+    {
+        "an entry that is in memory": lambda node: rot_entries(node, node.pay()),
+        "a journal file's header": lambda node: rot(node, node.journal.segments[0].file.name),
+        "the end of a journal file": lambda node: rot(
+            node, node.journal.segments[0].file.name, JOURNAL.segment_bytes - 1
+        ),
+        "a lookup file": lambda node: rot(node, lookup_of(node.archive.files[-1].name)),
+    },
+)
+@however_it_is_found
+def test_without_peers_a_node_repairs_what_it_can_write_again(node, scrubber, harm, is_reported):
+    scrub_without_peers(node, scrubber, harm, is_reported)
+
+    assert scrubber.report.repaired == 1
+    assert scrubber.damaged == []
+    assert node.raft.failures == []
+    assert node.given_up == []
+
+
+@table(
+    "harm, remedy",
+    {
+        "a snapshot": (lambda node: rot(node, node.snapshots.newest.name), "another one is being taken"),
+        "an old journal file is lost": (lambda node: lose(node, node.journal.segments[0].file.name), "compacted"),
+        "the last committed entry": (lambda node: rot_entries(node, LAST_INDEX - 1), "compacted"),
+    },
+)
+@however_it_is_found
+def test_without_peers_a_node_gives_up_what_a_new_snapshot_replaces(node, scrubber, harm, remedy, is_reported):
+    scrub_without_peers(node, scrubber, harm, is_reported)
+
+    assert scrubber.report.repaired == 0
+    assert remedy in "".join(scrubber.damaged)
+    assert node.raft.failures == []
+    assert node.given_up
+
+
+@table(
+    "harm, failure",
+    {
+        "the last journal file is lost": (lambda node: lose(node, node.journal.segments[-1].file.name), "writes to it"),
+        "an entry that may not be committed": (lambda node: rot_entries(node, LAST_INDEX), "cannot be repaired"),
+    },
+)
+@however_it_is_found
+def test_without_peers_a_node_stops_for_damage_that_it_can_neither_repair_nor_leave_behind(
+    node, scrubber, harm, failure, is_reported
+):
+    scrub_without_peers(node, scrubber, harm, is_reported)
+
+    assert scrubber.report.repaired == 0
+    assert scrubber.damaged == []
+    assert failure in reasons_to_stop(node)
+    assert node.given_up == []
 
 
 def test_an_entry_counts_as_repaired_only_after_an_fsync(node, scrubber):
@@ -211,34 +286,41 @@ def test_a_file_that_reads_well_or_is_obsolete_at_the_second_look_is_not_damaged
     assert node.given_up == []
 
 
-@table(
-    "error, found, pending",
-    {
-        "the process has too many open files": (StorageError("EMFILE"), 0, ""),
-        "the disk keeps no repair": (CorruptionError("bad"), 1, "is corrupt again"),
-    },
-)
-def test_a_file_that_cannot_be_read_is_neither_replaced_nor_trusted_lightly(node, scrubber, error, found, pending):
-    def fail(_name):
-        raise error.with_traceback(None)
+def raising(error):
+    def fail(*_):
+        raise error
 
-    name = node.archive.files[0].name
+    return fail
+
+
+def check_history_file(node, scrubber, open_file):
     node.raft.files.copies = ["intact"]
-    node.background.open = fail
+    node.background.open = open_file
+    node.result_of(scrubber.check_now(node.archive.files[0].name))
 
-    node.result_of(scrubber.check_now(name))
-    assert scrubber.report.found == found
+
+def test_a_file_is_not_replaced_because_the_process_has_too_many_open_files(node, scrubber):
+    for open_file in (raising(StorageError("EMFILE")), node.disk.open):
+        check_history_file(node, scrubber, open_file)
+
+        assert scrubber.report.found == 0
+        assert scrubber.report.repaired == 0
+        assert scrubber.damaged == []
+
+
+def test_a_repair_counts_only_once_the_file_reads_well(node, scrubber):
+    check_history_file(node, scrubber, raising(CorruptionError("bad")))
+    assert scrubber.report.found == 1
     assert scrubber.report.repaired == 0
-    assert says("".join(scrubber.damaged), pending)
+    assert "is corrupt again" in "".join(scrubber.damaged)
 
-    node.background.open = node.disk.open
-    node.result_of(scrubber.check_now(name))
-    assert scrubber.report.repaired == found
+    check_history_file(node, scrubber, node.disk.open)
+    assert scrubber.report.repaired == 1
     assert scrubber.damaged == []
 
 
 def seal_three_segments(node):
-    node.pay(60)
+    node.pay(60)  # That makes 100 payments, and a segment has 32.
     for segment in node.ledger.segments():
         run_steps(node.archive.seal(segment.rows()))
 
@@ -302,35 +384,45 @@ def test_a_download_that_breaks_off_leaves_no_file_behind(node, scrubber, choose
     assert set(node.disk.files()) == names
 
 
-WRITE_ERRORS = {"a full disk": (DiskFullError("full"), ""), "a failed write": (StorageError("io"), "io")}
+def fail_to_store_a_copy(node, scrubber, name, error):
+    node.raft.files.copies = ["intact"]
+    node.disk.rename = raising(error)
+    node.result_of(scrubber.check_now(rot(node, name)))
 
 
 @table("choose", COPIED)
-@table("error, failure", WRITE_ERRORS)
-def test_a_copy_that_cannot_be_stored_stops_the_node_unless_the_disk_is_only_full(
-    node, scrubber, choose, error, failure
-):
-    def fail(*_):
-        raise error.with_traceback(None)
+def test_a_copy_that_does_not_fit_on_the_disk_does_not_stop_the_node(node, scrubber, choose):
+    fail_to_store_a_copy(node, scrubber, choose(node), DiskFullError("full"))
 
-    node.raft.files.copies = ["intact"]
-    node.disk.rename = fail
-
-    node.result_of(scrubber.check_now(rot(node, choose(node))))
-
-    assert says("".join(map(str, node.raft.failures)), failure)
+    assert node.raft.failures == []
     assert scrubber.report.repaired == 0
 
 
-@table("error, failure", WRITE_ERRORS)
-def test_a_position_that_cannot_be_saved_stops_the_node_unless_the_disk_is_only_full(node, scrubber, error, failure):
+@table("choose", COPIED)
+def test_a_copy_whose_write_fails_stops_the_node(node, scrubber, choose):
+    fail_to_store_a_copy(node, scrubber, choose(node), StorageError("io"))
+
+    assert "io" in reasons_to_stop(node)
+    assert scrubber.report.repaired == 0
+
+
+def fail_to_save_the_position(node, scrubber, error):
     run_steps(save_scrub_position(node.disk, 1))
     node.disk.interrupt(0, error)
-
     scrubber.start()
     node.run_s(15)
 
-    assert says("".join(map(str, node.raft.failures)), failure)
+
+def test_a_position_that_does_not_fit_on_the_disk_does_not_stop_the_node(node, scrubber):
+    fail_to_save_the_position(node, scrubber, DiskFullError("full"))
+
+    assert node.raft.failures == []
+
+
+def test_a_position_whose_write_fails_stops_the_node(node, scrubber):
+    fail_to_save_the_position(node, scrubber, StorageError("io"))
+
+    assert "io" in reasons_to_stop(node)
 
 
 def test_a_copy_in_other_bytes_than_the_snapshot_names_gets_a_new_snapshot(node, scrubber):

@@ -102,7 +102,9 @@ def test_only_a_login_lifts_the_limits_on_a_stranger(node, logs_in):
     socket.connection.data_received(LARGE)
 
     assert socket.state == ("open" if logs_in else "aborted")
-    assert [call.caller for call in server.calls] == [one.caller for one in server.connections] == [MODEST] * logs_in
+    callers = [MODEST] if logs_in else []
+    assert [call.caller for call in server.calls] == callers
+    assert [connection.caller for connection in server.connections] == callers
 
 
 @table(
@@ -177,7 +179,8 @@ def test_bad_bytes_get_one_error_and_end_only_their_connection(node, caplog, cer
     assert socket.outcomes() == ["protocol"]
     assert reason in socket.responses()[0].error.message
     assert "client disconnected" in caplog.text
-    assert [call.connection for call in server.calls] == list(server.connections) == [other.connection]
+    assert [call.connection for call in server.calls] == [other.connection]
+    assert list(server.connections) == [other.connection]
     assert socket.connection.is_lost
     assert socket.connection.is_full
 
@@ -194,22 +197,8 @@ def test_each_request_has_its_own_time_to_arrive(node):
     assert len(server.calls) == 4
 
 
-@table(
-    "method, event, outcomes",
-    {
-        "it waits its turn": ("status", nothing, ["ok"]),
-        "its caller still waits": ("status@2000", nothing, ["ok"]),
-        "its caller has given up": ("status@500", nothing, ["ok", "overloaded"]),
-        "it is unknown": ("pay", nothing, ["ok", "method_not_found"]),
-        "it cannot be repeated": ("status+repeat", nothing, ["ok", "method_not_found"]),
-        "it has no records": ("status+echo", nothing, ["ok", "method_not_found"]),
-        "its suffix is unknown": ("create_transfers+repeat+more", nothing, ["ok", "method_not_found"]),
-        "its suffix comes twice": ("create_transfers+repeat+repeat", nothing, ["ok", "method_not_found"]),
-        "its caller has gone": ("status", Socket.abort, []),
-    },
-)
-def test_what_becomes_of_a_request_beyond_the_limit_in_flight(node, method, event, outcomes):
-    """It runs later, if it is valid and its caller still waits."""
+def send_beyond_the_limit_in_flight(node, method, event=nothing):
+    """The request waits for a second, until the one before it is answered."""
     server = Server(node, requests_in_flight_max=1)
     socket = server.dial(REQUEST + encode_request(2, method, []))
     assert len(server.calls) == 1
@@ -217,12 +206,44 @@ def test_what_becomes_of_a_request_beyond_the_limit_in_flight(node, method, even
     assert socket.connection.sent_several is True
     event(socket)
     node.run_s(1)
-
     server.answer(None)
+    return server, socket
 
-    assert socket.outcomes() == outcomes
-    assert len(server.calls) == (outcomes == ["ok"])
-    assert socket.is_read == (len(outcomes) == 2)
+
+@table("method", {"it has no deadline": "status", "its caller waits for 2000 ms": "status@2000"})
+def test_a_request_beyond_the_limit_in_flight_begins_in_its_turn(node, method):
+    server, socket = send_beyond_the_limit_in_flight(node, method)
+
+    assert socket.outcomes() == ["ok"]
+    assert len(server.calls) == 1
+    assert socket.is_read is False
+
+
+@table(
+    "method, refusal",
+    {
+        "its caller has given up after 500 ms": ("status@500", "overloaded"),
+        "it is unknown": ("pay", "method_not_found"),
+        "it cannot be repeated": ("status+repeat", "method_not_found"),
+        "it has no records": ("status+echo", "method_not_found"),
+        "its suffix is unknown": ("create_transfers+repeat+more", "method_not_found"),
+        "its suffix comes twice": ("create_transfers+repeat+repeat", "method_not_found"),
+    },
+)
+def test_a_late_or_invalid_request_beyond_the_limit_in_flight_is_refused_in_its_turn(node, method, refusal):
+    server, socket = send_beyond_the_limit_in_flight(node, method)
+
+    assert socket.outcomes() == ["ok", refusal]
+    assert server.calls == []
+    assert socket.is_read is True
+
+
+def test_a_request_beyond_the_limit_in_flight_is_dropped_if_its_caller_has_gone(node):
+    server, socket = send_beyond_the_limit_in_flight(node, "status", Socket.abort)
+
+    assert socket.outcomes() == []
+    assert server.calls == []
+    assert socket.is_read is False
 
 
 def test_requests_that_wait_count_against_the_memory_of_all_clients(node):
@@ -339,7 +360,8 @@ def test_a_client_that_does_not_read_gets_nothing_done_and_is_dropped_in_the_end
         socket.connection.resume_writing()
     node.run_s(4)
 
-    assert (socket.state, len(server.calls)) == (("open", 1) if reads_again else ("aborted", 0))
+    assert socket.state == ("open" if reads_again else "aborted")
+    assert len(server.calls) == (1 if reads_again else 0)
 
 
 @table(
@@ -401,9 +423,12 @@ def test_only_an_idle_connection_gives_way_to_a_new_one(node, sent, unsent_bytes
     assert server.connections == {kept.connection}
     assert dropped.outcomes() == ["overloaded"]
     assert (old.state == "aborted") == gives_way
-    assert server.occupancy() == (1, not gives_way)
+    connection_count, is_refusing = server.occupancy()
+    assert connection_count == 1
+    assert is_refusing != gives_way
     node.run_s(rpc_server.REFUSING_S)
-    assert not server.occupancy()[1]
+    _, is_refusing = server.occupancy()
+    assert not is_refusing
 
 
 def test_a_request_keeps_a_connection_from_counting_as_idle(node):

@@ -12,7 +12,7 @@ from raftpay.ledger import AuditEvent, CreateTransfers, Transfer, TransferFlag, 
 from raftpay.server.load.write_queue import WriteThrottle
 from raftpay.server.writes.group_commit import GroupCommit
 from tests.server.lone_service import CONFIG, ROOT, LoneService
-from tests.tables import case, nothing, says, table
+from tests.tables import case, nothing, table
 
 TIMEOUT_S = CONFIG.limits.request_timeout_s
 # A command has this many events, and only a request with one is small.
@@ -59,52 +59,78 @@ def close_on_full_disks(node):
 NO_CLOCK = raft(time_ns=raising(ClockError("the clocks disagree")))
 
 
-@table(
-    "change, wait_s, names, logged",
-    {
-        "one at a time": (nothing, 0, "bcde", 1),
-        "a long link": (raft(distance_us=20_000), 0, "bcde", 3),
-        "a synchronous backup": (lambda node: node.begin_synchronous_backup(), 0, "bcde", 4),
-        "a repeat waits for its first copy": (raft(distance_us=90_000), 0, "ab", 2),
-        "nothing follows an overdue command": (raft(distance_us=90_000), TIMEOUT_S, "b", 1),
-    },
-)
-def test_how_many_commands_are_in_flight(node, change, wait_s, names, logged):
-    """Several are in flight only over a long link or with a synchronous backup."""
+def pay_behind_an_unanswered_command(node, change, names, wait_s=0):
     service = Writes(node)
     node.raft.majority_s = 60
     change(node)
     service.pay("a")
     node.run_s(wait_s)
-
     for name in names:
         service.pay(name)
-
-    assert node.raft.last_index - node.raft.applied_index == logged
-    assert says(service.group_commit.refusal, "a majority does not store" if wait_s else "")
+    return service
 
 
 @table(
-    "change, outcome, shown",
+    "change, names, in_flight",
     {
-        "it outgrows an entry": (lambda node: setattr(node.raft.options, "entry_bytes_max", 30), "too_large", ""),
-        "the time is unknown": (NO_CLOCK, "unavailable: disagree", "disagree"),
-        "the leader is deposed just now": (raft(propose_then=raising(NotLeaderError("n2"))), "not_leader", ""),
-        "its disk fills up just now": (raft(propose_then=raising(DiskFullError("full"))), "disk_full", ""),
-        "the disks are full": (raft(full_disk_reason="full"), "disk_full", "Free some space"),
-        "the log has forked": (raft(fork="n2"), "unavailable", "forked"),
-        "a closed ledger needs no space": (close_on_full_disks, "unavailable: read-only", ""),
-        "a follower has no say": (raft(fork="n2", is_ready=False), "unavailable", ""),
+        "one at a time": (nothing, "bcde", 1),
+        "a long link": (raft(distance_us=20_000), "bcde", 3),
+        "a synchronous backup": (lambda node: node.begin_synchronous_backup(), "bcde", 4),
+        "a repeat waits for its first copy": (raft(distance_us=90_000), "ab", 2),
     },
 )
-def test_a_write_that_cannot_be_logged_is_refused_and_the_status_shows_a_lasting_cause(node, change, outcome, shown):
+def test_several_commands_are_in_flight_only_over_a_long_link_or_with_a_synchronous_backup(
+    node, change, names, in_flight
+):
+    service = pay_behind_an_unanswered_command(node, change, names)
+
+    assert node.raft.last_index - node.raft.applied_index == in_flight
+    assert not service.group_commit.refusal
+
+
+def test_nothing_follows_an_overdue_command(node):
+    service = pay_behind_an_unanswered_command(node, raft(distance_us=90_000), "b", wait_s=TIMEOUT_S)
+
+    assert node.raft.last_index - node.raft.applied_index == 1
+    assert "a majority does not store" in service.group_commit.refusal
+
+
+@table(
+    "change, refusal, shown",
+    {
+        "the time is unknown": (NO_CLOCK, "unavailable: disagree", "disagree"),
+        "the disks are full": (raft(full_disk_reason="full"), "disk_full", "Free some space"),
+        "the log has forked": (raft(fork="n2"), "unavailable", "forked"),
+    },
+)
+def test_a_write_that_cannot_be_logged_is_refused_and_the_status_shows_a_lasting_cause(node, change, refusal, shown):
     change(node)
     service = Writes(node)
 
-    service.pay("a").assert_is(outcome)
+    service.pay("a").assert_is(refusal)
 
     assert node.raft.last_index == node.raft.applied_index
-    assert says(service.group_commit.refusal, shown)
+    assert shown in service.group_commit.refusal
+
+
+@table(
+    "change, refusal",
+    {
+        "it outgrows an entry": (lambda node: setattr(node.raft.options, "entry_bytes_max", 30), "too_large"),
+        "the leader is deposed just now": (raft(propose_then=raising(NotLeaderError("n2"))), "not_leader"),
+        "its disk fills up just now": (raft(propose_then=raising(DiskFullError("full"))), "disk_full"),
+        "a closed ledger needs no space": (close_on_full_disks, "unavailable: read-only"),
+        "a follower has no say": (raft(fork="n2", is_ready=False), "unavailable"),
+    },
+)
+def test_a_refusal_that_is_no_lasting_fault_of_a_leader_stays_out_of_the_status(node, change, refusal):
+    change(node)
+    service = Writes(node)
+
+    service.pay("a").assert_is(refusal)
+
+    assert node.raft.last_index == node.raft.applied_index
+    assert not service.group_commit.refusal
 
 
 @table(

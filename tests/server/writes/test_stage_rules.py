@@ -79,26 +79,31 @@ def test_a_request_beyond_a_quota_is_not_logged(node, request_, refusal):
     assert node.raft.last_index == before
 
 
-@pytest.mark.parametrize("first", [accounts("a"), accounts("a", "ann")], ids=["passed at once", "counted"])
-@table(
-    "is_open, later",
-    {
-        "an open ledger": case(is_open=True, later="invalid/quota"),
-        "a closed ledger": case(is_open=False, later="ok"),
-    },
-)
-def test_a_write_keeps_its_room_until_it_has_an_outcome(node, first, is_open, later):
+TAKING_THE_LAST_ROOM = {"passed at once": accounts("a"), "counted": accounts("a", "ann")}
+
+
+def ask_for_the_room_of(node, first, *, is_applied):
+    """Check that the first write keeps its room until it has an outcome. Return a request for that room after it."""
     service = with_quotas(node)
     node.raft.majority_s = 0.5
     service.ask(*first)
-
     service.ask(*accounts("b")).assert_is("overloaded: the last room")
 
-    node.change_epoch(is_open=is_open)
+    node.change_epoch(is_open=is_applied)  # A closed ledger refuses the write.
     node.run_s(0.5)
     node.change_epoch(is_open=True)
     node.raft.majority_s = 0.001
-    service.ask(*accounts("b")).assert_is(later)
+    return service.ask(*accounts("b"))
+
+
+@table("first", TAKING_THE_LAST_ROOM)
+def test_a_write_that_is_applied_keeps_its_room(node, first):
+    ask_for_the_room_of(node, first, is_applied=True).assert_is("invalid/quota")
+
+
+@table("first", TAKING_THE_LAST_ROOM)
+def test_a_write_that_is_refused_gives_its_room_back(node, first):
+    ask_for_the_room_of(node, first, is_applied=False).assert_is("ok")
 
 
 def test_room_is_free_again_once_a_hold_has_ended_and_a_retry_needs_none(node):
@@ -175,43 +180,71 @@ def sealed(node):
     return node.take_snapshot()
 
 
-@table(
-    "events, outcomes",
-    {
-        "a new payment": ([PAYMENT], ["ok"]),
-        "a retry": ([Transfer("t3", "alice", "bob", 1)], ["overloaded/history"]),
-        "a refund": ([ending("z", "t3", Flag.REVERSAL)], ["overloaded/history"]),
-        "a capture behind a payment": ([PAYMENT, ending("y", "old")], ["ok", "ok"]),
-        "a capture behind another": ([ending("y", "old"), ending("z", "old")], ["ok", "overloaded/history: changed"]),
-    },
-)
-def test_a_leader_logs_nothing_that_needs_history_which_it_lacks(node, sealed, events, outcomes):
+def serve_without_history(node, snapshot):
+    lose_history(node.disk, snapshot)
+    node.restart()
+    service = LoneService(node)
+    node.raft.majority_s = 0.5
+    node.raft.distance_us = 90_000  # Over so long a link, several commands are in flight.
+    return service
+
+
+def ask_while_no_source_has_history(node, snapshot, events):
+    """Return a call for each event, and how many entries were logged."""
+
     def wait(job, then):
         job.error = HistoryMissingError(0, "missing")
         node.loop.call_soon(then)
 
-    lose_history(node.disk, sealed)
-    node.restart()
-    service = LoneService(node)
+    service = serve_without_history(node, snapshot)
     node.fetcher.wait = wait
-    node.raft.majority_s = 0.5
-    node.raft.distance_us = 90_000
     before = node.raft.last_index
-
     calls = [service.ask(*transfers(event)) for event in events]
     node.run_s(1.5)
+    return calls, node.raft.last_index - before
 
-    for call, outcome in zip(calls, outcomes, strict=True):
-        call.assert_is(outcome)
-    assert node.raft.last_index - before == outcomes.count("ok")
+
+@table(
+    "events",
+    {
+        "a new payment": [PAYMENT],
+        "a capture behind a payment": [PAYMENT, ending("y", "old")],
+    },
+)
+def test_a_leader_that_lacks_history_logs_what_needs_none(node, sealed, events):
+    calls, logged_count = ask_while_no_source_has_history(node, sealed, events)
+
+    for call in calls:
+        call.assert_is("ok")
+    assert logged_count == len(events)
+
+
+@table(
+    "event",
+    {
+        "a retry": Transfer("t3", "alice", "bob", 1),
+        "a refund": ending("z", "t3", Flag.REVERSAL),
+    },
+)
+def test_a_leader_logs_nothing_that_needs_history_which_it_lacks(node, sealed, event):
+    (call,), logged_count = ask_while_no_source_has_history(node, sealed, [event])
+
+    call.assert_is("overloaded/history")
+    assert logged_count == 0
+
+
+def test_a_capture_behind_another_of_the_same_hold_needs_history(node, sealed):
+    captures = [ending("y", "old"), ending("z", "old")]
+
+    (first, second), logged_count = ask_while_no_source_has_history(node, sealed, captures)
+
+    first.assert_is("ok")
+    second.assert_is("overloaded/history: changed")
+    assert logged_count == 1
 
 
 def test_a_leader_that_lacks_history_still_has_several_payments_in_flight(node, sealed):
-    lose_history(node.disk, sealed)
-    node.restart()
-    service = LoneService(node)
-    node.raft.majority_s = 0.5
-    node.raft.distance_us = 90_000
+    service = serve_without_history(node, sealed)
 
     for id_ in "yz":
         service.ask(*transfers(Transfer(id_, "bank", "ann", 1)))

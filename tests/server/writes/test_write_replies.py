@@ -40,12 +40,13 @@ def order(id_, payee="ann"):
 
 @pytest.fixture
 def service(node):
-    made = LoneService(node)
+    """The ledger has accepted "made" and "done", and has refused "spent" and "failed"."""
+    service = LoneService(node)
     node.apply(
         CreateTransfers([pay("made"), pay("spent", "nobody")], "root"),
         CreateTransactions([order("done"), order("failed", "nobody")], "root"),
     )
-    return made
+    return service
 
 
 @table(
@@ -117,7 +118,7 @@ def test_a_receipt_has_only_the_balances_that_its_caller_may_read(service, ids, 
 
     receipts = convert(call.reply[-1], list[Receipt])
 
-    assert [[one.account_id for one in receipt.balances] for receipt in receipts] == [accounts] * len(ids)
+    assert [[balance.account_id for balance in receipt.balances] for receipt in receipts] == [accounts] * len(ids)
 
 
 def test_balances_are_hidden_without_the_compiled_ledger_too(service, monkeypatch):
@@ -125,7 +126,7 @@ def test_balances_are_hidden_without_the_compiled_ledger_too(service, monkeypatc
 
     (receipt,) = service.ask("create_transactions", [order("new")], by=service.grant(SHOP)).reply[-1]
 
-    assert [one.account_id for one in convert(receipt, Receipt).balances] == ["shop:till"]
+    assert [balance.account_id for balance in convert(receipt, Receipt).balances] == ["shop:till"]
 
 
 @table(
@@ -154,7 +155,7 @@ def test_the_retry_of_a_refused_transaction_learns_the_first_reason(service):
 def test_too_many_records_are_left_out(service, monkeypatch, limit, value, id_):
     monkeypatch.setattr(write_replies, limit, value)
 
-    assert len(service.ask("create_transfers+echo", [pay(id_)]).reply) == 2
+    assert len(service.ask("create_transfers+echo", [pay(id_)]).reply) == 2  # Records would be a third part.
 
 
 def test_a_request_at_both_limits_gets_its_records(service, monkeypatch):
@@ -164,22 +165,20 @@ def test_a_request_at_both_limits_gets_its_records(service, monkeypatch):
     assert service.ask("create_transfers+echo", [pay("t")]).reply[-1][-1] == [["EUR"]]
 
 
-@table(
-    "lookup, request_, outcome",
-    {
-        "records": ("lookup_transfers", ("create_transfers+echo", [pay("t"), pay("made")]), "ok"),
-        "receipts": ("receipts", ("create_transactions", [order("x"), order("done")]), "unknown"),
-    },
-)
-def test_a_write_whose_details_cannot_be_read_is_never_said_to_have_failed(
-    node, service, monkeypatch, lookup, request_, outcome
-):
-    def fail(*_):
-        raise StorageError("unreadable")
+def fail_to_read(*_):
+    raise StorageError("unreadable")
 
-    monkeypatch.setattr(type(node.ledger.queries), lookup, fail)
 
-    service.ask(*request_).assert_is(outcome)
+def test_a_write_whose_records_cannot_be_read_still_succeeds(node, service, monkeypatch):
+    monkeypatch.setattr(type(node.ledger.queries), "lookup_transfers", fail_to_read)
+
+    service.ask("create_transfers+echo", [pay("t"), pay("made")]).assert_is("ok")
+
+
+def test_a_write_whose_receipts_cannot_be_read_is_never_said_to_have_failed(node, service, monkeypatch):
+    monkeypatch.setattr(type(node.ledger.queries), "receipts", fail_to_read)
+
+    service.ask("create_transactions", [order("x"), order("done")]).assert_is("unknown")
 
 
 def test_only_declined_transfers_are_counted_as_such(service):
