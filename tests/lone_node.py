@@ -53,6 +53,8 @@ OLD, OWN, RIVAL = 0xA, 0xB, 0xC
 START_INDEX = 2
 # A restored ledger has the old cluster's log up to this entry.
 RESTORED_INDEX = 10
+# `begin_synchronous_backup` names this term, and so must the marker in the target.
+SYNCHRONOUS_TERM = 2
 SIZES = WindowSizes(block_entries=8, segment_entries=32, group_accounts=2)
 JOURNAL = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id=CLUSTER)
 PARTS = StoredParts(archive=partial(Archive.open, store=PlainStore()))
@@ -330,8 +332,8 @@ class LoneNode(StoredReplica):
         self.machine.epoch = self.machine.epoch.restored(OLD, lineage=lineage, index=RESTORED_INDEX, time=0)
 
     def begin_synchronous_backup(self):
-        """It begins in term 2 of the first epoch, which is the old cluster's after `restore`."""
-        self.apply(begin_event("admin", epoch_number=1, term=2))
+        """It begins in the first epoch, which is the old cluster's after `restore`."""
+        self.apply(begin_event("admin", epoch_number=1, term=SYNCHRONOUS_TERM))
 
     # ---- the backup target
 
@@ -358,5 +360,5 @@ class LoneNode(StoredReplica):
 
 @pytest.fixture
 def node():
-    with sequential_mode(), closing(LoneNode()) as made:
-        yield made
+    with sequential_mode(), closing(LoneNode()) as lone_node:
+        yield lone_node

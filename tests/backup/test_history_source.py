@@ -99,6 +99,7 @@ def test_a_node_with_the_wrong_key_asks_for_the_right_one_and_for_no_change_to_t
 
 
 def test_a_slow_download_makes_way_for_a_peer_and_ends_at_a_later_attempt(node, environment, identity):
+    """The first attempt may take 20 s, and the second twice as long."""
     node.before["get history/"] = lambda: node.delay_request(30)
     source = BackupSource(node, environment, URL, identity)
 
@@ -120,7 +121,8 @@ def test_a_node_with_all_history_drops_the_key_at_its_start(node, environment, i
     BackupSource(node, environment, configured, None).start()
 
     assert not read_history_key(node.disk)
-    assert [source.name for source in node.fetcher.sources] == [f"the backup in {EMPTY}"] * bool(configured)
+    expected = [f"the backup in {EMPTY}"] if configured else []
+    assert [source.name for source in node.fetcher.sources] == expected
 
 
 @table("urls", {"earlier backups are gone or empty": [GONE, EMPTY, URL], "a later backup is gone": [URL, GONE]})

@@ -1,4 +1,7 @@
-"""At which entry a restore to a point in time stops, and how little of the backup it needs to find that."""
+"""At which entry a restore to a point in time stops, and how little of the backup it needs to find that.
+
+The first payment is entry 3, and its id is t3.
+"""
 
 from functools import partial
 from itertools import combinations
@@ -23,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 @pytest.fixture
-def before(node, tmp_path, monkeypatch):
+def ledger_before(node, tmp_path, monkeypatch):
     """Return a function that gives the index and the digest of the ledger before a transfer."""
 
     def restore(transfer_id, **options):
@@ -53,8 +56,8 @@ def test_each_nanosecond_means_the_last_entry_that_had_ended_by_then(node):
         index = commit(node, transfers(*ids), after_ns=after_ns)
         ends_ns[index] = node.ledger.time
     save(node, has_snapshot=False)
-    node.ship(1, 7)
-    for time_ns in range(ends_ns[3], ends_ns[7]):
+    node.ship(1, node.raft.last_index)
+    for time_ns in range(min(ends_ns.values()), max(ends_ns.values())):
         expected = max(index for index, end_ns in ends_ns.items() if end_ns <= time_ns)
         assert index_at(node.backups, history(node), time_ns) == expected
 
@@ -120,7 +123,7 @@ def adjustment(_time_ns):
     },
 )
 def test_a_transfer_needs_only_the_log_since_the_snapshot_before_it(
-    node, before, monkeypatch, place, transfer_id, request_at
+    node, ledger_before, monkeypatch, place, transfer_id, request_at
 ):
     monkeypatch.setattr(messages, "PART_ROWS", 2)
     node.pay()
@@ -130,12 +133,13 @@ def test_a_transfer_needs_only_the_log_since_the_snapshot_before_it(
     save(node)
     expected = present_ledger(node)
 
-    node.ship(6, commit(node, request_at(older_ns)))
+    index = commit(node, request_at(older_ns))
+    node.ship(index, index)
     if place == "a sealed file":
         fill_segment(node, "u")
     if place != "the log":
         save(node)
-    assert before(transfer_id) == expected
+    assert ledger_before(transfer_id) == expected
 
 
 @pytest.fixture
@@ -144,7 +148,7 @@ def short_lists(monkeypatch):
 
 
 @pytest.mark.parametrize("has_summaries", [False, True])
-def test_a_transfer_is_found_in_a_file_that_only_a_list_names(short_lists, node, before, has_summaries):
+def test_a_transfer_is_found_in_a_file_that_only_a_list_names(short_lists, node, ledger_before, has_summaries):
     node.machine.names_summaries = has_summaries
     node.pay()
     fill_segment(node, "u")
@@ -154,11 +158,11 @@ def test_a_transfer_is_found_in_a_file_that_only_a_list_names(short_lists, node,
     first, _ = (f"get {object_of(file)}" for file in node.archive.files if "-transfers." in file.name)
     requests = count_requests(node, first)
 
-    assert before("v05") == expected
+    assert ledger_before("v05") == expected
     assert requests[first] == (0 if has_summaries else 1)
 
 
-def test_a_lazy_restore_before_a_transfer_still_knows_the_old_ids(node, before):
+def test_a_lazy_restore_before_a_transfer_still_knows_the_old_ids(node, ledger_before):
     node.machine.names_summaries = True
     node.pay()
     fill_segment(node, "u")
@@ -167,11 +171,11 @@ def test_a_lazy_restore_before_a_transfer_still_knows_the_old_ids(node, before):
     commit(node, transfers("u05"))
     expected = present_ledger(node)
     node.ship(5, commit(node, transfers("w")))
-    assert before("w", lazy=LazyRestore(URL, pytest.fail)) == expected
+    assert ledger_before("w", lazy=LazyRestore(URL, pytest.fail)) == expected
 
 
 @pytest.mark.parametrize("mentions", [0, 2])
-def test_only_the_log_from_the_first_mention_of_a_transfer_is_read_twice(node, before, mentions):
+def test_only_the_log_from_the_first_mention_of_a_transfer_is_read_twice(node, ledger_before, mentions):
     early = node.ship(1, node.pay())
     save(node, has_snapshot=False)
     for number in range(mentions):
@@ -179,36 +183,36 @@ def test_only_the_log_from_the_first_mention_of_a_transfer_is_read_twice(node, b
     expected = present_ledger(node)
     node.ship(4, commit(node, transfers("it")))
     requests = count_requests(node, f"get {early.name}")
-    assert before("it") == expected
+    assert ledger_before("it") == expected
     assert requests.total() == 1
 
 
-def test_the_ledger_before_a_transfer_must_be_what_the_nodes_had_in_memory(node, before):
+def test_the_ledger_before_a_transfer_must_be_what_the_nodes_had_in_memory(node, ledger_before):
     node.put_state(OWN, index=3, digest="another")
     node.ship(1, node.pay(3))
     with pytest.raises(CorruptionError, match="up to entry 3 has the digest"):
-        before("t5")
+        ledger_before("t5")
 
 
-def test_the_log_makes_up_for_the_later_of_two_snapshots_of_one_entry(node, before):
+def test_the_log_makes_up_for_the_later_of_two_snapshots_of_one_entry(node, ledger_before):
     node.pay()
     save(node, age_s=1)
     expected = present_ledger(node)
     node.ship(1, node.pay())
-    lost = SnapshotObject(3, 3, "0" * 64)
+    lost = SnapshotObject(index=3, term=3, digest="0" * 64)
     node.put_state(OWN, node="n2", index=4, snapshot=lost, digest=node.ledger.state_digest())
-    assert before("t4") == expected
+    assert ledger_before("t4") == expected
 
 
-def test_a_search_ends_if_two_nodes_have_saved_a_snapshot_of_one_entry_and_neither_is_whole(node, before):
+def test_a_search_ends_if_two_nodes_have_saved_a_snapshot_of_one_entry_and_neither_is_whole(node, ledger_before):
     node.pay()
     save(node, age_s=1)
     for name in stored(node, "tables-"):
         del node.objects[name]
-    node.put_state(OWN, node="n2", index=4, snapshot=SnapshotObject(3, 3, "0" * 64))
+    node.put_state(OWN, node="n2", index=4, snapshot=SnapshotObject(index=3, term=3, digest="0" * 64))
     node.ship(4, node.pay())
     with pytest.raises(CorruptionError, match="is missing from the backup"):
-        before("t4")
+        ledger_before("t4")
 
 
 def test_the_restorable_times_reach_the_last_payment_although_its_upload_is_dated_earlier(node):
@@ -217,4 +221,5 @@ def test_the_restorable_times_reach_the_last_payment_although_its_upload_is_date
     index = commit(node, transfers("after-the-clock-was-set-back"), after_ns=3600 * 10**9)
     node.ship(index, index)
 
-    assert newest_time(node.backups, history(node)) == node.ledger.time > history(node).last_ns
+    assert newest_time(node.backups, history(node)) == node.ledger.time
+    assert node.ledger.time > history(node).last_ns

@@ -15,6 +15,8 @@ BASE = 5_000_000
 FORMAT_1 = "log-pay-1-b"
 LOG = "log-pay-1-b.2"
 TAIL = "log-pay-1-b.tail"
+# No block of format 1 is longer, so no search for one goes back further.
+FORMAT_1_ENTRIES_MAX = 65_536
 
 
 class WatchedBucket(SimRequests):
@@ -32,7 +34,9 @@ class WatchedBucket(SimRequests):
 
     def pages(self, folder, after):
         if folder.startswith("log-"):
-            self.listings.append((folder, int(after.rpartition("/")[2][:20]) - BASE))
+            block_name = after.rpartition("/")[2]
+            index = int(block_name[:20])  # The name begins with an index of twenty digits.
+            self.listings.append((folder, index - BASE))
         return super().pages(folder, after)
 
 
@@ -50,7 +54,7 @@ def test_the_newest_ledger_needs_eight_states_and_the_log_since_the_newest_snaps
     history = bucket.backups.history(CLUSTER, is_whole=False)
     assert [history.recipe(BASE + index).first for index in (11, 12)] == [BASE + 12] * 2
     assert bucket.read_count == 8 + 1  # The last is the record of a successor.
-    assert bucket.listings == [(LOG, 11), (FORMAT_1, 11 - 65_536), (TAIL, 13), (LOG, 13)]
+    assert bucket.listings == [(LOG, 11), (FORMAT_1, 11 - FORMAT_1_ENTRIES_MAX), (TAIL, 13), (LOG, 13)]
 
 
 @pytest.mark.parametrize("index", [0, 1, 10])
@@ -58,7 +62,7 @@ def test_an_earlier_entry_needs_the_log_since_its_own_snapshot(bucket, index):
     history = bucket.backups.history(CLUSTER, is_whole=False)
     bucket.listings.clear()
     assert history.recipe(BASE + index).snapshot.index == BASE + index
-    assert bucket.listings == [(LOG, index), (FORMAT_1, index - 65_536)]
+    assert bucket.listings == [(LOG, index), (FORMAT_1, index - FORMAT_1_ENTRIES_MAX)]
 
 
 def test_a_damaged_snapshot_makes_way_for_the_very_next_older_one(bucket):
@@ -67,7 +71,14 @@ def test_a_damaged_snapshot_makes_way_for_the_very_next_older_one(bucket):
     assert recipe.index == BASE + 12
 
 
-@pytest.mark.parametrize(("near", "starts"), [(12, [12]), (13, [13, 13 - 64]), (200, [200, 200 - 64, 200 - 256])])
+@table(
+    "near, starts",
+    {
+        "from that block": (12, [12]),
+        "a first step of 64 entries": (13, [13, 13 - 64]),
+        "a second step that is four times as long": (200, [200, 200 - 64, 200 - 256]),
+    },
+)
 def test_the_search_for_the_last_block_goes_back_in_growing_steps(bucket, near, starts):
     assert bucket.backups.log(CLUSTER, OWN).head(BASE + near).last == BASE + 12
     assert [start for folder, start in bucket.listings if folder == LOG] == starts
@@ -75,7 +86,11 @@ def test_the_search_for_the_last_block_goes_back_in_growing_steps(bucket, near, 
 
 @table(
     "first, distance",
-    {"it begins with the entry": (0, 64), "it begins earlier": (-65, 256), "it begins later": (1, 65_536)},
+    {
+        "it begins with the entry": (0, 64),
+        "it begins earlier": (-65, 256),
+        "it begins later": (1, FORMAT_1_ENTRIES_MAX),
+    },
 )
 def test_the_search_for_a_block_of_format_1_ends_at_the_entry_or_at_the_length_of_a_block(
     node, bucket, first, distance
@@ -91,7 +106,7 @@ def test_the_tail_is_listed_from_shortly_before_its_oldest_block(node, bucket, i
     block = node.put_log(OWN, BASE + index, BASE + index, is_tail=True)
     tail = bucket.backups.log(CLUSTER, OWN).whole_tail(BASE, BASE + 900_000)
     assert [listed.name for listed in tail] == [block.name]
-    assert min(start for _, start in bucket.listings) >= index - 200_000
+    assert min(start for _, start in bucket.listings) >= index - 200_000  # Two steps of the search.
 
 
 def test_a_listing_does_not_go_on_far_beyond_a_gap(node, bucket, monkeypatch):

@@ -1,4 +1,7 @@
-"""What a reader of a backup refuses, and what it makes of old, foreign and damaged objects."""
+"""What a reader of a backup refuses, and what it makes of old, foreign and damaged objects.
+
+The first payment is entry 3. A state is that of entry 10 unless a test names another.
+"""
 
 import hashlib
 
@@ -39,7 +42,10 @@ def put_states(node, version, intact, damaged):
     node.objects.update({state.name: b"damaged" for state in states[intact:]})
 
 
-@table("version, damaged", {"format 1": (1, 1), "all of the newest are damaged": (2, 8)})
+@table(
+    "version, damaged",
+    {"format 1": case(version=1, damaged=1), "all eight that are read first are damaged": case(version=2, damaged=8)},
+)
 def test_a_restore_passes_over_damaged_states(node, version, damaged):
     put_states(node, version, intact=1, damaged=damaged)
 
@@ -49,10 +55,10 @@ def test_a_restore_passes_over_damaged_states(node, version, damaged):
 @table(
     "version, intact, damaged, error",
     {
-        "format 1, all damaged": (1, 0, 1, CorruptionError("is damaged")),
-        "all are damaged": (2, 0, 1, CorruptionError("is damaged")),
-        "a later format": (3, 1, 0, FormatVersionError("version 3")),
-        "there is no state": (2, 0, 0, Rejected("no such backup")),
+        "format 1, all damaged": case(version=1, intact=0, damaged=1, error=CorruptionError("is damaged")),
+        "all are damaged": case(version=2, intact=0, damaged=1, error=CorruptionError("is damaged")),
+        "a later format": case(version=3, intact=1, damaged=0, error=FormatVersionError("version 3")),
+        "there is no state": case(version=2, intact=0, damaged=0, error=Rejected("no such backup")),
     },
 )
 def test_a_backup_without_a_readable_state_is_not_restored(node, version, intact, damaged, error):
@@ -81,7 +87,10 @@ def test_the_log_of_one_copy_of_a_cluster_does_not_continue_the_state_of_another
         entries_after_state(node, link="f" * 16)
 
 
-@pytest.mark.parametrize(("here", "successor"), [([RIVAL, OLD], RIVAL), ([OLD], OLD), ([], OLD)])
+@table(
+    "here, successor",
+    {"both have one": ([RIVAL, OLD], RIVAL), "only the last has one": ([OLD], OLD), "neither has one": ([], OLD)},
+)
 def test_the_successor_that_counts_is_the_first_with_a_backup_here_or_else_the_last(node, here, successor):
     node.record(OWN).claim(RIVAL)
     node.record(RIVAL).claim(OLD)
@@ -283,13 +292,13 @@ def test_what_a_closed_ledger_has_ignored_is_no_point_in_time(node):
 
 def test_a_search_does_not_pass_over_an_entry_that_it_cannot_decode(node):
     node.put_state(OWN)
-    node.put_log(OWN, 1, 10, payload=REGULAR + b"\x05\xc1")
+    node.put_log(OWN, 1, 10, payload=REGULAR + b"\x05\xc1")  # A version, and a byte that MessagePack never uses.
 
     with pytest.raises(CorruptionError, match="entry 1 in the backup cannot be decoded"):
         index_at(node.backups, history(node), 0)
 
 
-def test_a_search_names_a_snapshot_that_is_none(node, tmp_path):
+def test_a_search_names_an_object_that_is_not_a_snapshot(node, tmp_path):
     snapshot = SnapshotObject(10, 1, hashlib.sha256(b"text").hexdigest())
     node.backups.objects.put_file(name_of(snapshot), [b"text"], "it")
     node.put_state(OWN, snapshot=snapshot)
@@ -316,7 +325,8 @@ def test_the_states_that_can_restore_any_time_of_the_last_day_are_kept(node, sta
         node.put_state(OWN, index=index, age_s=days * DAY_S, snapshot=SnapshotObject(start, 1, ""))
     options = {"keep_days": 1, "now_ns": node.clock_ns()}
 
-    assert expire(node.backups, CLUSTER, is_dry_run=True, **options) == expire(node.backups, CLUSTER, **options)
+    announced = expire(node.backups, CLUSTER, is_dry_run=True, **options)
+    assert expire(node.backups, CLUSTER, **options) == announced
 
     assert [state.start for state in history(node).states] == left
 

@@ -68,6 +68,11 @@ def learnt(*times_s):
     return times
 
 
+def late_after_3_s():
+    """An answer is late after three times the median, once five answers are known."""
+    return learnt(1, 1, 1, 1, 1)
+
+
 @table(
     "statuses, each_s, began_s",
     {
@@ -81,6 +86,7 @@ def learnt(*times_s):
     },
 )
 def test_a_request_is_retried_only_after_a_passing_failure_and_within_its_budget(network, statuses, each_s, began_s):
+    """The pauses are 0.1 and 0.2 s, or 0.2 and 1 s after a 429. The status 0 means that no reply came."""
     with pytest.raises(S3ReplyError) as raised:
         network.send(RepeatedRequest(None), [(each_s, status) for status in statuses])
     assert network.began_s == pytest.approx(began_s, abs=0.06)
@@ -98,7 +104,7 @@ def test_a_request_is_retried_only_after_a_passing_failure_and_within_its_budget
     },
 )
 def test_a_late_request_is_sent_again_and_the_first_answer_counts(network, attempts, began_s, answer):
-    assert network.send(RepeatedRequest(learnt(1, 1, 1, 1, 1)), attempts) == answer
+    assert network.send(RepeatedRequest(late_after_3_s()), attempts) == answer
     assert network.began_s == began_s
 
 
@@ -119,7 +125,7 @@ def test_a_late_request_is_sent_again_and_the_first_answer_counts(network, attem
 )
 def test_a_request_whose_attempts_fail_raises_the_most_telling_error(network, attempts, began_s, error):
     with raises_like(error):
-        network.send(RepeatedRequest(learnt(1, 1, 1, 1, 1)), attempts)
+        network.send(RepeatedRequest(late_after_3_s()), attempts)
     assert network.began_s == began_s
 
 
@@ -128,7 +134,7 @@ def test_a_request_whose_attempts_fail_raises_the_most_telling_error(network, at
     {"it is long": ([(9, "whole")], [0]), "it breaks off": ([(4, 0), (1, "whole")], [0, 4.1])},
 )
 def test_a_download_that_has_begun_is_repeated_only_if_it_fails(network, attempts, began_s):
-    request = RepeatedRequest(learnt(1, 1, 1, 1, 1))
+    request = RepeatedRequest(late_after_3_s())
     request.note_reply()
     assert network.send(request, attempts) == "whole"
     assert network.began_s == began_s
@@ -142,7 +148,7 @@ def test_a_download_that_has_begun_is_repeated_only_if_it_fails(network, attempt
     },
 )
 def test_a_download_is_timed_up_to_its_first_byte_and_another_request_to_its_end(network, is_download, late_s):
-    times = learnt(0, 0, 60, 60)
+    times = learnt(0, 0, 60, 60)  # The next time will be the median, and three times that is late.
     request = RepeatedRequest(times)
     network.now_s += 1
     if is_download:
@@ -151,6 +157,13 @@ def test_a_download_is_timed_up_to_its_first_byte_and_another_request_to_its_end
     assert times.late_s() == late_s
 
 
-@pytest.mark.parametrize(("times_s", "late_s"), [([1] * 4, None), ([0.01] * 5, 0.25), ([1] * 99 + [2] * 8, 6)])
+@table(
+    "times_s, late_s",
+    {
+        "four answers are too few": ([1] * 4, None),
+        "never less than a quarter of a second": ([0.01] * 5, 0.25),
+        "only the last fifteen count": ([1] * 99 + [2] * 8, 6),
+    },
+)
 def test_what_is_late_follows_from_the_recent_answers(times_s, late_s):
     assert learnt(*times_s).late_s() == late_s

@@ -18,11 +18,12 @@ from tests.lone_node import CLUSTER, OWN, RIVAL, unavailable
 from tests.tables import nothing, table
 
 LEASE_HOLDER = {"leads": True, "lease_s": 30}
+BACKUP_END = 4
 
 
 @pytest.fixture(autouse=True)
 def complete_backup(node):
-    """The target has a state of entry 3, and the log up to entry 4."""
+    """The target has a state of entry 3, and the log up to its end."""
     node.backups.mark_ends(CLUSTER, OWN)
     node.ship(1, node.pay(2))
     node.put_state(OWN, index=3)
@@ -64,7 +65,7 @@ def test_a_node_that_starts_beside_a_complete_backup_finds_its_end_and_asks_no_m
 def test_the_node_that_ships_needs_one_request_for_a_block(node, options, change, listings):
     node.backups.bind_key()
     shipper = start(node, **options)
-    node.result_of(shipper.wait_covered(4))
+    node.result_of(shipper.wait_covered(BACKUP_END))
     node.run_s(1)
     requests = count_requests(node, PUT_BLOCK, LIST_LOG, LIST_STATES)
     change(node)
@@ -87,13 +88,15 @@ def test_the_node_that_ships_needs_one_request_for_a_block(node, options, change
     },
 )
 def test_only_a_leader_with_a_lease_checks_after_each_payment_that_another_node_ships(node, options, change, listings):
+    """`listings` counts the checks during four payments, which take less than five seconds."""
     node.backups.bind_key()
     shipper = start(node, **options)
-    node.result_of(shipper.wait_covered(4))
+    node.result_of(shipper.wait_covered(BACKUP_END))
     requests = count_requests(node, "put", "pages")
     change(node)
-    for index in range(5, 9):
-        node.ship(index, node.pay())
+    for _ in range(4):
+        index = node.pay()
+        node.ship(index, index)
         node.run_s(1.2)
     assert requests["put"] == 0
     assert requests["pages"] == listings
@@ -124,7 +127,7 @@ def test_a_state_that_cannot_be_saved_is_tried_ever_more_rarely_but_every_five_s
     },
 )
 def test_the_target_is_asked_once_a_minute_when_it_was_verified(node, opens_s, answer, expected_s):
-    node.backups.note_verified(node.backups.history(CLUSTER), 4)
+    node.backups.note_verified(node.backups.history(CLUSTER), BACKUP_END)
     times_s = time_requests(node, "pages verified-", answer)
     node.change_epoch(is_open=not opens_s)
     log_shipper.VerificationMonitor(node.target).start()
@@ -161,9 +164,9 @@ def test_small_blocks_are_stored_again_as_one_once_they_are_many_or_large_togeth
 ):
     monkeypatch.setattr(log_shipper, "_SHORT_BLOCKS_MIN", 2)
     monkeypatch.setattr(log_shipper, "_SHORT_BLOCKS_MAX", 4)
-    monkeypatch.setattr(log_shipper, "_SHORT_BYTES_MAX", 6 * len(node.journal.entry(4).payload))
+    monkeypatch.setattr(log_shipper, "_SHORT_BYTES_MAX", 6 * len(node.journal.entry(BACKUP_END).payload))
     start(node)
-    blocks = [(1, 4)]
+    blocks = [(1, BACKUP_END)]
     for count in payments_by_block:
         blocks.append((node.raft.last_index + 1, node.pay(count)))
         node.run_s(0.6)

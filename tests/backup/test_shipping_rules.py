@@ -43,6 +43,10 @@ MERGED_BLOCKS = 60
 SEALING_PAYMENTS = 40
 
 
+def all_spans(node):
+    return [(block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)]
+
+
 def assert_restorable(node, shipper):
     assert shipper.shipped_index == node.raft.applied_index
     assert shipper.info.problem == ""
@@ -105,7 +109,7 @@ def test_the_other_nodes_step_in_one_after_the_other_until_they_see_somebody_els
     node.run_s(wait_s - 0.1)
     assert shipped_end(node) == 3
     node.run_s(1.2)
-    assert [(block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)] == [(1, 2), (3, 3), (4, 4)]
+    assert all_spans(node) == [(1, 2), (3, 3), (4, 4)]
 
 
 @table(
@@ -261,9 +265,7 @@ def test_small_blocks_are_merged_and_each_object_is_read_back_in_its_turn(node):
     for _ in range(MERGED_BLOCKS + 2):
         node.pay()
         node.run_s(0.07)
-    assert (1, START_INDEX + MERGED_BLOCKS) in [
-        (block.first, block.last) for block in node.backups.log(CLUSTER, OWN).since(0)
-    ]
+    assert (1, START_INDEX + MERGED_BLOCKS) in all_spans(node)
 
     rot(node, stored(node, "log-")[-1])
     node.run_s(18)  # That includes two checks, each of which reads back 32 objects.
@@ -308,7 +310,7 @@ def test_a_state_has_what_a_successor_needs_and_no_entry_is_shipped_before_it_is
     node.raft.options.tls = SimpleNamespace(cas_fingerprint="1" * 64)
     node.pay(2)
     node.pay(is_applied=False)
-    node.machine.samples.extend([(1, 11), (4, 44), (5, 55)])  # Each is an index and a checksum of the ledger.
+    node.machine.samples.extend([(1, 11), (4, 44), (5, 55)])  # Each is an index and a digest of the ledger.
     shipper = start(node, lease_s=30)
 
     node.run_s(4)

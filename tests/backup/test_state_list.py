@@ -17,8 +17,8 @@ def states(*damaged):
     return StateList(iter(NEW), lambda names: [NEW[name] for name in names if NEW[name].index not in damaged], OLD)
 
 
-def indexes(found):
-    return [state and state.index for state in found]
+def indexes(saved_states):
+    return [state and state.index for state in saved_states]
 
 
 def test_the_next_older_state_takes_the_place_of_a_damaged_one():
@@ -42,6 +42,7 @@ def test_the_first_state_that_is_old_enough_is_found_from_anywhere():
 )
 def test_a_range_has_its_readable_states_however_much_was_listed_before(search, arguments, expected):
     listed = states(8)
-    listed.at(99)
+    listed.at(99)  # A place beyond the end makes it list everything.
 
-    assert indexes(search(states(8), *arguments)) == indexes(search(listed, *arguments)) == expected
+    assert indexes(search(states(8), *arguments)) == expected
+    assert indexes(search(listed, *arguments)) == expected

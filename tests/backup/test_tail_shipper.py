@@ -10,7 +10,7 @@ from raftpay.config import BackupConfig
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.replica.backup_mode import end_event
 from tests.backup.shipping import count_requests, stored
-from tests.lone_node import CLUSTER, OWN, RIVAL, URL, command, unavailable
+from tests.lone_node import CLUSTER, OWN, RIVAL, SYNCHRONOUS_TERM, URL, command, unavailable
 from tests.tables import case, nothing, table
 
 UPLOAD = "put log-pay-1-b.tail/0"
@@ -30,7 +30,7 @@ def tail(node):
     node.raft.gate.note_applied_elsewhere = node.raft.release
     node.wants_snapshot = False
     shipper = TailShipper(node.target, SimpleNamespace(request_snapshot=lambda: setattr(node, "wants_snapshot", True)))
-    node.result_of(shipper.mark_target(term=2))
+    node.result_of(shipper.mark_target(term=SYNCHRONOUS_TERM))
     yield shipper
     assert node.raft.failures == []
 
@@ -219,7 +219,7 @@ def test_a_target_without_a_backup_is_not_marked(node, tail):
     assert node.objects == {}
 
 
-@pytest.mark.parametrize("gap", [0, 1])
+@table("gap", {"it reaches back": 0, "it lacks one entry": 1})
 def test_the_journal_must_reach_back_to_the_end_of_the_backup(node, tail, gap):
     last = node.pay(20, is_applied=False)
     node.ship(4, node.journal.segments[-1].first_index - 1 - gap, is_tail=True)
@@ -272,7 +272,7 @@ def test_a_target_with_another_key_is_not_marked(node):
     node.put_state(OWN)
     node.objects[KEY] = b"age1" + b"q" * 58
     with pytest.raises(StorageError, match="encrypted for age1"):
-        node.result_of(TailShipper(node.target, None).mark_target(term=2))
+        node.result_of(TailShipper(node.target, None).mark_target(term=SYNCHRONOUS_TERM))
     assert stored(node, "end-") == []
 
 

@@ -10,7 +10,7 @@ from raftpay.backup.retention import expire
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, TrustRecord
 from raftpay.errors import ConfigError, CorruptionError, Rejected
-from tests.lone_node import CLUSTER, OWN
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL
 from tests.tables import case, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
@@ -50,16 +50,19 @@ def ledger(bootstrap_id, first_ns, last_ns, *, successor=0, is_unopened=False):
 @table(
     "ledgers, chosen",
     {
-        "the later one": ([ledger(1, 1, 2), ledger(2, 3, 4)], 2),
-        "the successor, however late the other backs up": ([ledger(1, 1, 9, successor=2), ledger(2, 3, 4)], 2),
-        "not a successor that never opened": ([ledger(1, 1, 2, successor=2), ledger(2, 3, 4, is_unopened=True)], 1),
-        "the later one, whose successor is elsewhere": ([ledger(1, 1, 2), ledger(2, 3, 4, successor=3)], 2),
-        "one that never opened, if it is alone": ([ledger(1, 1, 2, is_unopened=True)], 1),
-        "the successor, if none has opened": (
-            [ledger(1, 1, 9, successor=2, is_unopened=True), ledger(2, 3, 4, is_unopened=True)],
-            2,
+        "the later one": ([ledger(OLD, 1, 2), ledger(OWN, 3, 4)], OWN),
+        "the successor, however late the other backs up": ([ledger(OLD, 1, 9, successor=OWN), ledger(OWN, 3, 4)], OWN),
+        "not a successor that never opened": (
+            [ledger(OLD, 1, 2, successor=OWN), ledger(OWN, 3, 4, is_unopened=True)],
+            OLD,
         ),
-        "one that began as the other ended": ([ledger(1, 1, 2), ledger(2, 2, 4)], 2),
+        "the later one, whose successor is elsewhere": ([ledger(OLD, 1, 2), ledger(OWN, 3, 4, successor=RIVAL)], OWN),
+        "one that never opened, if it is alone": ([ledger(OLD, 1, 2, is_unopened=True)], OLD),
+        "the successor, if none has opened": (
+            [ledger(OLD, 1, 9, successor=OWN, is_unopened=True), ledger(OWN, 3, 4, is_unopened=True)],
+            OWN,
+        ),
+        "one that began as the other ended": ([ledger(OLD, 1, 2), ledger(OWN, 2, 4)], OWN),
     },
 )
 def test_the_ledger_that_was_live_last_is_restored(ledgers, chosen):
@@ -68,7 +71,7 @@ def test_the_ledger_that_was_live_last_is_restored(ledgers, chosen):
 
 def test_neither_of_two_ledgers_that_ran_side_by_side_is_chosen():
     with pytest.raises(Rejected, match="at the same time"):
-        active_history([ledger(1, 1, 3), ledger(2, 2, 4)])
+        active_history([ledger(OLD, 1, 3), ledger(OWN, 2, 4)])
 
 
 def read_past_damaged_block(node, spare_last):

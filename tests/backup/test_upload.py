@@ -91,17 +91,20 @@ def compact_past_snapshot(node, dropped):
 def test_the_journal_may_begin_right_after_the_snapshot(node, back_up):
     start = compact_past_snapshot(node, dropped=0)
 
-    assert back_up(22).start == start
+    assert back_up(node.raft.last_index).start == start
 
 
 def test_the_journal_must_have_the_first_entry_after_the_snapshot(node, back_up):
     start = compact_past_snapshot(node, dropped=1)
 
     with pytest.raises(CorruptionError, match=f"expected {start + 1} to"):
-        back_up(22)
+        back_up(node.raft.last_index)
 
 
-@pytest.mark.parametrize(("bytes_max", "ends"), [(1, [3, 4, 5, 6, 7, 8, 10]), (9999, [3, 5, 6, 8, 10])])
+@table(
+    "bytes_max, ends",
+    {"a block for each entry": (1, [3, 4, 5, 6, 7, 8, 10]), "a block for each gap": (9999, [3, 5, 6, 8, 10])},
+)
 def test_only_applied_entries_that_the_backup_lacks_are_added_and_chained(node, back_up, monkeypatch, bytes_max, ends):
     monkeypatch.setattr(upload, "BLOCK_BYTES_MAX", bytes_max)
     node.pay(8)
@@ -115,7 +118,7 @@ def test_only_applied_entries_that_the_backup_lacks_are_added_and_chained(node, 
     assert all(block.before == link_at(node.journal, block.first - 1) for block in blocks)
 
 
-@pytest.mark.parametrize("index", [3, 4])
+@table("index", {"an earlier entry differs": 3, "the last entry differs": 4})
 def test_another_log_is_not_continued(node, back_up, index):
     node.put_log(OWN, index, index, payload=command(1))
 
@@ -183,7 +186,7 @@ def back_up_despite(node, tmp_path, errors):
     def applied():
         if error := next(remaining, None):
             raise error.with_traceback(None)
-        return AppliedState(OWN, 3, "")
+        return AppliedState(OWN, node.raft.applied_index, "")
 
     remaining = iter(errors)
     node.pay()
@@ -191,7 +194,7 @@ def back_up_despite(node, tmp_path, errors):
 
 
 def test_a_backup_is_tried_again_if_a_file_changes_up_to_four_times(node, tmp_path):
-    assert back_up_despite(node, tmp_path, [StorageError("changed")] * 4).index == 3
+    assert back_up_despite(node, tmp_path, [StorageError("changed")] * 4).index == node.raft.applied_index
 
 
 @table(
@@ -247,7 +250,8 @@ def test_while_neither_has_a_segment_a_node_uploads_the_rest_of_its_history_and_
     node.disk.remove(absent.name)
     with pytest.raises(HistoryMissingError, match=absent.name):
         upload.put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
-    assert stored(node, ("history/", "snapshots-")) == sorted(map(object_of, fetched)) != []
+    assert stored(node, ("history/", "snapshots-")) == sorted(map(object_of, fetched))
+    assert fetched
 
 
 def test_a_segment_that_vanishes_during_an_upload_is_not_taken_for_one_that_will_be_fetched(node, snapshot):

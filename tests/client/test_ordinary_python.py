@@ -24,10 +24,10 @@ def test_a_refused_partial_capture_equals_a_plain_outcome_but_has_its_own_advice
     plain = [Outcome(result, 7) for result in CreateTransferResult]
 
     assert list(outcomes) == plain == list(outcomes) == list(outcomes)
-    assert not any(one != other for one, other in zip(plain, outcomes, strict=True))
+    assert not any(outcome != other for outcome, other in zip(plain, outcomes, strict=True))
     assert set(outcomes) == set(plain)
     assert repr(list(outcomes)) == repr(plain)
-    assert [one.retry for one in outcomes] != [one.retry for one in plain]
+    assert [outcome.retry for outcome in outcomes] != [outcome.retry for outcome in plain]
 
 
 @pytest.mark.unhurried

@@ -26,7 +26,9 @@ from tests.lone_node import CLUSTER, JOURNAL, command
 
 SIZES = WindowSizes()
 # The disk of each node has the node's number as its id. n4 has no vote.
-MEMBERS = encode_members({f"n{n}": Member(f"127.0.0.1:{n}", "", n < 4, n, 1) for n in (1, 2, 3, 4)})
+MEMBERS = encode_members(
+    {f"n{n}": Member(f"127.0.0.1:{n}", "", is_voter=n < 4, incarnation=n, command_version=1) for n in (1, 2, 3, 4)}
+)
 BOOTSTRAP_ID = bootstrap_id(MEMBERS)
 
 

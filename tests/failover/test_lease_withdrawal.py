@@ -1,15 +1,15 @@
 """A node that leaves a backup target tells the standbys there that it has no lease any more."""
 
-import pytest
-
 from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.failover.lease_withdrawal import withdraw_lease
 from raftpay.storage.marker_files import record_leased_target
 from tests.lone_node import CLUSTER, OWN, URL, unavailable
+from tests.tables import table
 
 
-@pytest.mark.parametrize(("before", "after"), [([30], [0, 30]), ([], [])])
+@table("before, after", {"a lease is recorded": ([30], [0, 30]), "none is recorded": ([], [])})
 def test_a_lease_is_withdrawn_once_the_target_shows_a_backup_and_only_then_is_the_target_forgotten(node, before, after):
+    """The columns have the seconds of the recorded leases. A lease of 0 withdraws the others."""
     record_leased_target(node.disk, URL)
     worker = withdraw_lease(node, CLUSTER, URL, node.environment)
     node.run_s(1)

@@ -156,7 +156,8 @@ def test_logs_that_no_longer_overlap_have_forked_if_a_node_has_noted_that(
     behind = node.copy_to(tmp_path / "n2")
     node.pay(2)
     node.take_snapshot()
-    noted = Watermark(node.hard_state.incarnation if is_same_disk else UNKNOWN_INCARNATION, 3, 3, fork_index)
+    incarnation = node.hard_state.incarnation if is_same_disk else UNKNOWN_INCARNATION
+    noted = Watermark(incarnation, term=3, index=3, fork_index=fork_index)
     node.hard_state.save_watermarks(msgpack.encode({"n2": noted}))
 
     assert len(survey_sides([behind, node.copy_to(tmp_path / "n1")])) == side_count

@@ -27,10 +27,14 @@ pytestmark = pytest.mark.usefixtures("without_fsync")
 
 
 STANDBY = f'[standby]\nsource = "{URL}"\n'
+# Where the rebuilt ledger ends.
+INDEX = 10
+TERM = 4
+TIME_NS = 1234
 
 
-def rebuilt(node, index=10, **fields):
-    return RebuiltLedger(CLUSTER, OLD, index, 4, 1234, node, MEMBERS, **fields)
+def rebuilt(node, index=INDEX, **fields):
+    return RebuiltLedger(CLUSTER, OLD, index, TERM, TIME_NS, node, MEMBERS, **fields)
 
 
 @table(
@@ -62,8 +66,8 @@ def test_every_new_ledger_is_closed_and_only_a_standby_keeps_the_lineage(
         epoch = replica.machine.epoch
         assert epoch.is_open is False
         assert epoch.origin_id == OLD
-        assert epoch.index == 10
-        assert epoch.time == 1234
+        assert epoch.index == INDEX
+        assert epoch.time == TIME_NS
         assert epoch.is_copy == ("is_copy" in options)
         assert epoch.lineage == (0 if keeps_lineage else replica.hard_state.bootstrap_id)
         assert epoch.fork == (node.ledger.changes.end if keeps_cursors else None)
@@ -102,16 +106,16 @@ def test_a_filled_disk_outlasts_a_power_cut(node):
     with closing(StoredReplica.open(disk, node.options)) as replica:
         assert replica.ledger.state_digest() == node.ledger.state_digest()
         assert replica.hard_state.bootstrap_id == bootstrap_id(encode_members(node.raft.members))
-        assert replica.hard_state.term == 4
-        assert replica.hard_state.incarnation == 2
+        assert replica.hard_state.term == TERM
+        assert replica.hard_state.incarnation == node.raft.members["n2"].incarnation
 
 
 @table(
     "cluster_id, index, files, refusal",
     {
-        "another cluster id": ("pay-2", 10, [], Rejected("keeps its cluster id")),
+        "another cluster id": ("pay-2", INDEX, [], Rejected("keeps its cluster id")),
         "only the first entry": (CLUSTER, 1, [], Rejected("no log entries yet")),
-        "a directory with data": (CLUSTER, 10, ["payments"], DataDirectoryError("Stop n3")),
+        "a directory with data": (CLUSTER, INDEX, ["payments"], DataDirectoryError("Stop n3")),
     },
 )
 def test_a_refused_restore_writes_into_no_directory(node, tmp_path, cluster_id, index, files, refusal):

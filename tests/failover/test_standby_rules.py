@@ -14,7 +14,19 @@ from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.backup_mode import begin_event
 from raftpay.replica.epochs import Epoch, encode_followed
-from tests.lone_node import CLUSTER, OLD, OWN, RESTORED_INDEX, RIVAL, URL, ScriptedRaft, command, not_found, unavailable
+from tests.lone_node import (
+    CLUSTER,
+    OLD,
+    OWN,
+    RESTORED_INDEX,
+    RIVAL,
+    SYNCHRONOUS_TERM,
+    URL,
+    ScriptedRaft,
+    command,
+    not_found,
+    unavailable,
+)
 from tests.tables import case, nothing, raises_like, table
 
 WAITING = OutcomeUnknown("was told to close its ledger")
@@ -54,7 +66,7 @@ def fork(node):
 
 
 def diverge(node):
-    """After entry 11, the two ledgers have different checksums."""
+    """After entry 11, the two ledgers have different digests."""
     node.machine.samples.append((11, 111))
     node.put_log(OLD, 11, 11, samples=[(11, 222)])
     node.put_log(OLD, 12, 12)
@@ -161,7 +173,8 @@ def test_a_whole_copy_replaces_a_damaged_block(node, standby):
 def test_a_new_leader_knows_the_age_of_its_ledger_before_a_block_arrives(node, standby):
     successor = follow(node)
 
-    assert successor.info.time == standby.info.time > 0
+    assert successor.info.time == standby.info.time
+    assert standby.info.time > 0
 
 
 def test_entries_that_another_leader_has_copied_meanwhile_are_no_fork(node, standby):
@@ -188,7 +201,7 @@ def test_entries_that_another_leader_has_copied_meanwhile_are_no_fork(node, stan
                 OLD,
                 12,
                 12,
-                payload=command(1, begin_event("admin", epoch_number=1, term=2)),
+                payload=command(1, begin_event("admin", epoch_number=1, term=SYNCHRONOUS_TERM)),
                 age_s=STALE_S,
                 is_tail=True,
             ),
@@ -226,7 +239,7 @@ def wait_for_silent_primary(node, take_over, marked_url, wait_s, *, accepts_loss
     node.record(OLD).watch(lease_s=2)
     if marked_url:
         node.begin_synchronous_backup()
-        node.record(OLD).mark_synchronous(2, marked_url)
+        node.record(OLD).mark_synchronous(SYNCHRONOUS_TERM, marked_url)
 
     for seconds in (wait_s - 0.03, 0.2):
         with raises_like(WAITING):
@@ -271,7 +284,7 @@ def test_a_switch_from_a_silent_primary_does_not_finish_while_payments_may_be_mi
 
 
 def mark_synchronous(node):
-    node.record(OLD).mark_synchronous(2, URL)
+    node.record(OLD).mark_synchronous(SYNCHRONOUS_TERM, URL)
 
 
 def begin_synchronous_backup_here(node):
@@ -310,7 +323,7 @@ def test_a_takeover_that_is_recorded_can_finish_in_a_target_that_takes_no_more_w
 @pytest.mark.parametrize("is_synchronous", [False, True])
 def test_the_log_must_be_read_to_its_end_after_the_lease_has_ended(node, take_over, is_synchronous):
     node.record(OLD).watch(lease_s=2)
-    node.record(OLD).mark_synchronous(2, URL)
+    node.record(OLD).mark_synchronous(SYNCHRONOUS_TERM, URL)
     if is_synchronous:
         node.begin_synchronous_backup()
     with raises_like(WAITING):
@@ -513,7 +526,7 @@ def test_a_takeover_that_reports_no_loss_has_the_tail_wherever_a_page_of_blocks_
     assert node.machine.epoch.index == last + 1
 
 
-@pytest.mark.parametrize(("age_s", "index"), [(0, 11), (STALE_S, 12)])
+@table("age_s, index", {"a fresh log": (0, 11), "a stale log": (STALE_S, 12)})
 def test_blocks_of_the_old_format_are_looked_for_once_the_log_seems_stale(node, standby, age_s, index):
     node.put_log(OLD, 11, 11, age_s=age_s)
     put_format_1(node, 12)

@@ -6,11 +6,16 @@ from raftpay.backup.stores.bucket import END_MARKER
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.failover.takeover import Takeover
 from raftpay.storage.marker_files import save_origin_nodes, save_synchronous_origin
-from tests.lone_node import OLD, OWN, RIVAL, URL, not_found, unavailable
+from tests.lone_node import OLD, OWN, RESTORED_INDEX, RIVAL, SYNCHRONOUS_TERM, URL, not_found, unavailable
 from tests.tables import case, nothing, raises_like, table
 
 UP, DOWN, SILENT = True, False, None
 FOURTH = 0xD
+# The old cluster must have backed up nothing for this long.
+SILENCE_S = 30
+# The first entry that the restored ledger lacks.
+LATER = RESTORED_INDEX + 1
+MARKER = (SYNCHRONOUS_TERM, URL)
 
 
 @pytest.fixture
@@ -21,6 +26,7 @@ def takeover(node):
 
 @pytest.fixture
 def claim(node, takeover):
+    """Return a function that claims the ledger, and returns whether nothing was lost."""
     return lambda replaces=OLD: node.result_of(takeover.claim_ledger(replaces))
 
 
@@ -35,7 +41,7 @@ def claim(node, takeover):
 )
 def test_a_cluster_is_replaced_if_its_hosts_or_the_operator_confirm_that_it_is_gone(node, claim, hosts, replaces):
     node.hosts.update(hosts)
-    node.put_state(OLD, age_s=60, peers={address[:-2]: address for address in hosts})
+    node.put_state(OLD, age_s=2 * SILENCE_S, peers={address.removesuffix(":1"): address for address in hosts})
 
     claim(replaces)
 
@@ -48,12 +54,12 @@ def test_a_cluster_is_replaced_if_its_hosts_or_the_operator_confirm_that_it_is_g
         "one is running": ({"a:1": DOWN, "b:1": DOWN, "c:1": UP}, None, Rejected("it is running: c at c:1")),
         "most are silent": ({"a:1": DOWN, "b:1": SILENT, "c:1": SILENT}, None, Rejected("no answer from b")),
         "no address is known": ({}, None, Rejected("addresses are not known")),
-        "the operator names another": ({"a:1": DOWN}, RIVAL, Rejected("id a, not c")),
+        "the operator names another": ({"a:1": DOWN}, RIVAL, Rejected(f"id {OLD:x}, not {RIVAL:x}")),
     },
 )
 def test_a_cluster_that_may_still_run_is_not_replaced(node, claim, hosts, replaces, error):
     node.hosts.update(hosts)
-    node.put_state(OLD, age_s=60, peers={address[:-2]: address for address in hosts})
+    node.put_state(OLD, age_s=2 * SILENCE_S, peers={address.removesuffix(":1"): address for address in hosts})
 
     with raises_like(error):
         claim(replaces)
@@ -71,20 +77,20 @@ def test_in_a_new_target_the_hosts_that_the_restore_has_noted_are_asked(node, cl
     assert claim(None) is False
 
 
-@table("state_age_s, log_age_s", {"a recent state": (29, 900), "a recent log block": (900, 29)})
+@table("state_age_s, log_age_s", {"a recent state": (SILENCE_S - 1, 900), "a recent log block": (900, SILENCE_S - 1)})
 def test_even_a_named_cluster_must_have_backed_up_nothing_for_half_a_minute(node, claim, state_age_s, log_age_s):
     node.put_state(OLD, age_s=state_age_s)
     node.put_log(OLD, 1, 12, age_s=log_age_s)
 
-    with pytest.raises(NotCommitted, match="backed up 29 s ago"):
+    with pytest.raises(NotCommitted, match=f"backed up {SILENCE_S - 1} s ago"):
         claim()
 
     assert node.record(OLD).successor() == 0
 
 
 def test_a_named_cluster_is_replaced_after_half_a_minute_without_a_backup(node, claim):
-    node.put_state(OLD, age_s=31)
-    node.put_log(OLD, 1, 12, age_s=31)
+    node.put_state(OLD, age_s=SILENCE_S + 1)
+    node.put_log(OLD, 1, 12, age_s=SILENCE_S + 1)
 
     claim()
 
@@ -94,7 +100,7 @@ def test_a_named_cluster_is_replaced_after_half_a_minute_without_a_backup(node, 
 def test_if_the_old_clock_is_ahead_the_silence_counts_from_when_the_last_backup_was_first_seen(node, claim):
     for last in (11, 12):
         node.put_log(OLD, last, last, age_s=-3600)
-        for wait_s in (29, 2):
+        for wait_s in (SILENCE_S - 1, 2):
             with pytest.raises(NotCommitted, match="run this again"):
                 claim()
             node.run_s(wait_s)
@@ -127,8 +133,8 @@ def test_the_last_successor_opens_and_knows_which_rival_it_has_bypassed(
 @table(
     "successors, replaces, error",
     {
-        "a rival came first": ({OLD: RIVAL}, None, Rejected("open --replace c")),
-        "the origin is named in place of the rival": ({OLD: RIVAL}, OLD, Rejected("id c, not a")),
+        "a rival came first": ({OLD: RIVAL}, None, Rejected(f"open --replace {RIVAL:x}")),
+        "the origin is named in place of the rival": ({OLD: RIVAL}, OLD, Rejected(f"id {RIVAL:x}, not {OLD:x}")),
         "this cluster was replaced in turn": ({OLD: OWN, OWN: RIVAL}, RIVAL, Rejected("Stop these nodes")),
     },
 )
@@ -147,7 +153,7 @@ def test_only_the_last_successor_opens(node, takeover, claim, successors, replac
 def test_a_rival_that_is_a_moment_faster_wins(node, claim):
     node.before["put end-pay-1-a/heir"] = lambda: node.record(OLD).claim(RIVAL)
 
-    with pytest.raises(Rejected, match="id c, has taken over"):
+    with pytest.raises(Rejected, match=f"id {RIVAL:x}, has taken over"):
         claim()
 
 
@@ -171,11 +177,12 @@ def test_a_successor_of_this_cluster_counts_even_if_only_a_listing_shows_it(node
     },
 )
 def test_the_longest_lease_of_any_predecessor_is_waited_out_with_room_for_clock_drift(node, claim, recorded, in_states):
+    """In each row that lease is 100 s. The wait is 5% longer, and begins with the claim."""
     node.record(OLD).claim(RIVAL)
     for bootstrap_id, lease_s in recorded:
         node.record(bootstrap_id).watch(lease_s)
     for bootstrap_id, lease_s in in_states:
-        node.put_state(bootstrap_id, age_s=60, lease_s=lease_s)
+        node.put_state(bootstrap_id, age_s=2 * SILENCE_S, lease_s=lease_s)
     node.run_s(500)
 
     for wait_s in (104, 1):
@@ -187,7 +194,7 @@ def test_the_longest_lease_of_any_predecessor_is_waited_out_with_room_for_clock_
 
 
 def test_a_lease_that_is_recorded_just_before_the_claim_counts(node, claim):
-    node.before["put end-pay-1-a/heir"] = lambda: node.record(OLD).watch(100)
+    node.before["put end-pay-1-a/heir"] = lambda: node.record(OLD).watch(lease_s=100)
 
     with pytest.raises(OutcomeUnknown, match="another 105 s"):
         claim()
@@ -216,22 +223,26 @@ def restore_synchronous_backup(node, marker):
     node.begin_synchronous_backup()
     save_synchronous_origin(node.disk)
     node.record(OLD).mark_synchronous(*marker)
-    node.put_log(OLD, 1, 10, age_s=60)
+    node.put_log(OLD, 1, RESTORED_INDEX, age_s=2 * SILENCE_S)
 
 
 @table(
     "marker, change, is_complete",
     {
-        "restored to its end": case((2, URL), nothing, is_complete=True),
-        "a marker of another term": case((1, URL), nothing, is_complete=False),
-        "a copy of the target": case((2, "s3://original"), nothing, is_complete=False),
-        "a later block": case((2, URL), lambda node: node.put_log(OLD, 11, 11, age_s=60), is_complete=False),
-        "a later block in the tail": case(
-            (2, URL), lambda node: node.put_log(OLD, 11, 11, is_tail=True), is_complete=False
+        "restored to its end": case(MARKER, nothing, is_complete=True),
+        "a marker of another term": case((SYNCHRONOUS_TERM - 1, URL), nothing, is_complete=False),
+        "a copy of the target": case((SYNCHRONOUS_TERM, "s3://original"), nothing, is_complete=False),
+        "a later block": case(
+            MARKER, lambda node: node.put_log(OLD, LATER, LATER, age_s=2 * SILENCE_S), is_complete=False
         ),
-        "a later state": case((2, URL), lambda node: node.put_state(OLD, age_s=60, index=11), is_complete=False),
-        "recovered from disks": case((2, URL), lambda node: node.disk.remove("synchronous-origin"), is_complete=False),
-        "a rival came between": case((2, URL), lambda node: node.record(OLD).claim(RIVAL), is_complete=False),
+        "a later block in the tail": case(
+            MARKER, lambda node: node.put_log(OLD, LATER, LATER, is_tail=True), is_complete=False
+        ),
+        "a later state": case(
+            MARKER, lambda node: node.put_state(OLD, age_s=2 * SILENCE_S, index=LATER), is_complete=False
+        ),
+        "recovered from disks": case(MARKER, lambda node: node.disk.remove("synchronous-origin"), is_complete=False),
+        "a rival came between": case(MARKER, lambda node: node.record(OLD).claim(RIVAL), is_complete=False),
     },
 )
 def test_nothing_is_lost_only_with_the_whole_of_a_synchronous_backup(node, claim, marker, change, is_complete):
@@ -242,7 +253,7 @@ def test_nothing_is_lost_only_with_the_whole_of_a_synchronous_backup(node, claim
 
 
 def test_a_takeover_does_not_finish_while_the_tail_cannot_be_listed(node, claim):
-    restore_synchronous_backup(node, (2, URL))
+    restore_synchronous_backup(node, MARKER)
     node.before["pages log-pay-1-a.tail"] = unavailable
 
     with pytest.raises(OutcomeUnknown, match="was told to close"):

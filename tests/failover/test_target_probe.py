@@ -1,4 +1,7 @@
-"""When a node tells its peers and an armed standby that it could take payments."""
+"""When a node tells its peers and an armed standby that it could take payments.
+
+A node probes the target at once, and then once a second.
+"""
 
 from types import SimpleNamespace
 
@@ -7,7 +10,7 @@ import pytest
 from raftpay.config import BackupConfig
 from raftpay.failover.target_probe import TargetProbe, recent_probes
 from raftpay.raft.messages import TargetAccess
-from tests.lone_node import OWN, RIVAL, URL, unavailable
+from tests.lone_node import OWN, RIVAL, SYNCHRONOUS_TERM, URL, unavailable
 from tests.tables import case, nothing, table
 
 
@@ -28,51 +31,71 @@ def follow(node, is_awaited):
 
 def synchronous(node, url=URL):
     node.begin_synchronous_backup()
-    node.record(OWN).mark_synchronous(2, url)
+    node.record(OWN).mark_synchronous(SYNCHRONOUS_TERM, url)
+
+
+def assert_stored_probes(node, count):
+    assert len(recent_probes(node.backups.store, OWN, node.clock_ns())) == count
+    assert 0 not in node.record(OWN).leases_s()  # That would tell a standby of a leader without a lease.
 
 
 @table(
-    "options, change, passed_count, is_probing_or_failed, stored",
+    "options, change, stored",
     {
-        "payments wait here": case({}, nothing, 3, is_probing_or_failed=False, stored=3),
-        "they wait at the leader": case(
-            {"is_awaited": False}, lambda node: follow(node, is_awaited=True), 3, is_probing_or_failed=False, stored=3
-        ),
-        "none wait": case(
-            {"is_awaited": False}, lambda node: follow(node, is_awaited=False), 0, is_probing_or_failed=False, stored=0
-        ),
-        "a test copy": case({}, lambda node: node.change_epoch(is_copy=True), 0, is_probing_or_failed=False, stored=0),
-        "a closed ledger": case(
-            {}, lambda node: node.change_epoch(is_open=False, successor=RIVAL), 0, is_probing_or_failed=False, stored=0
-        ),
-        "a successor": case({}, lambda node: node.record(OWN).claim(RIVAL), 0, is_probing_or_failed=True, stored=0),
-        "a fork": case({"fork": "forked"}, nothing, 0, is_probing_or_failed=True, stored=0),
-        "a broken shipper": case({"broken_shipper": True}, nothing, 0, is_probing_or_failed=True, stored=0),
-        "a broken fence": case({"broken_fence": True}, nothing, 0, is_probing_or_failed=True, stored=0),
-        "a read-only target": case(
-            {}, lambda node: node.before.update({"put parts": unavailable}), 0, is_probing_or_failed=True, stored=0
-        ),
-        "no lease": case({"lease_s": None}, nothing, 3, is_probing_or_failed=False, stored=0),
-        "no lease, and the target was never seen": case(
-            {"lease_s": None, "unseen": True}, nothing, 0, is_probing_or_failed=True, stored=0
-        ),
-        "a synchronous backup": case({"lease_s": None}, synchronous, 3, is_probing_or_failed=False, stored=3),
-        "synchronous in another target": case(
-            {}, lambda node: synchronous(node, "s3://other"), 0, is_probing_or_failed=True, stored=0
-        ),
+        "payments wait here": case({}, nothing, stored=3),
+        "they wait at the leader": case({"is_awaited": False}, lambda node: follow(node, is_awaited=True), stored=3),
+        "no lease": case({"lease_s": None}, nothing, stored=0),
+        "a synchronous backup": case({"lease_s": None}, synchronous, stored=3),
     },
 )
-def test_only_a_node_that_could_pay_shows_a_sign_of_life(
-    node, options, change, passed_count, is_probing_or_failed, stored
-):
+def test_the_probes_of_a_node_that_could_pay_pass(node, options, change, stored):
     probe = start(node, **options)
     change(node)
 
     node.run_s(2.5)
 
-    assert probe.access == TargetAccess(options.get("is_awaited", True), is_probing_or_failed, passed_count)
-    assert len(recent_probes(node.backups.store, OWN, node.clock_ns())) == stored
-    assert 0 not in node.record(OWN).leases_s()
+    assert probe.access == TargetAccess(are_payments_waiting=options.get("is_awaited", True), passed_count=3)
+    assert_stored_probes(node, stored)
+
+
+@table(
+    "options, change",
+    {
+        "none wait": ({"is_awaited": False}, lambda node: follow(node, is_awaited=False)),
+        "a test copy": ({}, lambda node: node.change_epoch(is_copy=True)),
+        "a closed ledger": ({}, lambda node: node.change_epoch(is_open=False, successor=RIVAL)),
+    },
+)
+def test_a_node_probes_only_while_payments_wait_for_a_live_ledger(node, options, change):
+    probe = start(node, **options)
+    change(node)
+
+    node.run_s(2.5)
+
+    assert probe.access == TargetAccess(are_payments_waiting=options.get("is_awaited", True))
+    assert_stored_probes(node, 0)
+
+
+@table(
+    "options, change",
+    {
+        "a successor": ({}, lambda node: node.record(OWN).claim(RIVAL)),
+        "a fork": ({"fork": "forked"}, nothing),
+        "a broken shipper": ({"broken_shipper": True}, nothing),
+        "a broken fence": ({"broken_fence": True}, nothing),
+        "a read-only target": ({}, lambda node: node.before.update({"put parts": unavailable})),
+        "no lease, and the target was never seen": ({"lease_s": None, "unseen": True}, nothing),
+        "synchronous in another target": ({}, lambda node: synchronous(node, "s3://other")),
+    },
+)
+def test_a_node_that_could_not_pay_shows_no_sign_of_life(node, options, change):
+    probe = start(node, **options)
+    change(node)
+
+    node.run_s(2.5)
+
+    assert probe.access == TargetAccess(are_payments_waiting=True, is_probing_or_failed=True)
+    assert_stored_probes(node, 0)
 
 
 def test_after_a_failure_a_node_probes_until_it_is_fit_again(node):
@@ -92,6 +115,7 @@ def test_after_a_failure_a_node_probes_until_it_is_fit_again(node):
 
 @pytest.mark.parametrize("trouble", [{}, {"failed_upload": True}], ids=str)
 def test_a_leader_whose_blocks_fail_distrusts_its_probes_for_two_minutes(node, trouble):
+    """The distrust begins after eight probes that passed while the blocks failed."""
     probe = start(node, **trouble)
 
     for seconds, is_distrusted in [(7.5, False), (1, True), (118, True), (4, False)]:
@@ -103,11 +127,12 @@ def test_no_probe_passes_while_a_real_call_hangs(node):
     probe = start(node)
 
     with node.target.payment_calls.timed():
-        node.run_s(11.7)
+        node.run_s(11.7)  # A call counts as hung after 10 s.
         assert probe.access == TargetAccess(are_payments_waiting=True, is_probing_or_failed=True)
 
 
 def test_probes_become_rare_after_thirty_good_ones_and_end_with_the_node(node):
+    """Rare probes are ten seconds apart."""
     probe = start(node, lease_s=None)
 
     node.run_s(38)

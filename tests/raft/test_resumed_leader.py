@@ -12,10 +12,10 @@ def resume_leader(*, paid_count, false_count, snapshots=None):
     # The two run alike, so the twin's n1 is the snapshot.
     lab = Lab(Clock(), snapshots=snapshots)
     twin = Lab(Clock(), snapshots=snapshots)
-    for one in (lab, twin):
-        one.elect("n1")
-        one.propose(b"shared")
-        one.run_s(0.2)
+    for cluster in (lab, twin):
+        cluster.elect("n1")
+        cluster.propose(b"shared")
+        cluster.run_s(0.2)
     for number in range(paid_count):
         lab.propose(b"payment %d" % number)
         lab.run_s(0.02)

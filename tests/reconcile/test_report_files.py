@@ -58,8 +58,11 @@ def rows(file):
 
 def places(files):
     """Each id after its file, in the order in which they are loaded. A decision without a command is "manual"."""
-    found = [f"{name} {row['id']}" for name in ("accounts", "payments", "rest") for row in rows(getattr(files, name))]
-    return found + [f"{'command' if row['command'] else 'manual'} {row['id']}" for row in rows(files.decisions)]
+    loadable = [
+        f"{name} {row['id']}" for name in ("accounts", "payments", "rest") for row in rows(getattr(files, name))
+    ]
+    decisions = [f"{'command' if row['command'] else 'manual'} {row['id']}" for row in rows(files.decisions)]
+    return loadable + decisions
 
 
 def commands(files):
@@ -253,7 +256,9 @@ def test_a_doubtful_transfer_gets_a_command_only_if_that_can_send_it_unchanged(t
     old, new = parted([], shared=[HOLD])
     send(old, lost, after=3 * DAY_NS)
 
-    assert commands(write(tmp_path, old, new, certain_until=0)[0]) == [command]
+    files, _ = write(tmp_path, old, new, certain_until=0)
+
+    assert commands(files) == [command]
 
 
 def test_a_payment_keeps_its_value_date_and_the_decimals_of_its_unit(tmp_path):
@@ -304,7 +309,8 @@ def test_a_decision_that_must_wait_says_for_what_and_gets_its_command_once_that_
 
     send(new, chain(OTHER, LATER))
 
-    assert places(write(tmp_path, old, new)[0]) == ["command refund"]
+    files, _ = write(tmp_path, old, new)
+    assert places(files) == ["command refund"]
 
 
 @table(
@@ -358,7 +364,8 @@ def test_the_summary_is_the_same_without_files(tmp_path):
 
     summary = reconcile(*ledgers, certain_until=TIME_MAX, now_ns=1, mistake_filter=MistakeFilter(["other"]))
 
-    assert summary == write(tmp_path, *ledgers, mistake_filter=MistakeFilter(["other"]))[1]
+    _, with_files = write(tmp_path, *ledgers, mistake_filter=MistakeFilter(["other"]))
+    assert summary == with_files
 
 
 @pytest.mark.parametrize(("name", "rest"), [("lost.csv", "lost.jsonl"), ("lost.jsonl", "lost.rest.jsonl")])

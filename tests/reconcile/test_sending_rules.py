@@ -24,18 +24,18 @@ from tests.tables import case, table
 def item(name):
     """`left` and `omitted` are not to be sent, `done` ends a payment file, and `close` locks a period."""
     step = Step(CreateTransfers([Transfer(name, "ann", "ben", 1)]))
-    made = PlanItem(
+    planned = PlanItem(
         CLOSINGS if name == "close" else "transfers", [name], step, records=[register_record(f"{name}:f:1")]
     )
-    return made.with_verdict(PlanVerdict(name), "") if name in ("left", "omitted") else made
+    return planned.with_verdict(PlanVerdict(name), "") if name in ("left", "omitted") else planned
 
 
 @table(
     "plan, result, requests, refused",
     {
-        "all at once": ("a b done close", 0, ["a b done close"], []),
-        "a payment is left to a person": ("left b done", 0, ["b"], []),
-        "a payment is omitted": ("omitted b done", 0, ["b done"], []),
+        "all at once": ("a b done close", Result.CREATED, ["a b done close"], []),
+        "a payment is left to a person": ("left b done", Result.CREATED, ["b"], []),
+        "a payment is omitted": ("omitted b done", Result.CREATED, ["b done"], []),
         "a refusal": ("a b", Result.EXCEEDS_CREDITS, ["a b"], ["a"]),
         "past a refusal": case(
             "a done close b", Result.EXCEEDS_CREDITS, ["a done close b", "b"], ["a"], keeps_going=True
@@ -52,10 +52,13 @@ def item(name):
 def test_a_replay_stops_at_a_refusal_unless_told_to_go_on_and_plans_again_if_its_plan_is_stale(
     plan, result, keeps_going, requests, refused
 ):
+    """Each word is an item. Those of the first request get `result`, and all later ones succeed."""
+
     def apply(steps, *, planned_at):
         assert planned_at == len(sent)
         sent.append(" ".join(step.request.events[0].id for step in steps))
-        return len(sent), bytes([result if len(sent) == 1 else 0] * len(steps))
+        each_result = result if len(sent) == 1 else Result.CREATED
+        return len(sent), bytes([each_result] * len(steps))
 
     sent = []
     plans = iter([map(item, plan.split()), [item("replanned")]])
@@ -63,7 +66,7 @@ def test_a_replay_stops_at_a_refusal_unless_told_to_go_on_and_plans_again_if_its
     left = replay.replay_plan(plans.__next__, SimpleNamespace(replay=apply), planned_at=0, keeps_going=keeps_going)
 
     assert sent == requests
-    assert [one.ids[0] for one in left] == refused
+    assert [refusal.ids[0] for refusal in left] == refused
 
 
 def requests_for(plan):
@@ -114,7 +117,7 @@ def test_the_summary_of_a_plan_has_the_amounts_and_the_actions():
     summary = replay.summarize_plan(plan_of(*parted([PAID, OTHER, FREEZE])))
 
     assert summary.kinds == {
-        "transfers": FindingTotals(2, {"EUR": 101}, ["paid", "other"]),
+        "transfers": FindingTotals(2, {"EUR": PAID.amount + OTHER.amount}, ["paid", "other"]),
         "account changes": FindingTotals(1, {}, ["freeze ben"]),
     }
 
@@ -142,6 +145,7 @@ def test_a_remembered_skip_is_overridden_only_by_its_own_name_or_a_full_id(inclu
 
 
 def lost(words, fate=TransferFate.LOST, why=""):
+    """The words are the id of a transfer, its payer and its payee."""
     id_, debit, credit = words.split()
     then = SimpleNamespace(id=id_, debit_account=debit, credit_account=credit, flags=0, target_id="", transaction_id="")
     return TransferFinding(fate, then, why=why)

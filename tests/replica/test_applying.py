@@ -13,14 +13,19 @@ from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change, enco
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import read_parts, run_steps
 from raftpay_lab.sim.world.disk import SimDisk
-from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, command, lose_history
+from tests.lone_node import ACCOUNTS, CLUSTER, PARTS, SIZES, SYNCHRONOUS_TERM, command, lose_history
 from tests.tables import case, table
 
 SECOND = 10**9
 
 
 def payment(id_, time_ns=1):
+    """Return a command as the machine gets it, without the first byte of its entry."""
     return command(time_ns, ACCOUNTS, CreateTransfers([Transfer(id_, "alice", "bob", 1)]))[1:]
+
+
+def with_version(version, encoded):
+    return bytes([version]) + encoded[1:]
 
 
 class Host:
@@ -80,7 +85,8 @@ def test_an_entry_is_ready_only_after_all_its_reads(node, monkeypatch, step, is_
     host.is_behind = is_behind
     script_reads(monkeypatch, node, step)
 
-    assert [node.machine.prepare(3, payment("t")) for _ in range(2)] == [False, is_ready]
+    assert node.machine.prepare(3, payment("t")) is False
+    assert node.machine.prepare(3, payment("t")) == is_ready
 
     assert host.events == events
 
@@ -112,25 +118,29 @@ def test_an_entry_that_a_snapshot_has_overtaken_is_not_applied_in_place_of_the_n
         assert not node.machine.prepare(9, payment("next"))
     node.machine.apply(9, payment("next"))
 
-    assert list(map(bool, node.ledger.lookup_transfers(["overtaken", "next"]))) == [False, True]
+    overtaken, following = node.ledger.lookup_transfers(["overtaken", "next"])
+    assert overtaken is None
+    assert following is not None
 
 
 @table(
     "job, second, times",
     {
         "all": (ReadWait, payment("t", 2), [1, 2, 3]),
-        "not an unknown version": (ReadWait, b"\x63" + payment("t", 2)[1:], [1, 3]),
+        "not an unknown version": (ReadWait, with_version(99, payment("t", 2)), [1, 3]),
         "not an ignored entry": (ReadWait, encode_followed(1, b""), [1, 3]),
         "up to a large command": (ReadWait, payment("t" * 70_000, 2), [1]),
         "up to a damaged command": (ReadWait, payment("t", 2)[:9], [1]),
         "nothing without a wait for pages": (DiskJob, payment("t", 2), []),
-        "the oldest version too": (ReadWait, b"\x01" + payment("t", 2)[1:], [1, 2, 3]),
+        "the oldest version too": (ReadWait, with_version(1, payment("t", 2)), [1, 2, 3]),
     },
 )
 def test_the_small_readable_commands_of_a_backlog_are_read_ahead_once(node, monkeypatch, job, second, times):
+    """The backlog has three commands, with the times 1, 2 and 3. `times` names those that are read ahead."""
+
     def cache_rows(_ledger, commands):
-        for one in commands:
-            yield seen.append(one.time)
+        for decoded in commands:
+            yield seen.append(decoded.time)
 
     seen = []
     Host(node.machine).backlog = [payment("t", 1), second, payment("t", 3)]
@@ -202,7 +212,7 @@ def test_a_peers_snapshot_brings_its_epoch_and_its_history_or_says_what_is_missi
 
 
 def test_a_segment_from_a_peer_is_taken_in_with_its_last_file(node):
-    node.pay(33)
+    node.pay(SIZES.segment_entries + 1)
     node.take_snapshot()
 
     with closing(StoredReplica.open(SimDisk(), node.options, PARTS)) as empty:
@@ -216,7 +226,7 @@ def test_a_segment_from_a_peer_is_taken_in_with_its_last_file(node):
 
 def test_a_node_that_lacks_history_always_names_its_summaries(node):
     node.machine.names_summaries = True
-    node.pay(33)
+    node.pay(SIZES.segment_entries + 1)
     lose_history(node.disk, node.take_snapshot())
     named = node.machine.history_files()
 
@@ -228,10 +238,10 @@ def test_a_node_that_lacks_history_always_names_its_summaries(node):
 
 def test_a_restored_ledger_knows_that_the_backup_of_its_origin_was_synchronous(node):
     node.begin_synchronous_backup()
-    assert node.machine.synchronous_term == 2
+    assert node.machine.synchronous_term == SYNCHRONOUS_TERM
     assert node.machine.origin_synchronous_term == 0
 
     node.restore(lineage=7)
 
     assert node.machine.synchronous_term == 0
-    assert node.machine.origin_synchronous_term == 2
+    assert node.machine.origin_synchronous_term == SYNCHRONOUS_TERM

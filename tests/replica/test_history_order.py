@@ -13,7 +13,7 @@ from raftpay.replica import history_fetcher
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import pause
-from tests.lone_node import PARTS, LoneNode, copy_of, lose_history
+from tests.lone_node import PARTS, SIZES, LoneNode, copy_of, lose_history
 from tests.replica.peer_files import PeerFiles
 from tests.tables import case, nothing, table
 
@@ -62,12 +62,12 @@ class Raft:
 @pytest.fixture(scope="module")
 def complete():
     """A stopped node with the segments 0 to 3."""
-    with closing(LoneNode()) as made:
-        made.machine.names_summaries = True
-        made.hard_state.save(made.raft.term, None)
-        made.pay(130)
-        made.take_snapshot(compacts=True)
-    return made
+    with closing(LoneNode()) as node:
+        node.machine.names_summaries = True
+        node.hard_state.save(node.raft.term, None)
+        node.pay(4 * SIZES.segment_entries + 2)
+        node.take_snapshot(compacts=True)
+    return node
 
 
 @pytest.fixture
@@ -93,6 +93,7 @@ def partial(complete, node):
     },
 )
 def test_the_newest_segments_come_first_and_beside_them_what_a_request_needs(node, partial, monkeypatch, start, first):
+    """Two segments are downloaded at once, and one more if a request needs it."""
     monkeypatch.setattr(history_fetcher, "_WANTED_MAX", 1)
 
     start(partial.fetcher)

@@ -13,7 +13,7 @@ from raftpay.replica.repair.survey import Inventory
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.snapshots import SUMMARY_SUFFIX
-from tests.lone_node import JOURNAL, LoneNode, copy_of, lose_history
+from tests.lone_node import JOURNAL, SIZES, LoneNode, copy_of, lose_history
 from tests.tables import table
 
 
@@ -26,10 +26,11 @@ def stopped():
         node.hard_state.save(node.raft.term, None)
         node.journal.record_vote_progress(node.hard_state.vote_progress)
         node.machine.names_summaries = True
-        for count in (66, 33):
+        over_a_segment = SIZES.segment_entries + 1
+        for count in (2 * over_a_segment, over_a_segment):
             node.pay(count)
             node.take_snapshot(compacts=True)
-        node.pay(66)
+        node.pay(2 * over_a_segment)
         for segment in node.ledger.segments():
             run_steps(node.archive.seal(segment.rows()))
     return node
@@ -37,11 +38,12 @@ def stopped():
 
 @pytest.fixture
 def names(stopped):
-    found = {str(number): header.files[-1].name for number, header in enumerate(stopped.archive.sealed.headers)}
-    found |= {f"lookup-{number}": lookup_of(name) for number, name in found.items()}
-    found |= {f"catalog-{number_in(name)}": name for name in stopped.disk.files() if is_catalog(name)}
+    """The files by the words that the tables use for them. A number means the last file of that segment."""
+    by_word = {str(number): header.files[-1].name for number, header in enumerate(stopped.archive.sealed.headers)}
+    by_word |= {f"lookup-{number}": lookup_of(name) for number, name in by_word.items()}
+    by_word |= {f"catalog-{number_in(name)}": name for name in stopped.disk.files() if is_catalog(name)}
     newer, older = stopped.snapshots.newest, stopped.snapshots.previous
-    return found | {
+    return by_word | {
         "newer": newer.name,
         "older": older.name,
         "table": next(file.name for file in newer.header.table_files if file not in older.header.table_files),
@@ -106,7 +108,7 @@ def test_marked_segments_are_not_needed_whether_a_list_names_them_or_the_snapsho
 def test_a_journal_that_is_damaged_only_before_the_snapshot_is_written_anew(stopped):
     disk = copy_of(stopped.disk)
     segment = stopped.journal.segments[0]
-    disk.flip_bit(segment.file.name, segment.offset_of(segment.first_index) + 60)
+    disk.flip_bit(segment.file.name, segment.offset_of(segment.first_index) + 60)  # That is in the entry's payload.
 
     assert survey_of(disk).journal is JournalState.SALVAGED
 

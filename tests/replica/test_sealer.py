@@ -12,6 +12,11 @@ from raftpay.replica import sealer
 from tests.server.sealed_history import LedgerFixture
 from tests.tables import case, raises_like, table
 
+# A segment of `LedgerFixture` has this many transfers.
+SEGMENT = 20
+# Sealing that has failed is tried again after this time.
+RETRY_S = 5
+
 
 @pytest.fixture
 def rests(monkeypatch):
@@ -27,7 +32,7 @@ def rests(monkeypatch):
 
 def merging():
     node = LedgerFixture()
-    node.pay(8 * 20)
+    node.pay(8 * SEGMENT)
     assert node.archive.index.is_in_large_merge
     return node
 
@@ -37,7 +42,7 @@ def end_rest(rests):
     resume(*arguments)
 
 
-@pytest.mark.parametrize(("step_s", "rest_s"), [(0.02, 0.1), (30, 0.5)])
+@table("step_s, rest_s", {"five times as long as the step": (0.02, 0.1), "half a second at most": (30, 0.5)})
 def test_a_large_merge_rests_after_each_step_and_still_ends(rests, step_s, rest_s):
     node = merging()
     node.is_put_off = True
@@ -46,10 +51,10 @@ def test_a_large_merge_rests_after_each_step_and_still_ends(rests, step_s, rest_
         end_rest(rests)
         node.now_s += step_s
         node.go_on()
-        assert [timer[0] for timer in rests] == [pytest.approx(rest_s)]
+        assert [delay_s for delay_s, *_ in rests] == [pytest.approx(rest_s)]
         assert node.waiting == []
 
-    assert len(node.archive.index.runs[0].segments) == 4
+    assert len(node.archive.index.runs[0].segments) == KeyIndex.large_segments
 
 
 def test_a_merge_that_rests_is_not_begun_a_second_time(rests):
@@ -82,7 +87,7 @@ def test_a_new_segment_hurries_a_merge_only_if_that_is_behind(rests, monkeypatch
     monkeypatch.setattr(key_index, "_LEVELS", 100_000)
     node.archive.index._step_count = steps_before
 
-    node.pay(20)
+    node.pay(SEGMENT)
 
     assert node.archive.index.has_work != is_merged
 
@@ -95,14 +100,14 @@ def sealing():
     """The ledger has a complete segment, whose sealing waits for the test."""
     node = LedgerFixture()
     node.is_put_off = True
-    node.pay(25)
+    node.pay(SEGMENT + 5)
     return node
 
 
 def assert_rows_stay_until_a_later_attempt(sealing):
     assert len(sealing.ledger.segments()) == 1
     assert sealing.waiting == []
-    sealing.now_s += 5
+    sealing.now_s += RETRY_S
     sealing.pay(1)
     sealing.go_on()
     assert sealing.ledger.segments() == []
@@ -153,13 +158,13 @@ def test_applying_pauses_beyond_a_limit_but_only_while_a_segment_is_being_sealed
     resumed = []
     if limit:
         monkeypatch.setattr(sealer, limit, -1)
-    sealing.pay(20)
+    sealing.pay(SEGMENT)
 
     assert sealing.sealer.try_pause(pause) == pauses
     while sealing.waiting:
         sealing.go_on()
 
-    assert resumed == [1] * pauses
+    assert resumed == ([1] if pauses else [])
     assert sealing.archive.segments == 2
     assert sealing.sealer.try_pause(pause) is False
 

@@ -19,7 +19,7 @@ def grant(node, *entries):
 
 
 def uses_after_restart(node):
-    return [one.last_used_at for one in TokenTracker(node, lambda: NOW).access_list()]
+    return [access.last_used_at for access in TokenTracker(node, lambda: NOW).access_list()]
 
 
 @table(

@@ -31,7 +31,8 @@ class Writes(LoneService):
         return self.ask("create_transfers", [Transfer(f"{name}{n}", "bank", "ann", 1, **fields) for n in range(count)])
 
     def booked(self):
-        return "".join(one.id[0] for one in self.node.ledger.query_transfers(TransferQuery()).items if one.id[1] == "0")
+        transfers = self.node.ledger.query_transfers(TransferQuery()).items
+        return "".join(transfer.id[0] for transfer in transfers if transfer.id[1] == "0")
 
 
 def raft(**facts):
@@ -337,7 +338,9 @@ def test_a_throttled_write_goes_on_by_itself(node, monkeypatch):
     service = Writes(node)
     node.raft.majority_s = 0.001
     until_s = node.loop.time() + 0.15
-    monkeypatch.setattr(WriteThrottle, "held", lambda _, writes: {one for one in writes if node.loop.time() < until_s})
+    monkeypatch.setattr(
+        WriteThrottle, "held", lambda _, writes: {write for write in writes if node.loop.time() < until_s}
+    )
 
     call = service.pay("a")
 

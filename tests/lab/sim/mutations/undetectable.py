@@ -217,7 +217,10 @@ UNDETECTABLE: Final = (
         "rot",
         "a peer's copy of a file of history is compared before it is taken",
         "the same file has to be damaged on two nodes of five; and what was taken is read again",
-        ("tests/replica/test_scrubber.py::test_only_an_intact_copy_repairs_a_file",),
+        (
+            "tests/replica/test_scrubber.py::test_an_intact_copy_repairs_a_file",
+            "tests/replica/test_scrubber.py::test_without_an_intact_copy_a_file_that_is_needed_stays_damaged",
+        ),
     ),
     UndetectableMutant(
         "rebuild",
