@@ -1,5 +1,6 @@
 """What a bucket's store concludes from a series of replies. test_s3.py and test_absence.py send real requests."""
 
+from http import HTTPStatus
 from types import SimpleNamespace
 
 import pytest
@@ -91,7 +92,7 @@ def test_an_upload_that_finds_its_object_counts_as_its_creator_only_if_it_was_re
     is_repeated, if_unsure, is_created
 ):
     pauses_s = []
-    store = refusing_store(412, pauses_s.append, is_repeated=is_repeated)
+    store = refusing_store(HTTPStatus.PRECONDITION_FAILED, pauses_s.append, is_repeated=is_repeated)
 
     assert store.put_new("heir", b"", if_unsure=if_unsure) == is_created
     assert pauses_s == []
@@ -119,14 +120,17 @@ def upload_against(replies):
 
 
 def test_an_upload_that_is_sent_again_without_its_checksum_may_find_that_the_object_exists():
-    assert upload_against([(400, "NoChecksums"), (412, "")]) is False
+    assert upload_against([(400, "NoChecksums"), (HTTPStatus.PRECONDITION_FAILED, "")]) is False
 
 
 @table(
     "replies, error",
     {
         "both are refused as bad requests": ([(400, "First"), (400, "Second")], StorageError("400 First$")),
-        "the key is wrong": ([(501, ""), (403, "InvalidAccessKeyId")], StorageError("Check AWS_ACCESS_KEY_ID")),
+        "the key is wrong": (
+            [(HTTPStatus.NOT_IMPLEMENTED, ""), (403, "InvalidAccessKeyId")],
+            StorageError("Check AWS_ACCESS_KEY_ID"),
+        ),
     },
 )
 def test_an_upload_that_fails_with_and_without_its_checksum_reports_the_more_telling_reply(replies, error):

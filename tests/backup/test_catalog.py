@@ -17,6 +17,11 @@ def entries_in(ranges):
     return {index for first, last in ranges for index in range(first, last + 1)}
 
 
+def run_count(indexes):
+    """Return how many runs of consecutive numbers the set has."""
+    return sum(index - 1 not in indexes for index in indexes)
+
+
 def test_the_gaps_and_the_reach_of_any_three_blocks():
     every_block = [LogBlock(first, last, 0, "") for first, last in combinations_with_replacement(range(1, 6), 2)]
     for blocks in combinations(every_block, 3):
@@ -26,12 +31,12 @@ def test_the_gaps_and_the_reach_of_any_three_blocks():
         needed = set(range(2, min(missing, default=6)))
 
         assert entries_in(gaps(blocks, 1, 5)) == missing
-        assert len(gaps(blocks, 1, 5)) == sum(index - 1 not in missing for index in missing)
+        assert len(gaps(blocks, 1, 5)) == run_count(missing)
         assert entries_in(spans(joined(blocks))) == stored
-        assert len(joined(blocks)) == sum(index - 1 not in stored for index in stored)
+        assert len(joined(blocks)) == run_count(stored)
         assert reach_of(blocks, 1) == max(needed, default=1)
         assert entries_in(chain) - {1} == needed
-        assert not any(needed <= entries_in(set(chain) - {span}) for span in chain)
+        assert not any(needed <= entries_in(set(chain) - {span}) for span in chain)  # No block is needless.
 
 
 @table(
@@ -45,6 +50,7 @@ def test_the_gaps_and_the_reach_of_any_three_blocks():
     },
 )
 def test_blocks_that_disagree_about_an_entry_are_a_fork(others, fork):
+    """A block is its first and last entry, and the links before and after it. `fork` is 0 if there is none."""
     blocks = [LogBlock(first, last, 0, "", *links) for first, last, *links in [(3, 4, "a", "b"), *others]]
 
     assert last_fork(blocks) == fork
@@ -65,6 +71,7 @@ def test_a_link_reaches_back_to_the_last_command_even_if_that_begins_the_journal
 
 
 def log_with(node, *, old=(), new=(), tail=()):
+    """Each block is its first and last entry. The `old` ones have format 1."""
     log = node.backups.log(CLUSTER, OWN)
     prefixes = [f"{log.folders[0]}/{first:020d}-{last:020d}-{0:020d}-" for first, last in old]
     for ranges in (new, tail):

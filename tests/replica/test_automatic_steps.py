@@ -8,6 +8,8 @@ from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_eve
 from tests.tables import case, table
 
 SECOND = 10**9
+# The ledger has room for this many steps.
+STEPS_MAX = 16
 
 
 def step_at(time_ns):
@@ -26,7 +28,7 @@ def ledger_with_steps(times):
     {
         "out of order": ([2, 1], [1, 2]),
         "one of them twice": ([1, 2, 1], [1, 2]),
-        "more than there is room for": (range(18), range(2, 18)),
+        "more than there is room for": (range(STEPS_MAX + 2), range(2, STEPS_MAX + 2)),
     },
 )
 def test_the_latest_steps_are_kept_once_each_and_in_order(recorded, kept):
@@ -38,8 +40,8 @@ def test_the_latest_steps_are_kept_once_each_and_in_order(recorded, kept):
     {
         "it is kept": case(recorded=[5], time_ns=5, expected=True),
         "an older step was never recorded": case(recorded=[5], time_ns=4, expected=False),
-        "it has made room for others": case(recorded=range(17), time_ns=0, expected=True),
-        "a new step finds no room": case(recorded=range(17), time_ns=17, expected=False),
+        "it has made room for others": case(recorded=range(STEPS_MAX + 1), time_ns=0, expected=True),
+        "a new step finds no room": case(recorded=range(STEPS_MAX + 1), time_ns=STEPS_MAX + 1, expected=False),
     },
 )
 def test_a_step_counts_as_logged_if_it_is_kept_or_has_made_room_for_later_ones(recorded, time_ns, expected):
