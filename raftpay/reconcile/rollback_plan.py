@@ -17,18 +17,9 @@ from msgspec.structs import replace
 
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.errors import Rejected, StorageError
-from raftpay.failover.quorum_loss import (
-    BackupReach,
-    DiskSurvey,
-    RecoveryPlan,
-    backup_ledger,
-    check_backup,
-    lineage_start,
-    obstacles,
-    plan_from_disks,
-    survey_sides,
-    surviving_ledger,
-)
+from raftpay.failover.backup_reach import BackupReach, check_backup, obstacles
+from raftpay.failover.quorum_loss import RecoveryPlan, backup_ledger, lineage_start, plan_from_disks
+from raftpay.failover.surviving_disks import DiskSurvey, survey_sides, surviving_ledger
 from raftpay.ledger import Ledger
 from raftpay.ledger.change_feed import LedgerPosition, try_position
 from raftpay.ledger.slices import run_slices

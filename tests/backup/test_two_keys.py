@@ -10,7 +10,7 @@ from raftpay.backup.repository import KEY, open_backups, open_to_write
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import render_local
 from raftpay.errors import ConfigError
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.local.ports import free_pairs
 from raftpay_cli.exits import ExitCode
 from tests.reconcile.commands import SIZES, raftpay

@@ -23,7 +23,9 @@ from msgspec import structs
 from raftpay import Account
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import ClientError
-from raftpay.failover.quorum_loss import check_backups, execute_plan, obstacles, survey_disks, surviving_ledger
+from raftpay.failover.backup_reach import obstacles
+from raftpay.failover.quorum_loss import check_backups, execute_plan
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.observations import ObservedNode
 from raftpay.ledger import Command

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.backup.catalog import BackupHistory, LogBlock, link_at
-from raftpay.failover import quorum_loss
+from raftpay.failover import backup_reach, quorum_loss, surviving_disks
 from raftpay.raft.rules.elections import Elections
 from raftpay.reconcile import rollback_plan
 from raftpay.reconcile.old_ledger import Ancestry
@@ -49,7 +49,7 @@ def test_a_sample_of_the_table_has_every_outcome():
         (Lifecycle, "outage_cause", lambda _: "", FORK, "nor takes payments"),
         (Elections, "obstacle", "", NEWEST_ON_SPARE, "the advice ends the stop"),
         (rollback_plan, "_choose_source", lambda sides, *_: (sides[0], None), BEHIND_BACKUP, "can be applied"),
-        (quorum_loss, "_have_forked", lambda *_: False, FORK, "readers rewind"),
+        (surviving_disks, "_have_forked", lambda *_: False, FORK, "readers rewind"),
         (rollback_plan, "try_shared_end", lambda *_: None, LONGER_LATER_SIDE, "readers rewind"),
         (Ancestry, "is_old_copy", lambda *_: False, FORK, "the loss stays open"),
     ],
@@ -109,5 +109,5 @@ def test_a_longer_log_does_not_cover_a_backup_of_the_other_side():
         history = BackupHistory("sim", 1, [], [LogBlock(1, end, 0, "", after=link_at(earlier, end))])
 
         assert later.committed_index > end
-        assert quorum_loss.lacks_end_of(history, later)
-        assert not quorum_loss.lacks_end_of(history, earlier)
+        assert backup_reach.lacks_end_of(history, later)
+        assert not backup_reach.lacks_end_of(history, earlier)

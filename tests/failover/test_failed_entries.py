@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftpay.config import load, render_local
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.ledger import Ledger, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs

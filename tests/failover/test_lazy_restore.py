@@ -22,7 +22,8 @@ from raftpay.client import NotCommitted
 from raftpay.config import ClusterConfig, parse, render_local
 from raftpay.errors import ConfigError, CorruptionError, HistoryMissingError, StorageError
 from raftpay.failover import fence, standby, takeover
-from raftpay.failover.quorum_loss import execute_plan, make_plan, survey_disks, surviving_ledger
+from raftpay.failover.quorum_loss import execute_plan, make_plan
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.history.missing import is_partial
 from raftpay.ledger import CreateTransferResult
 from raftpay.local.ports import free_pairs

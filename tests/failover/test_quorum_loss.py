@@ -16,7 +16,8 @@ from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.client import Client
 from raftpay.config import parse, render_local
 from raftpay.errors import Rejected
-from raftpay.failover.quorum_loss import execute_plan, make_plan, survey_disks, surviving_ledger
+from raftpay.failover.quorum_loss import execute_plan, make_plan
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster

@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from raftpay.failover.quorum_loss import best_log
+from raftpay.failover.surviving_disks import best_log
 from raftpay.raft.log import RaftLog
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions

@@ -19,21 +19,16 @@ from raftpay.errors import (
     HistoryMissingError,
     Rejected,
 )
+from raftpay.failover.backup_reach import BackupCheck, BackupReach, check_backup, obstacles
 from raftpay.failover.quorum_loss import (
-    BackupCheck,
-    BackupReach,
-    check_backup,
     check_backups,
     execute_plan,
     lineage_start,
     make_plan,
-    obstacles,
     read_plan,
-    survey_disks,
-    survey_sides,
-    surviving_ledger,
     transfers_after,
 )
+from raftpay.failover.surviving_disks import survey_disks, survey_sides, surviving_ledger
 from raftpay.history.missing import is_partial, mark_partial
 from raftpay.ledger import Command, CreateTransfers, Transfer, TransferFlag
 from raftpay.raft.log import NO_OP, REGULAR

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from raftpay import CursorLost, NotCommitted, Transfer
 from raftpay.config import parse, render_local
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
 from raftpay.failover.restore import restore_into
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.ledger import Command, CreateTransfers, Ledger
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.slices import run_slices

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 from raftpay.backup.repository import SavedState, open_backups
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import render_local
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay_cli.root import root

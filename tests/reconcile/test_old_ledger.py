@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.backup.rebuild import copy_state, save_snapshot
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
 from raftpay.failover.restore import _save_hard_state
+from raftpay.failover.surviving_disks import survey_disks, surviving_ledger
 from raftpay.ledger import CreateAccounts
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.configurations import Member, bootstrap_id, encode_members

@@ -11,7 +11,7 @@ from raftpay.backup.repository import open_backups
 from raftpay.client import Client
 from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
-from raftpay.failover.quorum_loss import survey_disks
+from raftpay.failover.surviving_disks import survey_disks
 from raftpay.ledger import (
     Access,
     Account,

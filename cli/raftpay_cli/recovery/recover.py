@@ -18,16 +18,8 @@ from rich.table import Table
 from raftpay.backup.repository import open_backups
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected, StorageError
-from raftpay.failover.quorum_loss import (
-    BackupCheck,
-    BackupReach,
-    RecoveryPlan,
-    check_backups,
-    execute_plan,
-    make_plan,
-    obstacles,
-    read_plan,
-)
+from raftpay.failover.backup_reach import BackupCheck, BackupReach, obstacles
+from raftpay.failover.quorum_loss import RecoveryPlan, check_backups, execute_plan, make_plan, read_plan
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.rollback_plan import make_rollback_plan
 from raftpay.replica.failed_entries import LoggedEvent

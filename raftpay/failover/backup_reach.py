@@ -1,0 +1,111 @@
+"""Compares the surviving disks with a backup, so that a recovery does not drop payments that only the backup has."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from enum import StrEnum
+from pathlib import Path
+
+from msgspec import Struct
+
+from raftpay.backup.catalog import DAMAGED_SUCCESSOR, link_at, links_agree
+from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
+from raftpay.errors import ConfigError, Rejected, StorageError
+from raftpay.failover.surviving_disks import DiskSurvey, has_entry, open_log
+from raftpay.storage.journal import Journal
+
+
+class BackupReach(StrEnum):
+    """Says how much a backup contains, compared with the surviving disks."""
+
+    COVERED = "covered"
+    """The disks have everything that the backup has."""
+    ABSENT = "absent"
+    """The target has no backup of this cluster."""
+    FURTHER = "further"
+    """The backup has log entries that the disks lack."""
+    SOURCE = "source"
+    """The backup has log entries that the disks lack, and the recovery starts from it."""
+    REPLACED = "replaced"
+    """The backup says that another cluster has taken over."""
+    UNKNOWN = "unknown"
+    """The backup could not be compared with the disks."""
+
+
+class BackupCheck(Struct, frozen=True):
+    # The URL of the backup.
+    target: str
+    reach: BackupReach
+    # A clause for the operator that describes what the backup contains.
+    found: str
+
+
+def check_backup(survey: DiskSurvey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
+    """Compare the surviving disks with the backup at the URL `target`.
+
+    The decryption key `identity` is needed only if the backup has entries that the disks do not know to be committed.
+    """
+    try:
+        backups = open_backups(target, identity)
+        try:
+            history = backups.history(survey.cluster_id, survey.founding_id, is_whole=False)
+        except Rejected:
+            return BackupCheck(target, BackupReach.ABSENT, "it has no backup of this cluster")
+        if to_index is not None and history.last_index > to_index and not history.successor:
+            return BackupCheck(
+                target, BackupReach.FURTHER, f"it reaches log entry {history.last_index:,}, this plan only {to_index:,}"
+            )
+        return BackupCheck(target, *_reach(survey, backups, history))
+    except (ConfigError, StorageError, Rejected) as error:
+        return BackupCheck(target, BackupReach.UNKNOWN, str(error).rstrip("."))
+
+
+def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
+    """Return the checks of those backup targets that may have payments which the surviving disks lack.
+
+    A target without a backup is included, because it may be an unmounted volume, unless another target has the backup.
+    """
+    is_found = any(check.reach not in (BackupReach.ABSENT, BackupReach.UNKNOWN) for check in checks)
+    harmless = (BackupReach.COVERED, BackupReach.SOURCE, BackupReach.ABSENT) if is_found else ()
+    return [check for check in checks if check.reach not in harmless]
+
+
+def _reach(survey: DiskSurvey, backups: BackupRepository, history: BackupHistory) -> tuple[BackupReach, str]:
+    end = history.end
+    best = survey.best
+    if history.successor:
+        return BackupReach.REPLACED, describe_takeover(history.successor)
+    if end > best.last_index:
+        return BackupReach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
+    with ExitStack() as opened:
+        is_lacking = lacks_end_of(history, open_log(Path(best.path), opened).journal)
+    # A gap in the backup hides nothing if the disks have committed what follows it.
+    has_all = not is_lacking and all(block.last <= survey.committed_index for block in history.blocks)
+    if (history.cut_off and not has_all) or history.damage:
+        return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
+    # Compare the terms too: a deposed leader's log can be longer than the backup and still lack committed entries.
+    if end > survey.committed_index and not has_entry(best, end, _last_term(backups, history)):
+        return BackupReach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
+    if is_lacking:
+        return BackupReach.FURTHER, f"it has another log entry {end:,} than the disks"
+    return BackupReach.COVERED, f"it ends with log entry {end:,}, which the disks have"
+
+
+def lacks_end_of(history: BackupHistory, journal: Journal) -> bool:
+    """Return whether the backup's log is longer than the journal, or ends with another entry. It needs no key."""
+    if history.last_index > journal.last_index:
+        return True
+    last = max((block.last for block in history.blocks), default=0)
+    heads = [block for block in history.blocks if block.last == last]
+    return any(not links_agree(head.after, link_at(journal, last)) for head in heads)
+
+
+def describe_takeover(successor: int) -> str:
+    if successor == DAMAGED_SUCCESSOR:
+        return "another cluster has taken over"
+    return f"another cluster has taken over (bootstrap id {successor:x})"
+
+
+def _last_term(backups: BackupRepository, history: BackupHistory) -> int:
+    recipe = history.recipe(history.end)
+    terms = (entry.term for entry in backups.entries(recipe))
+    return max(terms, default=0 if recipe.snapshot is None else recipe.snapshot.term)
