@@ -14,7 +14,7 @@ from raftpay.reconcile.comparison import (
 )
 from raftpay.reconcile.requests import as_sent
 
-_TARGETED: Final = {
+_TARGET_OPTIONS: Final = {
     TransferFlag.POST_PENDING: "--post",
     TransferFlag.ADJUST: "--adjust",
     TransferFlag.VOID_PENDING: "--void",
@@ -27,7 +27,7 @@ _SWITCHES: Final = (
     TransferFlag.FORCED,
     TransferFlag.KEEP_REST,
 )
-_EXPRESSIBLE: Final = TransferFlag(sum(_TARGETED) + sum(_SWITCHES))
+_EXPRESSIBLE: Final = TransferFlag(sum(_TARGET_OPTIONS) + sum(_SWITCHES))
 
 
 def has_command(leg: TransferFinding) -> bool:
@@ -44,8 +44,10 @@ def transfer_command(record: TransferRecord) -> list[str]:
     metadata = metadata_options(record.metadata)
     if metadata is None or record.debit_account == AUDIT_ACCOUNT or flags & ~_EXPRESSIBLE:
         return []
-    target = next((option for flag, option in _TARGETED.items() if flags & flag), None)
-    words = [record.debit_account, record.credit_account] if target is None else [target, record.target_id]
+    target_option = next((option for flag, option in _TARGET_OPTIONS.items() if flags & flag), None)
+    words = (
+        [record.debit_account, record.credit_account] if target_option is None else [target_option, record.target_id]
+    )
     if not flags & TransferFlag.VOID_PENDING:
         words += [str(sent.amount), "--minor"]
     words += ["--id", record.id]

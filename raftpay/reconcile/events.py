@@ -21,12 +21,15 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
     feed = ledger.changes
     position = run_slices(feed.before(time))
     while not feed.is_end(position):
+        # Only the positions in the cursors matter here, so the lineage has a dummy name.
         page = run_slices(feed.page(position, limit=_PAGE_EVENTS, lineages=Lineages("0"), since=time))
         next_position = try_position(page.cursor) or feed.extent
+        # The parts of a position add up to the number of events before it.
         passed_count = sum(next_position) - sum(position)
         assert time or len(page.items) == passed_count, "an event that is skipped here would be permanently lost"
         yield from page.items
         position = next_position
+        # The cursor names the time until the feed has reached it. From then on, a time of 0 skips no event.
         has_reached_time = "@" not in page.cursor
         if has_reached_time:
             time = 0

@@ -44,9 +44,10 @@ class MistakeFilter:
         self._funded: dict[str, str] = {}
         self._drained: dict[str, str] = {}
         # While the rest of a linked chain or transaction is being withheld, the id of the mistake behind it. Else "".
-        self._chain = ""
+        self._chain_cause = ""
 
     def try_match(self, id_: str) -> bool:
+        """Return whether the id is named as a mistake, and record the names that match it for `check_all_seen`."""
         names = [f"{prefix}*" for prefix in self._prefixes if id_.startswith(prefix)]
         if id_ in self._ids:
             names.append(id_)
@@ -66,19 +67,19 @@ class MistakeFilter:
     def revise_all(self, legs: Sequence[TransferFinding]) -> list[TransferFinding]:
         """Withhold a lost transfer if it is a mistake or depends on one. A transaction's legs are withheld together."""
         if len(legs) > 1:
-            self._chain = self._first_mistake(legs)
+            self._chain_cause = self._first_mistake(legs)
         return [self.revise(leg) for leg in legs]
 
     def _first_mistake(self, legs: Sequence[TransferFinding]) -> str:
         """Return the id of the first mistake that one of the legs is, or may have depended on, or ""."""
         for leg in legs:
-            if self._is_named(leg.record):
+            if self._try_match_transfer(leg.record):
                 return leg.record.id
             if cause := self._cause(leg.record):
                 return cause
         return ""
 
-    def _is_named(self, then: TransferRecord) -> bool:
+    def _try_match_transfer(self, then: TransferRecord) -> bool:
         names = (then.id, then.transaction_id, then.debit_account, then.credit_account)
         # `try_match` must see every name, to record which ones have matched.
         matches = [self.try_match(name) for name in names if name]
@@ -90,15 +91,15 @@ class MistakeFilter:
             return finding
         if not self.is_named:
             return _withhold(finding, "It may be what the restore was meant to undo", "see --mistake and --no-mistake")
-        named = self._is_named(then)
-        cause = then.id if named else self._cause(then)
-        self._chain = cause if then.flags & LINKED else ""
+        is_mistake = self._try_match_transfer(then)
+        cause = then.id if is_mistake else self._cause(then)
+        self._chain_cause = cause if then.flags & LINKED else ""
         if not cause:
             return finding
         self._withheld[then.id] = cause
-        if finding.fate is not TransferFate.NOTHING or named:
+        if finding.fate is not TransferFate.NOTHING or is_mistake:
             self._record_affected_accounts(then, cause)
-        if not named:
+        if not is_mistake:
             return _withhold(finding, f"It may have depended on the mistake {cause}", _IF_OWED)
         if finding.fate is TransferFate.AGAIN or finding.why == REPEATED_TOO_LATE:
             return replace(finding, fate=TransferFate.OTHERWISE, why=_REPEATED)
@@ -107,7 +108,7 @@ class MistakeFilter:
     def _cause(self, then: TransferRecord) -> str:
         """Return the id of the mistake that this transfer may have depended on, or ""."""
         causes = [
-            self._chain,
+            self._chain_cause,
             self._withheld.get(then.target_id),
             self._funded.get(then.debit_account),
             self._drained.get(then.credit_account),

@@ -9,7 +9,9 @@ from raftpay.ledger.flags import ADJUST, KEEP_REST, VOID
 from raftpay.payments.ids import RETRY_PREFIX
 from raftpay.payments.register import FILES
 
+# The Bloom filter has 2**_PLACE_BITS bits. Each payment sets two, whose places are two parts of its hash.
 _PLACE_BITS: Final = 30
+_FILTER_BYTES: Final = 2**_PLACE_BITS // 8
 
 
 def is_retry(record: TransferRecord) -> bool:
@@ -18,7 +20,7 @@ def is_retry(record: TransferRecord) -> bool:
 
 
 class NewActivity:
-    """Is told of each transfer that the new ledger has made. With `trusts_ids`, no payment counts as a twin."""
+    """Summarizes the new ledger's transfers. With `trusts_ids`, an equal payment under another id raises no doubt."""
 
     def __init__(self, *, trusts_ids: bool) -> None:
         self._trusts_ids = trusts_ids
@@ -51,7 +53,7 @@ class NewActivity:
             self._hold_changed_at[now.hold_id] = max(changed_at, self._hold_changed_at.get(now.hold_id, 0))
 
     def record_hold_step(self, step: TransferRecord, *, is_new_capture: bool) -> None:
-        """Record a capture or void of one of the old ledger's holds, or the successor row in which it goes on."""
+        """Record a capture or void of one of the old ledger's holds, or the successor row that holds its rest."""
         if step.is_successor:
             self.ended_holds.discard(step.hold_id)
         else:
@@ -104,7 +106,7 @@ class _PaymentFilter:
     def __init__(self, key: Callable[[TransferRecord], Hashable]) -> None:
         self._key = key
         # An anonymous mapping is used, because the system allocates only the pages that are touched.
-        self._bits = mmap(-1, 1 << (_PLACE_BITS - 3))
+        self._bits = mmap(-1, _FILTER_BYTES)
         self._has_any = False
 
     def add(self, payment: TransferRecord) -> None:
@@ -116,6 +118,7 @@ class _PaymentFilter:
         return self._has_any and all(self._bits[byte] & bit for byte, bit in self._places(payment))
 
     def _places(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
+        """Yield the byte offset and the mask of each of the payment's bits."""
         number = hash(self._key(payment))
         for part in (number, number >> _PLACE_BITS):
             place = part % (1 << _PLACE_BITS)

@@ -31,9 +31,10 @@ def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger
 
 
 def _unused_among(ids: list[str], new: LiveLedger | Ledger) -> Iterator[str]:
-    results = (
-        run_slices(new.queries.lookup_refusals(ids, None)) if isinstance(new, Ledger) else new.lookup_refusals(ids)
-    )
+    if isinstance(new, Ledger):
+        results = run_slices(new.queries.lookup_refusals(ids, None))
+    else:
+        results = new.lookup_refusals(ids)
     unspent = [id_ for id_, result in zip(ids, results, strict=True) if not result]
     transfers = new.lookup_transfers(unspent)
     transactions = new.lookup_transactions(unspent)

@@ -132,7 +132,7 @@ def replay_plan(
 
 def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
     batch = list[PlanItem]()
-    events = 0
+    event_count = 0
     size_bytes = 0
     is_payment_left = False
     for item in items:
@@ -140,16 +140,16 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
             is_payment_left = True
         if item.step is None or (is_payment_left and _concludes(item)):
             continue
-        own_bytes = len(msgspec.msgpack.encode(item.step))
+        step_bytes = len(msgspec.msgpack.encode(item.step))
         weight = item.step.weight
-        if batch and (events + weight > _EVENTS_MAX or size_bytes + own_bytes > _BYTES_MAX):
+        if batch and (event_count + weight > _EVENTS_MAX or size_bytes + step_bytes > _BYTES_MAX):
             yield batch
             batch = []
-            events = 0
+            event_count = 0
             size_bytes = 0
         batch.append(item)
-        events += weight
-        size_bytes += own_bytes
+        event_count += weight
+        size_bytes += step_bytes
     yield batch
 
 
@@ -167,25 +167,27 @@ class _Sender:
     def send(self, batch: list[PlanItem]) -> bool:
         """Send one batch of plan items, and return whether to continue with the next batch."""
         waiting = deque(batch)
-        size = len(batch)
+        items_max = len(batch)
         while waiting:
-            batch = [waiting.popleft() for _ in range(min(size, len(waiting)))]
+            batch = [waiting.popleft() for _ in range(min(items_max, len(waiting)))]
             if self.refused:
                 # With a payment missing, no file is complete, and no period has its old totals.
                 batch = [item for item in batch if not _concludes(item) and item.kind != CLOSINGS]
             if not (steps := [item.step for item in batch if item.step is not None]):
                 continue
             self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
+            # A result of 0 means success.
             if not any(results):
-                size *= 2
+                items_max *= 2
                 continue
-            place, number = _first_refusal(steps, results)
-            reason = "" if number == STALE else _reason(steps[place], number)
+            place, result_number = _first_refusal(steps, results)
+            reason = "" if result_number == STALE else _reason(steps[place], result_number)
             # Plan again if another replay ran meanwhile, or if a different transfer has just taken this id. Later items
             # might otherwise post or reverse that other transfer.
-            if number == STALE or reason.startswith("exists_with"):
+            if result_number == STALE or reason.startswith("exists_with"):
                 self.is_stale = True
                 return False
+            # "exists" is no failure: the same request has reached the new ledger since the plan was made.
             if reason != "exists":
                 self.refused.append(
                     batch[place].with_verdict(PlanVerdict.LEFT, f"The ledger would refuse it now: {reason}")
@@ -195,7 +197,7 @@ class _Sender:
             # The ledger applies nothing after a refused item, so queue the rest again. Shrink the batch too, so that
             # frequent refusals do not cause much resending.
             waiting.extendleft(reversed(batch[place + 1 :]))
-            size = 2 * (place + 1)
+            items_max = 2 * (place + 1)
         return True
 
 
@@ -209,9 +211,9 @@ def _first_refusal(steps: Sequence[Step], results: bytes) -> tuple[int, int]:
     raise AssertionError("a refusal stands at the first event of its step")
 
 
-def _reason(step: Step, number: int) -> str:
-    if number in _OTHER_RESULTS:
-        return _OTHER_RESULTS[number]
+def _reason(step: Step, result_number: int) -> str:
+    if result_number in _OTHER_RESULTS:
+        return _OTHER_RESULTS[result_number]
     request = step.request.change if isinstance(step.request, AuditEvent) else step.request
     result_type = _RESULTS.get(type(request), CreateTransferResult)
-    return result_type(number).wire_name
+    return result_type(result_number).wire_name

@@ -173,7 +173,7 @@ class ReportFiles:
         self.payments = _OutputFile(path, PAYMENT_COLUMNS, self.units)
         self.accounts = _OutputFile(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
         self.decisions = _OutputFile(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
-        self.rest = _OutputFile(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
+        self.rest = _OutputFile(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), columns=())
         # The accounts that appear in the JSON lines file. Their later payments go there too, so as to stay in order.
         self._in_rest: set[str] = set()
         # The number of lines about accounts at the top of the decisions file. Payments may depend on them.
@@ -192,20 +192,20 @@ class ReportFiles:
         then = finding.then
         now = finding.now
         if now is not None and identity_of(now) != identity_of(then):
-            self._decide("It had another currency, code, reference or flags", [], then.id)
+            self._add_decision("It had another currency, code, reference or flags", [], then.id)
         if now is not None and now.metadata != then.metadata:
             options = metadata_options(then.metadata)
             removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]
             update = [] if options is None else ["account", "update", then.id, *options, *removed]
-            self._decide("It had other metadata", update, then.id)
+            self._add_decision("It had other metadata", update, then.id)
         if now is None:
-            self._open(then)
+            self._add_missing_account(then)
         elif now.overdraft_limit != then.overdraft_limit:
             limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
             if spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0:
                 limit.append("--force")
             if then.overdraft_limit > now.overdraft_limit:
-                self._decide("It had another overdraft limit", limit, then.id)
+                self._add_decision("It had another overdraft limit", limit, then.id)
             else:
                 self._restrictions.append(("It had another overdraft limit", limit, then.id))
         status = "open" if now is None else now.status
@@ -213,46 +213,47 @@ class ReportFiles:
             self._restrictions.append(("It was frozen", ["account", "freeze", then.id], then.id))
         elif now is not None and then.status != status:
             command = ["account", "unfreeze", then.id] if (then.status, status) == ("open", "frozen") else []
-            self._decide(f"It was {then.status}, and is {status} now", command, then.id)
+            self._add_decision(f"It was {then.status}, and is {status} now", command, then.id)
         self.of_accounts = self.decisions.count
 
     def add_suspect_account(self, finding: AccountFinding, *, may_open: bool) -> None:
         """Report an account that differs after a point-in-time restore. The difference may have been intended."""
         then = finding.then
         if finding.now is None and may_open:
-            self._open(then)
+            self._add_missing_account(then)
             if then.status == "open":
                 return
         limit = money.format(then.overdraft_limit, then.currency, exponent=self.units.get(then.currency))
         why = f"The account was {then.status}, with overdraft limit {limit}"
         if then.metadata:
             why += f" and the metadata {encode_metadata(then.metadata)}"
-        self._decide(f"{why}. The restore may have been meant to undo that", [], then.id)
+        self._add_decision(f"{why}. The restore may have been meant to undo that", [], then.id)
         self.of_accounts = self.decisions.count
 
-    def _open(self, account: AccountRecord) -> None:
+    def _add_missing_account(self, account: AccountRecord) -> None:
         if not account.metadata:
             self.accounts.add(account_line(account, self.units), account.currency)
             return
         flags = account.flags & ~(LINKED | OPENED_IMPORTED)
         fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
+        # The 0 is the timestamp. With keywords here, `Account` would warn about an overdraft limit of 0.
         self._add_to_rest(Account(*fields, 0, account.metadata), [account.id])
 
     def _add_to_rest(self, event: Event, accounts: Sequence[str]) -> None:
-        self.rest.add([line_of(event)], "")
+        self.rest.add([line_of(event)], currency="")
         self._in_rest.update(accounts)
 
     def add_transaction(self, event: Transaction, legs: Sequence[TransferFinding]) -> None:
         """Write a lost transaction to the JSON or the decisions file. `legs` come from `revise_transaction`."""
         if legs[0].fate is TransferFate.LOST:
-            used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
-            self._add_to_rest(event, [*used, *(condition.account_id for condition in event.conditions)])
+            account_ids = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
+            self._add_to_rest(event, [*account_ids, *(condition.account_id for condition in event.conditions)])
             return
         # The command for the whole transaction is written only on the line of its first leg.
         words = ["transaction", "load", "--line", line_of(event)]
         for leg in legs:
             if leg.fate is TransferFate.DECIDE:
-                self._decide(
+                self._add_decision(
                     f"A leg of {event.id}. {leg.explanation}",
                     [] if leg.is_withheld else words,
                     leg.record.id,
@@ -272,24 +273,25 @@ class ReportFiles:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
         elif finding.fate is TransferFate.DECIDE:
             words = transfer_command(record) if has_command(finding) else []
-            self._decide(finding.explanation, words, record.id, record)
+            self._add_decision(finding.explanation, words, record.id, record)
         elif finding.fate is TransferFate.OTHERWISE:
-            self._decide(finding.why or "Its id stands for another transfer now", [], record.id, record)
+            self._add_decision(finding.why or "Its id stands for another transfer now", [], record.id, record)
 
     def add_restrictions(self) -> None:
         """Write the lost freezes and lowered limits. Call this last, so that they do not block the lost payments."""
         for restriction in self._restrictions:
-            self._decide(*restriction)
+            self._add_decision(*restriction)
 
-    def _decide(self, why: str, words: Sequence[str], id_: str, record: TransferRecord | None = None) -> None:
-        about = ["", "", "", "", ""]
+    def _add_decision(self, why: str, words: Sequence[str], id_: str, record: TransferRecord | None = None) -> None:
+        """Write a line of the decisions file. `words` are the arguments of its command, or [] if it offers none."""
+        transfer_cells = ["", "", "", "", ""]
         currency = ""
         if record is not None:
             currency = record.currency
             amount = money.format(record.amount, currency, exponent=self.units.get(currency))
-            about = [record.debit_account, record.credit_account, amount, currency, moment(record.timestamp)]
+            transfer_cells = [record.debit_account, record.credit_account, amount, currency, moment(record.timestamp)]
         command = shlex.join(["raftpay", *words]) if words else ""
-        self.decisions.add([why, command, id_, *about], currency)
+        self.decisions.add([why, command, id_, *transfer_cells], currency)
 
 
 class _OutputFile:

@@ -57,6 +57,7 @@ def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
 def as_replayed(then: TransferRecord, *, is_linked: bool) -> Transfer:
     """Return the request with which `reconcile --apply` makes this transfer again."""
     event = as_sent(then)
+    # `as_sent` clears the flags of the bookkeeping records of `raftpay pay`, but a replay keeps them.
     flags = (event.flags or then.flags) & ~LINKED
     if is_linked:
         flags |= LINKED
@@ -75,7 +76,7 @@ def without_hold(capture: Transfer) -> Transfer:
 
 
 def _without_reversals_accounts(transfer: Transfer) -> Transfer:
-    """A reversal's record has accounts, but its request may name none."""
+    """Remove the accounts from a reversal: its record has them, but its request takes them from its target."""
     if transfer.flags & REVERSAL:
         return replace(transfer, debit_account="", credit_account="")
     return transfer

@@ -52,13 +52,13 @@ def _choose_source(
     sides: Sequence[DiskSurvey], identity: Path | None, backup_urls: Sequence[str]
 ) -> tuple[DiskSurvey, str | None]:
     """Return the first side that lacks nothing of the backups. If there is none, also return the backup to use."""
-    further: list[str] = []
+    further_urls: list[str] = []
     for side in sides:
         checks = obstacles([check_backup(side, url, identity) for url in backup_urls])
         if not checks:
             return side, None
-        further += [check.target for check in checks if check.reach is BackupReach.FURTHER]
-    return sides[0], next(iter(further), None)
+        further_urls += [check.target for check in checks if check.reach is BackupReach.FURTHER]
+    return sides[0], next(iter(further_urls), None)
 
 
 def _with_others(
@@ -67,26 +67,26 @@ def _with_others(
     others: list[DiskSurvey],
     read: Callable[[DiskSurvey], AbstractContextManager[RebuiltLedger]],
 ) -> RecoveryPlan:
-    ends = []
+    shared_ends = []
     times = [plan.complete_until]
     for side in others:
         with read(side) as other:
             if (end := try_shared_end(state.ledger, other.ledger)) is not None:
-                ends.append(max(end, lineage_start(state)))
+                shared_ends.append(max(end, lineage_start(state)))
             if not plan.backup_source or end is not None:
                 # The rollback may have come at any time after the last payment that the sides share.
                 times.append(last_shared_time(state.ledger, other.ledger))
     return replace(
-        plan, is_rolled_back=True, others=others, complete_until=min(times), shared_end=min(ends, default=None)
+        plan, is_rolled_back=True, others=others, complete_until=min(times), shared_end=min(shared_ends, default=None)
     )
 
 
-def try_shared_end(one: Ledger, other: Ledger) -> LedgerPosition | None:
+def try_shared_end(ledger: Ledger, other: Ledger) -> LedgerPosition | None:
     """Return the position before the first event in which two ledgers differ, or None if one only has more events."""
-    since = last_shared_time(one, other)
-    end: LedgerPosition | None = run_slices(one.changes.before(since))
-    for own, theirs in zip(events_since(one, since), events_since(other, since), strict=False):
-        if own != theirs:
+    since = last_shared_time(ledger, other)
+    end: LedgerPosition | None = run_slices(ledger.changes.before(since))
+    for event, other_event in zip(events_since(ledger, since), events_since(other, since), strict=False):
+        if event != other_event:
             return end
-        end = try_position(own.cursor)
+        end = try_position(event.cursor)
     return None
