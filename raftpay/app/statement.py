@@ -191,6 +191,7 @@ class Statement(StatementState):
 class AsyncStatement(StatementState):
     """Reads one account statement with an AsyncClient. Create it with `AsyncStatement.open`."""
 
+    # `open` sets this. The constructor is public and takes no client.
     _client: AsyncClient
 
     @classmethod
@@ -207,9 +208,9 @@ class AsyncStatement(StatementState):
         else:
             closing = await client.balance_at(account.id, period.last)
             opening = await client.balance_at(account.id, period.first - 1) if period.first else None
-        found = cls(account, period, opening=opening, closing=closing, position=position)
-        found._client = client
-        return found
+        statement = cls(account, period, opening=opening, closing=closing, position=position)
+        statement._client = client
+        return statement
 
     async def pages(self) -> AsyncIterator[list[StatementLine]]:
         """Yield the statement's lines in pages, oldest first. Each page is fetched only when it is needed."""

@@ -78,14 +78,18 @@ def _findings(
     counts = f"Nothing was sent. Payments already made: {difference.paid + len(overlap.paid):,}; left:"
     shares = f"shares payments with {_named(overlap.related)}"
     if earlier:
-        what = "was stopped for another file as" if earlier[-1].content == version.content else "is another version of"
+        latest = earlier[-1]
+        relation = "was stopped for another file as" if latest.content == version.content else "is another version of"
+        also_shares = f", and {shares}" if overlap.related else ""
         yield (
-            f"{version.name} {what} {_named(earlier[-1:])}{f', and {shares}' if overlap.related else ''}. {counts} "
+            f"{version.name} {relation} {_named([latest])}{also_shares}. {counts} "
             f"{difference.unpaid:,}; made, but no longer in the file: {difference.gone:,}."
         )
     else:
         yield f"{version.name} {shares}. {counts} {overlap.left:,}."
-    yield from (f"  {text}" for text in (*overlap.shown, *(difference.shown if earlier else overlap.shown_left)))
+    details = difference.shown if earlier else overlap.shown_left
+    for text in (*overlap.shown, *details):
+        yield f"  {text}"
 
 
 def _named(runs: Sequence[FileRun]) -> str:

@@ -105,6 +105,8 @@ class SimProcess:
         self.name = name
         self.loop = loop
         self.release = release
+        # node.py sets these parts one by one as the process starts. The process must exist first, because the parts
+        # report to it, and a fault may end it between any two of them.
         self.replica: WatchedReplica
         self.journal: WatchedJournal
         self.hard_state: HardStateFile
