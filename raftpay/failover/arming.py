@@ -48,7 +48,9 @@ class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cancelled_by: _Text = ""
     # Why the standby has decided to take over, or "" if it has not. The decision cannot be undone.
     evidence: _Text = ""
+    # When the maintenance pause ends, or 0 if there is none.
     paused_until_ns: Nanoseconds = 0
+    # The HMAC that `sealed` adds, or "" if there is no decryption key.
     seal: str = ""
 
     def sealed(self, keys: BackupKeys) -> "ArmingState":
@@ -84,13 +86,14 @@ class ArmingRecord:
 
     def read(self) -> tuple[int, ArmingState]:
         """Return the number and the content of the current record. Raises CorruptionError if the record is damaged."""
-        number = self._last()
+        number = self._last_number()
         return number, self._get(number)
 
-    def try_follow(self, number: int, new: ArmingState) -> bool:
-        """Write `new` as version `number + 1` of the record. Returns False if another writer was faster."""
+    def try_write_after(self, number: int, new: ArmingState) -> bool:
+        """Compare and swap: store `new` as version `number + 1`. Returns False if another writer was faster."""
         name = self._name(number + 1)
         data = with_checksum(msgspec.json.encode(new))
+        # If the version exists with the same content, it may be from an attempt whose reply was lost.
         return self._store.put_new(name, data) or self._store.get(name) == data
 
     def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
@@ -99,8 +102,8 @@ class ArmingRecord:
         A damaged record is treated as one that arms no standby.
         """
         for _ in range(_ATTEMPTS_MAX):
-            number = self._last()
-            # A change that finds nothing to do writes nothing, so no conflict would reveal a listing that ended early.
+            number = self._last_number()
+            # The listing may have ended early. A write would reveal that by a conflict, but this change may need none.
             while self._store.has(self._name(number + 1)):
                 number += 1
             try:
@@ -108,18 +111,24 @@ class ArmingRecord:
             except CorruptionError:
                 old = ArmingState()
             new = changed(old)
-            if new == old or self.try_follow(number, new):
+            if new == old or self.try_write_after(number, new):
                 return old
         raise StorageError(f"{self._folder} in the backup target keeps changing. Try again")
 
     def cancel(self, by: str) -> ArmingState:
         """Disarm the standby on behalf of the command `by`, unless it is taking over. Returns the previous record."""
-        return self.change(lambda old: replace(old, cancelled_by=by) if old.standby and not old.evidence else old)
+
+        def cancelled(old: ArmingState) -> ArmingState:
+            can_cancel = old.standby and not old.evidence
+            return replace(old, cancelled_by=by) if can_cancel else old
+
+        return self.change(cancelled)
 
     def _name(self, number: int) -> str:
         return f"{self._folder}/{number:010d}"
 
-    def _last(self) -> int:
+    def _last_number(self) -> int:
+        """Return the number of the latest version, or 0 if there is no record yet."""
         numbers = [int(name) for name in self._store.list(self._folder) if _NUMBER.fullmatch(name)]
         return max(numbers, default=0)
 

@@ -64,8 +64,10 @@ def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
 
     A target without a backup is included, because it may be an unmounted volume, unless another target has the backup.
     """
-    is_found = any(check.reach not in (BackupReach.ABSENT, BackupReach.UNKNOWN) for check in checks)
-    harmless = (BackupReach.COVERED, BackupReach.SOURCE, BackupReach.ABSENT) if is_found else ()
+    has_any_backup = any(check.reach not in (BackupReach.ABSENT, BackupReach.UNKNOWN) for check in checks)
+    if not has_any_backup:
+        return list(checks)
+    harmless = (BackupReach.COVERED, BackupReach.SOURCE, BackupReach.ABSENT)
     return [check for check in checks if check.reach not in harmless]
 
 
@@ -77,15 +79,15 @@ def _reach(survey: DiskSurvey, backups: BackupRepository, history: BackupHistory
     if end > best.last_index:
         return BackupReach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
     with ExitStack() as opened:
-        is_lacking = lacks_end_of(history, open_log(Path(best.path), opened).journal)
+        lacks_backup_end = lacks_end_of(history, open_log(Path(best.path), opened).journal)
     # A gap in the backup hides nothing if the disks have committed what follows it.
-    has_all = not is_lacking and all(block.last <= survey.committed_index for block in history.blocks)
-    if (history.cut_off and not has_all) or history.damage:
+    has_all_blocks = not lacks_backup_end and all(block.last <= survey.committed_index for block in history.blocks)
+    if (history.cut_off and not has_all_blocks) or history.damage:
         return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
     # Compare the terms too: a deposed leader's log can be longer than the backup and still lack committed entries.
     if end > survey.committed_index and not has_entry(best, end, _last_term(backups, history)):
         return BackupReach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
-    if is_lacking:
+    if lacks_backup_end:
         return BackupReach.FURTHER, f"it has another log entry {end:,} than the disks"
     return BackupReach.COVERED, f"it ends with log entry {end:,}, which the disks have"
 

@@ -31,9 +31,11 @@ from raftpay.raft.role import LEADER
 
 logger = logging.getLogger("raftpay.node")
 
+# The length that a cluster records in the target, as `lease-0`, if one of its leaders may have no lease.
+NO_LEASE_S: Final = 0.0
 _INTERVAL_S: Final = 1.0
 # The target is polled at least this many times per lease, so that one slow answer does not stop payments.
-_LOOKS: Final = 4
+_POLLS_PER_LEASE_MIN: Final = 4
 # Without a lease, a leader polls the target before it acknowledges if its last poll is older than `_FRESH_S`, as after
 # a pause. It waits at most `_ANSWER_S` for the answer.
 _FRESH_S: Final = 5.0
@@ -65,7 +67,7 @@ class _PolledTerm:
 class Fence(ABC):
     """Polls the backup target for a successor, and decides whether this node may acknowledge writes.
 
-    It runs on the event loop. `recorded_lease_s` is the lease that the target must show, where 0 means "no lease".
+    It runs on the event loop. `recorded_lease_s` is the lease that the target must show, or NO_LEASE_S.
     """
 
     def __init__(self, target: BackupTarget, shipping: LogShipper, *, recorded_lease_s: float) -> None:
@@ -102,8 +104,8 @@ class Fence(ABC):
 
     @property
     @abstractmethod
-    def _lack(self) -> str:
-        """What a leader lacks while it waits for the target, for an operator."""
+    def _waiting_reason(self) -> str:
+        """A clause for the operator that says why the leader waits for the target."""
 
     @abstractmethod
     def _has_evidence(self) -> bool:
@@ -146,7 +148,8 @@ class Fence(ABC):
     @property
     def has_seen_target(self) -> bool:
         epoch = self._machine.epoch
-        return (self.has_looked and self._shipping.is_confirmed) or epoch.is_copy or not epoch.is_open
+        needs_no_target = epoch.is_copy or not epoch.is_open
+        return (self.has_looked and self._shipping.is_confirmed) or needs_no_target
 
     @property
     def is_broken(self) -> bool:
@@ -170,7 +173,7 @@ class Fence(ABC):
         if not problem and self._is_beginning():
             return ""
         return (
-            f"{self._lack}, so another cluster may have taken over. Payments resume when the target is back: "
+            f"{self._waiting_reason}, so another cluster may have taken over. Payments resume when the target is back: "
             f"{problem or 'it is too slow, or does not answer'}. If it is lost, first make sure that no standby or "
             "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
         )
@@ -200,9 +203,11 @@ class Fence(ABC):
 
     # ---- polling
 
-    def start(self, end: Callable[[int], None]) -> None:
-        """Start polling. `end` is called with the successor's bootstrap id, and must close the ledger."""
-        self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), self._rest))
+    def start(self, close_ledger: Callable[[int], None]) -> None:
+        """Start polling. After a takeover, `close_ledger` is called with the successor's bootstrap id."""
+        self._worker.begin(
+            self._worker.repeat("cannot look for a successor", partial(self._round, close_ledger), self._rest)
+        )
 
     async def stop(self) -> None:
         await self._worker.stop()
@@ -210,7 +215,7 @@ class Fence(ABC):
 
     async def _rest(self) -> None:
         left_s = self._interval_s - self._clocks.waited_s(self._round_began)
-        await sleep_unless(max(0.0, left_s), self._is_awaited)
+        await sleep_unless(max(0.0, left_s), self._must_poll_now)
 
     def _is_due(self) -> bool:
         """Return whether to poll the target for a successor, which the leader of an open ledger always does.
@@ -222,12 +227,12 @@ class Fence(ABC):
         is_due = self._raft.role == LEADER or is_unsure or self._raft.gate.is_holding or self._prepares_to_lead()
         return self._target.is_used and self._machine.epoch.is_open and is_due
 
-    def _is_awaited(self) -> bool:
+    def _must_poll_now(self) -> bool:
         # After a suspend or a jump of the wall clock, poll at once, so that payments do not wait for the next interval.
         is_overdue = not (self.is_over or self._worker.problem or self._is_poll_recent())
         return self._is_due() and (self._is_new_term() or is_overdue)
 
-    async def _round(self, end: Callable[[int], None]) -> None:
+    async def _round(self, close_ledger: Callable[[int], None]) -> None:
         self._round_began = self._clocks.loop_now()
         if not self._is_due():
             return
@@ -238,7 +243,7 @@ class Fence(ABC):
             await self._poll(is_new_term=is_new_term)
         if self._succession is Succession.TAKEN_OVER:
             assert self._successor_id is not None
-            end(self._successor_id)
+            close_ledger(self._successor_id)
 
     async def _ask_target(self, read_successor: Callable[[], int]) -> None:
         """Run `read_successor`, which returns a bootstrap id or 0, and note the answer. Raises StorageError."""
@@ -258,7 +263,10 @@ class Fence(ABC):
         log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{successor_id:x}")
 
     def _watch(self) -> int:
-        """Return the successor, or 0 if one listing shows this cluster's lease and no successor. It blocks."""
+        """Write this cluster's lease to the target if it is missing there, and return the successor. It blocks.
+
+        The result is 0 only if one listing shows the lease and no successor.
+        """
         return self._target.succession().watch(self._recorded_lease_s)
 
 
@@ -293,10 +301,10 @@ class LeasedFence(Fence):
 
     @property
     def _interval_s(self) -> float:
-        return min(_INTERVAL_S, self._lease_s / _LOOKS)
+        return min(_INTERVAL_S, self._lease_s / _POLLS_PER_LEASE_MIN)
 
     @property
-    def _lack(self) -> str:
+    def _waiting_reason(self) -> str:
         return f"its lease has ended (lease_s = {self._lease_s:g})"
 
     def _has_evidence(self) -> bool:
@@ -307,7 +315,7 @@ class LeasedFence(Fence):
         return min(unclaimed_s, self._left_after_s(self._shipping.backed_up_at))
 
     def _left_after_s(self, seen_at: LeaseTime | None) -> float:
-        """Return what is left of a lease that rests on something seen at that time, or never."""
+        """Return what is left of a lease that began at `seen_at`. None means that it has not begun."""
         if seen_at is None:
             return 0.0
         return max(0.0, self._lease_s - self._clocks.age_s(seen_at))
@@ -326,14 +334,14 @@ class LeasedFence(Fence):
             assert self._polled_at is None or self._polled_at <= began_at, "the lease clock has gone back"
             self._polled_at = began_at
 
-    async def _round(self, end: Callable[[int], None]) -> None:
-        await super()._round(end)
+    async def _round(self, close_ledger: Callable[[int], None]) -> None:
+        await super()._round(close_ledger)
         # A member whose cluster file has no [backup] is not fenced, and may become leader. The others therefore record
         # `lease-0` ("no lease"), which keeps a standby from promoting itself.
         peers = self._raft.health.peers
         has_unfenced_peer = any(health.has_seen_target is None for health in peers.values())
         if has_unfenced_peer and self._target.is_used and self._machine.epoch.is_open:
-            await self._worker.run(lambda: self._target.succession().watch(0.0))
+            await self._worker.run(lambda: self._target.succession().watch(NO_LEASE_S))
 
 
 class UnleasedFence(Fence):
@@ -343,7 +351,7 @@ class UnleasedFence(Fence):
     """
 
     def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
-        super().__init__(target, shipping, recorded_lease_s=0.0)
+        super().__init__(target, shipping, recorded_lease_s=NO_LEASE_S)
         # When the latest poll ended, with or without an answer. It is None until one has been answered.
         self._tried_at: LeaseTime | None = None
         # When the poll in progress began, or None between polls.
@@ -362,20 +370,21 @@ class UnleasedFence(Fence):
         return _INTERVAL_S
 
     @property
-    def _lack(self) -> str:
+    def _waiting_reason(self) -> str:
         return "it has not seen the backup target since its start"
 
     def _has_evidence(self) -> bool:
         if self._is_poll_recent():
             return True
+        # A poll that hangs counts as an attempt, so that a silent target does not stop payments.
         return self._polling_since is not None and self._clocks.waited_s(self._polling_since) > _ANSWER_S
 
     def _is_poll_recent(self) -> bool:
         return self._tried_at is not None and self._clocks.age_s(self._tried_at) < _FRESH_S
 
     def _prepares_to_lead(self) -> bool:
-        # The target may fall silent together with the leader's site. So begin each poll early enough that its
-        # `_ANSWER_S` is over before the last one grows old.
+        # The target may fall silent together with the leader's site. So begin each poll early enough that the wait
+        # for its answer (`_ANSWER_S`) ends while the previous poll still counts as recent (`_FRESH_S`).
         if self._succession is not Succession.NONE or self._tried_at is None:
             return False
         return self._clocks.age_s(self._tried_at) >= _FRESH_S - _ANSWER_S - _INTERVAL_S

@@ -51,7 +51,7 @@ def first_members(config: ClusterConfig) -> dict[str, Member]:
 
 
 def with_one_voter(members: Members, voter: str, incarnation: int) -> dict[str, Member]:
-    """Return the member list in which only `voter` has a vote and a directory id."""
+    """Return the member list in which only `voter` has a vote and a directory id. An id of 0 means "unknown"."""
     return {
         name: replace(member, is_voter=name == voter, incarnation=incarnation if name == voter else 0)
         for name, member in members.items()

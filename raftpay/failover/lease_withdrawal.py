@@ -31,9 +31,10 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
         if not store.list(STATES, limit=1):
             raise StorageError(f"{url} has no backup. Is it mounted?")
         succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
+        # Without an end marker, a listing that ends early could hide the lease.
         store.mark_ends([succession.folder])
         if succession.leases_s():
-            succession.watch(0.0)
+            succession.watch(lease_s=0.0)
 
     async def one_round() -> None:
         nonlocal is_done
@@ -42,9 +43,9 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
             is_done = True
             forget_leased_target(replica.disk, url)
 
-    what = (
+    failure_message = (
         "cannot withdraw the lease from an earlier target. Check its mount or credentials with `raftpay backup "
         f"list`. If it is permanently gone, move {LEASED_TARGETS_NAME} out of the data directory"
     )
-    worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
+    worker.begin(worker.repeat(failure_message, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
     return worker

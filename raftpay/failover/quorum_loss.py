@@ -66,6 +66,7 @@ def transfers_after(ledger: Ledger, time: int) -> list[TransferRecord]:
 class RecoveryPlan(Struct, frozen=True, kw_only=True):
     """Describes what a recovery from the surviving disks would do. An operator reviews it before it is executed."""
 
+    # The surviving disks or, after a fork, those of the chosen side.
     found: DiskSurvey
     # The digest of the ledger that the recovery would start from.
     digest: str
@@ -76,6 +77,7 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     backups: list[BackupCheck] = []
     # A warning for the operator, for example that another cluster may have the live ledger, or "".
     caution: str = ""
+    # The number of decimals of each custom unit.
     units: dict[str, int] = {}
     # If this is set, the recovered ledger stops after this log entry.
     to_index: int | None = None
@@ -122,26 +124,31 @@ def make_plan(
     """
     survey = survey_disks([path.resolve() for path in paths])
     if survey.has_majority and (to_index is None or to_index == survey.best.last_index):
-        for path in paths:
-            failed = try_read_failure(OverlayDisk(path))
-            if failed is None:
-                continue
-            if failed.is_out_of_memory:
-                raise Rejected(
-                    f"these disks are a majority, and nothing is lost: entry {failed.index} failed only for lack of "
-                    "memory. Give the nodes more, and start them with these disks"
-                )
-            raise Rejected(
-                f"these disks are a majority, but {failed}. If no node can apply it, plan again with "
-                f"--to-index {failed.index - 1}"
-            )
-        names = ", ".join(survivor.node for survivor in survey.survivors)
-        raise Rejected(
-            f"these are the disks of {names}, a majority of the voters. If any is an older copy, such as a snapshot of "
-            f"its volume, plan again with {ROLLED_BACK}. Otherwise nothing is lost: unless another cluster has "
-            "replaced this one, start these nodes with their disks and the others with empty ones"
-        )
+        raise _majority_error(survey, paths)
     return plan_from_disks(survey, sizes, to_index=to_index, identity=identity, backup_urls=backup_urls)
+
+
+def _majority_error(survey: DiskSurvey, paths: Sequence[Path]) -> Rejected:
+    """Say what to do instead of a recovery, when the disks are a majority."""
+    for path in paths:
+        failed = try_read_failure(OverlayDisk(path))
+        if failed is None:
+            continue
+        if failed.is_out_of_memory:
+            return Rejected(
+                f"these disks are a majority, and nothing is lost: entry {failed.index} failed only for lack of "
+                "memory. Give the nodes more, and start them with these disks"
+            )
+        return Rejected(
+            f"these disks are a majority, but {failed}. If no node can apply it, plan again with "
+            f"--to-index {failed.index - 1}"
+        )
+    names = ", ".join(survivor.node for survivor in survey.survivors)
+    return Rejected(
+        f"these are the disks of {names}, a majority of the voters. If any is an older copy, such as a snapshot of "
+        f"its volume, plan again with {ROLLED_BACK}. Otherwise nothing is lost: unless another cluster has "
+        "replaced this one, start these nodes with their disks and the others with empty ones"
+    )
 
 
 def plan_from_disks(
@@ -165,7 +172,7 @@ def plan_from_disks(
             unapplied=state.unapplied,
             history_source=source,
         )
-        if state.index < survey.best.last_index and _applies_next(state):
+        if state.index < survey.best.last_index and _try_apply_next(state):
             warning = (
                 f"Entry {state.index + 1} can be applied here, so what is left out may have been acknowledged. "
                 "Check the number, or start the nodes with this release instead."
@@ -190,14 +197,16 @@ def _find_history(survey: DiskSurvey, sizes: WindowSizes, backup_urls: Sequence[
         return ""
     missing = MissingHistory(disk, backup_urls, identity)
     if (url := missing.try_find_all(files)) is None:
-        asked = f", and it cannot all be read from {' or '.join(missing.urls)}" if missing.urls else ""
+        backups_tried = f", and it cannot all be read from {' or '.join(missing.urls)}" if missing.urls else ""
+        # The error is about no segment in particular, and only its message is used.
         raise HistoryMissingError(
-            0, f"{survey.best.path}: its node has not fetched all history yet{asked}. {_PARTIAL_ADVICE}"
+            segment=0,
+            message=f"{survey.best.path}: its node has not fetched all history yet{backups_tried}. {_PARTIAL_ADVICE}",
         )
     return url
 
 
-def _applies_next(state: RebuiltLedger) -> bool:
+def _try_apply_next(state: RebuiltLedger) -> bool:
     """Try to apply the next log entry, and return whether that worked. Do not use `state` afterwards."""
     try:
         entry = next(entries_between(state.replica.journal, state.index + 1, state.index + 1))
@@ -267,7 +276,7 @@ def execute_plan(
 def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | None) -> Iterator[RebuiltLedger]:
     for side in (plan.found, *plan.others):
         if survey_disks([Path(survivor.path) for survivor in side.survivors]) != side:
-            raise _changed()
+            raise _disks_changed_error()
     if url := plan.backup_source:
         rebuilding = backup_ledger(plan.found, url, sizes, identity)
     else:
@@ -275,8 +284,9 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
         rebuilding = surviving_ledger(plan.found, sizes, to_index=plan.to_index, identity=identity, backup_urls=[url])
     with rebuilding as state:
         if state.ledger.state_digest() != plan.digest:
-            raise _changed()
-        # Readers may have got the events of another side of a fork. Without its disks, any event can be one of those.
+            raise _disks_changed_error()
+        # Readers of the change feed may have followed another side of a fork. Without that side's disks it is unknown
+        # where the fork began, so they must rewind to the start of the lineage.
         shared_end = lineage_start(state) if plan.unseen_side else plan.shared_end
         ends = [end for end in (state.committed_end, shared_end) if end is not None]
         run_steps(state.replica.archive.finish())
@@ -312,7 +322,7 @@ def lineage_start(state: RebuiltLedger) -> LedgerPosition:
     return position or state.ledger.changes.start
 
 
-def _changed() -> Rejected:
+def _disks_changed_error() -> Rejected:
     return Rejected(
         "the disks are not as the plan has seen them, and nothing was written. Find out who uses them, and plan again"
     )

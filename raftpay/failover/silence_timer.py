@@ -7,6 +7,7 @@ from typing import Final
 
 # Checks of a working target follow each other within this time. It is well below the shortest failover timeout.
 _USUAL_GAP_S: Final = 2.0
+# One gap between two checks adds at most this much to the silence.
 GAP_S: Final = 5.0
 # A gap this long between two checks always resets `SilenceTimer`. It allows for six S3 requests of four seconds each.
 SLOW_GAP_S: Final = 30.0
@@ -78,5 +79,6 @@ class SilenceTimer:
             self._checked_s += took_s
 
     def _gap_s(self) -> float:
+        """Return the time since the latest check. Without one it is infinite, so that the count restarts."""
         now_s = self._lease_now_s()
         return math.inf if self._checked_s is None else now_s - self._checked_s

@@ -73,9 +73,9 @@ class DiskSurvey(Struct, frozen=True, kw_only=True):
     @property
     def has_majority(self) -> bool:
         """Return whether the surviving disks could elect a leader. Only disks named in the member list count."""
-        known = {(survivor.node, survivor.incarnation) for survivor in self.survivors}
+        surviving_disks = {(survivor.node, survivor.incarnation) for survivor in self.survivors}
         all_voters = voters(self.members)
-        surviving = [name for name in all_voters if (name, self.members[name].incarnation) in known]
+        surviving = [name for name in all_voters if (name, self.members[name].incarnation) in surviving_disks]
         return 2 * len(surviving) > len(all_voters)
 
 
@@ -99,10 +99,10 @@ def survey_sides(paths: Sequence[Path]) -> list[DiskSurvey]:
     """Do as `survey_disks`, but return a survey for each side of a fork, beginning with the longest committed log."""
     with ExitStack() as opened:
         logs = {path: open_log(path, opened) for path in paths}
-        clusters = {(read_identity(path)[0], log.bootstrap_id) for path, log in logs.items()}
+        clusters = {(_cluster_id_of(path), log.bootstrap_id) for path, log in logs.items()}
         if len(clusters) != 1:
             listed = "; ".join(
-                f"{path}: {read_identity(path)[0]}, bootstrap id {log.bootstrap_id:x}" for path, log in logs.items()
+                f"{path}: {_cluster_id_of(path)}, bootstrap id {log.bootstrap_id:x}" for path, log in logs.items()
             )
             raise Rejected(
                 f"these directories are not from one cluster: {listed}. Name the directories of one cluster only"
@@ -123,12 +123,13 @@ def _split_by_side(logs: dict[Path, RaftLog]) -> list[dict[Path, RaftLog]]:
     return [{path: log for path, log in logs.items() if path in side} for side in sides]
 
 
-def _have_forked(one: RaftLog, other: RaftLog) -> bool:
-    if try_find_fork(one.timed_outline(), other.timed_outline()) is not None:
+def _have_forked(log: RaftLog, other: RaftLog) -> bool:
+    if try_find_fork(log.timed_outline(), other.timed_outline()) is not None:
         return True
-    if shared_indexes(one.outline(), other.outline()):
+    if shared_indexes(log.outline(), other.outline()):
         return False
-    return _has_recorded_fork(one, peer=other) or _has_recorded_fork(other, peer=one)
+    # The logs have no index in common to compare, so rely on what the nodes noticed while they ran.
+    return _has_recorded_fork(log, peer=other) or _has_recorded_fork(other, peer=log)
 
 
 def _has_recorded_fork(log: RaftLog, *, peer: RaftLog) -> bool:
@@ -137,17 +138,23 @@ def _has_recorded_fork(log: RaftLog, *, peer: RaftLog) -> bool:
 
 
 def _survey(logs: dict[Path, RaftLog]) -> DiskSurvey:
+    # Among equal logs the first wins, which should be one whose disk has all history.
     complete_first = sorted(logs, key=_lacks_history)
     best, committed_index = best_log([logs[path] for path in complete_first])
     survivors = {log: _describe(path, log) for path, log in logs.items()}
     return DiskSurvey(
-        cluster_id=read_identity(Path(survivors[best].path))[0],
+        cluster_id=_cluster_id_of(Path(survivors[best].path)),
         founding_id=best.bootstrap_id,
         survivors=list(survivors.values()),
         best=survivors[best],
         members=dict(best.configurations.members),
         committed_index=committed_index,
     )
+
+
+def _cluster_id_of(path: Path) -> str:
+    cluster_id, _ = read_identity(path)
+    return cluster_id
 
 
 def _lacks_history(path: Path) -> bool:
@@ -173,6 +180,7 @@ def has_entry(survivor: Survivor, index: int, term: int) -> bool:
 
 
 def open_log(path: Path, opened: ExitStack) -> RaftLog:
+    """Lock a data directory and open its log until `opened` is closed. Writes go to an overlay, not to the disk."""
     cluster_id, node = read_identity(path)
     if not opened.enter_context(lock_if_unused(path)):
         raise DataDirectoryError(f"{path} is in use. Stop {node} first: its ledger may still change")
@@ -228,33 +236,34 @@ def surviving_ledger(
         missing = MissingHistory(replica.disk, backup_urls, identity)
         if missing.urls:
             replica.archive.read_missing = missing.read
-        start = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
-        last = best.last_index if to_index is None else to_index
-        if not start <= last <= best.last_index:
+        snapshot_index = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
+        last_index = best.last_index if to_index is None else to_index
+        if not snapshot_index <= last_index <= best.last_index:
             raise Rejected(
-                f"--to-index: found {last}, expected {start} to {best.last_index}, as {best.path} can replay"
+                f"--to-index: found {last_index}, expected {snapshot_index} to {best.last_index}, "
+                f"as {best.path} can replay"
             )
-        for entry in entries_between(replica.journal, start + 1, min(last, survey.committed_index)):
+        for entry in entries_between(replica.journal, snapshot_index + 1, min(last_index, survey.committed_index)):
             apply_entry(entry, replica.machine)
         complete_until = _last_transfer_time(replica.ledger)
         # Note where the committed events end. The lost majority may have committed different entries after this point,
         # and readers of the change feed may have seen those.
-        end = replica.ledger.changes.end or replica.ledger.changes.start
-        for entry in entries_between(replica.journal, max(start, survey.committed_index) + 1, last):
+        committed_end = replica.ledger.changes.end or replica.ledger.changes.start
+        for entry in entries_between(replica.journal, max(snapshot_index, survey.committed_index) + 1, last_index):
             apply_entry(entry, replica.machine)
-        if last < best.last_index and replica.archive.segments > replica.ledger.boundaries[-1].number:
-            raise Rejected(f"{best.path} has applied and sealed entries after {last}: choose a later --to-index")
+        if last_index < best.last_index and replica.archive.segments > replica.ledger.boundaries[-1].number:
+            raise Rejected(f"{best.path} has applied and sealed entries after {last_index}: choose a later --to-index")
         yield RebuiltLedger(
             survey.cluster_id,
             survey.founding_id,
-            last,
-            replica.journal.term_at(last),
+            last_index,
+            replica.journal.term_at(last_index),
             complete_until,
             replica,
-            committed_end=end,
+            committed_end=committed_end,
             is_of_majority=survey.has_majority,
             is_forked=any(disk.forked for disk in survey.survivors),
-            unapplied=tuple(events_in(entries_between(replica.journal, last + 1, best.last_index))),
+            unapplied=tuple(events_in(entries_between(replica.journal, last_index + 1, best.last_index))),
         )
     finally:
         replica.close()

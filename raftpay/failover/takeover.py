@@ -47,6 +47,7 @@ class Takeover:
         self._last_backup_seen_s = 0.0
         # The time since which this node has known that its own cluster is the successor, or None.
         self._claimed_s: float | None = None
+        # The bootstrap id of the replaced cluster if that is not the one whose ledger was restored, or else 0.
         self.bypassed_id = 0
         self._worker = StoreWorker(target.replica, target.environment.threads)
 
@@ -67,17 +68,18 @@ class Takeover:
         backed up recently, or the target does not answer. Raises Rejected if the old cluster may be alive, or another
         cluster has taken over. Raises OutcomeUnknown until the old cluster's lease has ended; call again then.
         """
-        own = self._raft.bootstrap_id
+        own_id = self._raft.bootstrap_id
         chain, predecessor = await self._survey()
         try:
-            if own not in chain:
+            if own_id not in chain:
                 await self._check_is_gone(predecessor, replaces)
-            chain, lease_s = await self._worker.run(partial(self._claim, predecessor.founding_id, own))
+            chain, lease_s = await self._worker.run(partial(self._claim, predecessor.founding_id, own_id))
         except StorageError as error:
             raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
-        if chain[-1] != own:
-            raise Rejected(replaced_message(chain[-1]) if own in chain else _taken_over(chain[-1]))
-        is_direct_successor = chain[1] == own
+        if chain[-1] != own_id:
+            raise Rejected(replaced_message(chain[-1]) if own_id in chain else _taken_over_message(chain[-1]))
+        # The chain begins with the cluster whose ledger was restored, and ends with this one.
+        is_direct_successor = chain[1] == own_id
         self.bypassed_id = 0 if is_direct_successor else chain[-2]
         if self._claimed_s is None:
             self._claimed_s = self._now_s()
@@ -105,7 +107,7 @@ class Takeover:
             return False
         log = backups.log(cluster_id, epoch.origin_id)
         blocks = log.with_tail(log.since(epoch.index), epoch.index)
-        states = backups.newest_states(cluster_id, epoch.origin_id, 1)
+        states = backups.newest_states(cluster_id, epoch.origin_id, count=1)
         has_later_block = any(block.last > epoch.index for block in blocks)
         has_later_state = any(state.index > epoch.index for state in states)
         return not has_later_block and not has_later_state
@@ -129,17 +131,17 @@ class Takeover:
         """Return the ids of the backed-up cluster and its successors, and the cluster that this one replaces."""
         backups = self._target.open()
         cluster_id = self._target.cluster_id
-        own = self._raft.bootstrap_id
+        own_id = self._raft.bootstrap_id
         chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
-        predecessor_id = chain[chain.index(own) - 1] if own in chain else chain[-1]
+        predecessor_id = chain[chain.index(own_id) - 1] if own_id in chain else chain[-1]
         states = backups.newest_states(cluster_id, predecessor_id)
-        noted = read_origin_nodes(self._target.replica.disk) if predecessor_id == chain[0] else {}
+        saved_nodes = read_origin_nodes(self._target.replica.disk) if predecessor_id == chain[0] else {}
         known_index = max([self._machine.epoch.index, *(state.index for state in states)])
         head = backups.log(cluster_id, predecessor_id).head(known_index)
         head_ns = 0 if head is None else head.time_ns
         return chain, Predecessor(
             founding_id=predecessor_id,
-            nodes=next((state.peers for state in states if state.peers), noted),
+            nodes=next((state.peers for state in states if state.peers), saved_nodes),
             time=max([head_ns, *(state.taken_ns for state in states)]),
             is_fenced=bool(SuccessorRecord(backups.store, cluster_id, predecessor_id).leases_s()),
         )
@@ -148,9 +150,9 @@ class Takeover:
         other = f"the cluster with the bootstrap id {predecessor.founding_id:x}"
         if replaces is None:
             if predecessor.founding_id != self._machine.epoch.origin_id:
-                raise Rejected(_taken_over(predecessor.founding_id))
-            own = {member.peer for member in self._raft.members.values()}
-            if objection := await self._worker.run(partial(self._knock, predecessor, own)):
+                raise Rejected(_taken_over_message(predecessor.founding_id))
+            own_addresses = {member.peer for member in self._raft.members.values()}
+            if objection := await self._worker.run(partial(self._knock, predecessor, own_addresses)):
                 raise Rejected(f"opening this ledger would close {other} permanently, and {objection}")
         elif replaces != predecessor.founding_id:
             raise Rejected(f"opening this ledger closes {other}, not {replaces:x}. Nothing was changed")
@@ -165,18 +167,23 @@ class Takeover:
                 f"is stopped, run this again after {_SILENCE_S:.0f} s. {_TEST_ADVICE}"
             )
 
-    def _knock(self, predecessor: Predecessor, own: Collection[str]) -> str:
+    def _knock(self, predecessor: Predecessor, own_addresses: Collection[str]) -> str:
         """Try to connect to the old cluster's nodes, and return why they may still be running, or "" if they are down.
 
         Addresses that this cluster now uses count as down.
         """
         knock = self._target.environment.knock
-        answers = parallel_map(lambda address: address not in own and knock(address), list(predecessor.nodes.values()))
+        # An answer is True if the node accepts the connection, False if its host refuses, and None if that is silent.
+        answers = parallel_map(
+            lambda address: address not in own_addresses and knock(address), list(predecessor.nodes.values())
+        )
         places = [f"{name} at {address}" for name, address in predecessor.nodes.items()]
         if running := [place for place, answer in zip(places, answers, strict=True) if answer]:
             return f"it is running: {', '.join(running)}. {_TEST_ADVICE}. If it is not, stop those nodes first"
         silent = [place for place, answer in zip(places, answers, strict=True) if answer is None]
-        if 2 * len(silent) > len(places) or (predecessor.time and not places):
+        is_majority_silent = 2 * len(silent) > len(places)
+        has_run_at_unknown_addresses = predecessor.time and not places
+        if is_majority_silent or has_run_at_unknown_addresses:
             why = f"no answer from {', '.join(silent)}" if places else "its addresses are not known"
             return (
                 f"it may still be running: {why}. {_TEST_ADVICE}. If that cluster is permanently gone, run "
@@ -184,17 +191,17 @@ class Takeover:
             )
         return ""
 
-    def _claim(self, predecessor: int, own: int) -> tuple[list[int], float]:
-        """Record the bootstrap id `own` as successor. Return the chain of successors, and the lease to wait out."""
+    def _claim(self, predecessor: int, own_id: int) -> tuple[list[int], float]:
+        """Record the bootstrap id `own_id` as successor. Return the chain of successors, and the lease to wait out."""
         backups = self._target.open()
         cluster_id = self._target.cluster_id
-        # A cluster of an earlier release has marked no folder.
-        backups.mark_ends(cluster_id, predecessor, own)
-        SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
+        # Listings prove an absence only in folders with end markers, which earlier releases did not write.
+        backups.mark_ends(cluster_id, predecessor, own_id)
+        SuccessorRecord(backups.store, cluster_id, predecessor).claim(own_id)
         chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id, is_confirmed=True)
         leases_s = []
         for other in chain:
-            if other != own:
+            if other != own_id:
                 promises = SuccessorRecord(backups.store, cluster_id, other).promises()
                 leases_s.append(longest_lease_s(backups, cluster_id, other, promises))
         return chain, max(leases_s)
@@ -207,7 +214,7 @@ def replaced_message(bootstrap_id: int) -> str:
     )
 
 
-def _taken_over(bootstrap_id: int) -> str:
+def _taken_over_message(bootstrap_id: int) -> str:
     return (
         f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
         "too, there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid "

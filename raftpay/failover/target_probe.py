@@ -20,7 +20,7 @@ from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import sleep_unless
 from raftpay.errors import StorageError
-from raftpay.failover.fence import Fence
+from raftpay.failover.fence import NO_LEASE_S, Fence
 from raftpay.raft.messages import TargetAccess
 
 _INTERVAL_S: Final = 1.0
@@ -28,7 +28,7 @@ _INTERVAL_S: Final = 1.0
 _QUICK_PROBES_MAX: Final = 30
 _RARE_INTERVAL_S: Final = 10.0
 # A leader that cannot store a block although this many probes have passed stops trusting them for _DISTRUST_S. So if
-# the target refuses the blocks of all nodes, each is tried once in that time.
+# the target refuses the blocks of all nodes, each node is tried as leader only once in that time.
 _MISLEADING_PROBES_MAX: Final = 8
 _DISTRUST_S: Final = 120.0
 # The object is longer than a network packet, because some broken routes carry only short ones.
@@ -57,8 +57,10 @@ class TargetProbe:
         self._now_s = asyncio.get_running_loop().time
         self._worker = target.new_worker()
         self._began_s = 0.0
+        # How many probes in a row have passed.
         self._passed_count = 0
         self._is_probing_or_failed = False
+        # Until this time, probes count as failed while the log cannot be stored. It is 0 if they have never misled.
         self._distrusted_until_s = 0.0
 
     def start(self, is_awaited: Callable[[], bool]) -> None:
@@ -107,7 +109,7 @@ class TargetProbe:
         if self._shipping.fork or self._shipping.is_broken or self._fence.is_broken:
             return False
         if not self._target.config.lease_s and not self._machine.synchronous_term:
-            # Such a leader needs nothing more from the target once it has seen it.
+            # Without a lease or a synchronous backup, a leader only needs to have seen the target once.
             return self._fence.has_seen_target
         if self._tail.has_failed_to_store and self._passed_count >= _MISLEADING_PROBES_MAX and self._is_awaited_here():
             self._distrusted_until_s = self._now_s() + _DISTRUST_S
@@ -122,7 +124,7 @@ class TargetProbe:
         if mode_term := self._machine.synchronous_term:
             is_live = record.may_release(record.promises(), mode_term, target.config.target)
         else:
-            is_live = not record.watch(target.config.lease_s or 0.0)
+            is_live = not record.watch(target.config.lease_s or NO_LEASE_S)
         if is_live:
             name = part_name(target.environment.clock_ns(), f"{self._raft.bootstrap_id:x}")
             target.open_to_write().store.put_new(name, _CONTENT)

@@ -132,7 +132,7 @@ def test_a_table_file_is_not_obsolete_because_its_newer_record_is_on_a_wrong_pag
 @pytest.mark.parametrize("wrong", ["listings", "a read"])
 def test_a_standby_is_disarmed_although_its_record_seems_absent(store, scripted_s3, wrong):
     record = ArmingRecord(store, "c")
-    record.try_follow(0, ArmingState(standby=8))
+    record.try_write_after(0, ArmingState(standby=8))
     if wrong == "listings":
         spoil_listings(scripted_s3)
     else:

@@ -21,7 +21,7 @@ DECIDED = replace(ARMED, evidence="it was silent")
 def record(tmp_path):
     FolderStore(tmp_path).put_new("states/one", b"")
     made = ArmingRecord(FolderStore(tmp_path), "pay")
-    assert made.try_follow(0, ARMED)
+    assert made.try_write_after(0, ARMED)
     return made
 
 
@@ -40,11 +40,11 @@ def test_what_comes_between_a_look_and_the_decision_prevents_it(record, tmp_path
 
     assert not first(tmp_path)
 
-    assert not record.try_follow(number, DECIDED)
+    assert not record.try_write_after(number, DECIDED)
 
 
 def test_what_comes_after_the_decision_learns_of_it(record, tmp_path):
-    assert record.try_follow(1, DECIDED)
+    assert record.try_write_after(1, DECIDED)
 
     assert pause(tmp_path, until_ns=0) == ""
     assert "it was silent" in pause(tmp_path)
@@ -56,26 +56,26 @@ def test_what_comes_after_the_decision_learns_of_it(record, tmp_path):
 
 def test_a_change_that_loses_the_race_sees_the_winner(record):
     def changed(old):
-        record.try_follow(1, DECIDED)
+        record.try_write_after(1, DECIDED)
         return replace(old, paused_until_ns=7)
 
     assert record.change(changed) == DECIDED
 
 
 def test_a_decision_that_a_listing_leaves_out_is_still_seen(record, monkeypatch):
-    assert record.try_follow(1, DECIDED)
+    assert record.try_write_after(1, DECIDED)
     monkeypatch.setattr(FolderStore, "list", lambda *_: {})
 
     assert record.cancel("raftpay restore") == DECIDED
 
 
 def test_a_decision_that_is_sent_twice_is_known_to_be_stored(record):
-    assert [record.try_follow(1, state) for state in (DECIDED, DECIDED, ARMED)] == [True, True, False]
+    assert [record.try_write_after(1, state) for state in (DECIDED, DECIDED, ARMED)] == [True, True, False]
 
 
 def test_a_change_gives_up_if_it_loses_every_race(record):
     def changed(old):
-        record.try_follow(record.read()[0], ARMED)
+        record.try_write_after(record.read()[0], ARMED)
         return replace(old, paused_until_ns=7)
 
     with pytest.raises(StorageError, match="keeps changing"):

@@ -37,7 +37,7 @@ class Sites:
         self.standby, process = run.standby.cluster, leader_of(run.standby.cluster.members).process
         self.cuts, self.origin = self.standby.world.site.route.cuts, process.replica.machine.epoch.origin_id
         self.change(standby=process.raft.bootstrap_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
-        process.node.promoter._term = 0
+        process.node.promoter._read_in_term = None
         self.wait(0.2)
         self.lease = f"end-{CLUSTER}-{self.origin:x}/lease-"
 

@@ -89,7 +89,11 @@ NO_LARGE_PROBE = Skipped(AutoPromoter._check_room)
 CONDITIONS = {
     "armed, and only once": (lambda s: s.change(standby=1), None, Returns(AutoPromoter._is_armed_by, value=True)),
     "armed by itself": (forged, "not written by", Instead(ArmingState.sealed, lambda self, keys: self)),
-    "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(AutoPromoter._cancelled)),
+    "no restore has begun": (
+        lambda s: s.record.cancel("restore"),
+        "has disarmed",
+        never(AutoPromoter._describe_cancellation),
+    ),
     "every leader has a lease": (
         lambda s: s.store.put_new(f"{s.lease}0", b""),
         "lease_s",
@@ -107,11 +111,11 @@ CONDITIONS = {
         "",
         Skipped(SilenceTimer.end, within=(StandbyFollower._note_silence, AutoPromoter._round)),
     ),
-    "an account": (lambda _: None, "without accounts", never(AutoPromoter._no_account)),
+    "an account": (lambda _: None, "without accounts", never(AutoPromoter._account_problem)),
     "writes work": (
         lambda s: s.cuts.update({EVERYONE: StoreCondition.CONFLICTS}),
         "cannot use",
-        Skipped(AutoPromoter._write),
+        Skipped(AutoPromoter._test_write),
     ),
     "room for a block": (lambda s: s.cuts.update({EVERYONE: StoreCondition.FULL}), "free some space", NO_LARGE_PROBE),
     "no outage": (outage, "", Skipped(SilenceTimer.end, within=(StandbyFollower._note_silence, AutoPromoter._round))),
@@ -119,13 +123,13 @@ CONDITIONS = {
     "no gap": (
         gap,
         "not in the backup",
-        never(AutoPromoter._problem),
+        never(AutoPromoter._following_problem),
         ReadAs(StandbyFollower, "_complete_s", lambda one: one._round_s, within=StandbyFollower._note_silence),
     ),
-    "the same CAs": (other_cas, "other CAs", never(AutoPromoter._other_cas)),
-    "all voters": (voter_down, "not all its voters", never(AutoPromoter._voter_down)),
-    "no pause in the target": (pause, "paused", never(AutoPromoter._pause)),
-    "no pause in the log": (logged_pause, "paused", Skipped(pause_of, within=AutoPromoter._pause)),
+    "the same CAs": (other_cas, "other CAs", never(AutoPromoter._ca_problem)),
+    "all voters": (voter_down, "not all its voters", never(AutoPromoter._voter_problem)),
+    "no pause in the target": (pause, "paused", never(AutoPromoter._describe_pause)),
+    "no pause in the log": (logged_pause, "paused", Skipped(pause_of, within=AutoPromoter._describe_pause)),
 }
 ALIVE = ("no new entry", "an account", "no pause in the log")
 
@@ -203,7 +207,7 @@ def test_a_leader_without_a_lease_that_starts_after_the_decision_keeps_the_stand
         sites.store.put_new(f"{sites.lease}0", b"")
 
         assert not sites.until(sites.is_open, LONG_S)
-        with taken_out([never(AutoPromoter._late_leader)]):
+        with taken_out([never(AutoPromoter._late_leader_problem)]):
             assert sites.until(sites.is_open, 1.0)
 
 
@@ -315,7 +319,7 @@ def test_payers_go_on_under_all_faults_with_nobody_at_the_standby():
 
 @pytest.mark.long
 def test_a_run_fails_if_a_pause_is_ignored():
-    with taken_out([never(AutoPromoter._pause)]):
+    with taken_out([never(AutoPromoter._describe_pause)]):
         found = simulate(SimPlan(1, requests=20, kinds=(), scenario=replace(ARMED, quiet_period=QuietPeriod.PAUSE)))
 
     assert found.violation == "no needless promotion"
