@@ -87,31 +87,31 @@ class RestoreTicket:
 
 
 class HostRestore:
-    """Describes the restore of the one node `name`. `joined` is the first host's ticket, or None on the first host.
+    """Describes the restore of the one node `name`. `first_ticket` is from the first host, or None on that host.
 
     `is_copy` and `point` are as for `restore_into`. The constructor raises ConfigError if this host must not restore.
     """
 
     def __init__(
-        self, config: ClusterConfig, name: str, joined: RestoreTicket | None, *, is_copy: bool, point: str
+        self, config: ClusterConfig, name: str, first_ticket: RestoreTicket | None, *, is_copy: bool, point: str
     ) -> None:
         self.node = config.node(name)
-        self.joined = joined
+        self.first_ticket = first_ticket
         self._config = config
         is_standby = config.standby is not None and not is_copy
         self._options = f"{config.cluster_id} {is_copy} {is_standby} {point}"
         own_place = sorted(config.nodes).index(name)
-        self._place = own_place if joined is None else joined.place
-        self._nonce = secrets.randbits(_NONCE_BITS) if joined is None else joined.nonce
-        if joined is None and self.node.spare:
+        self._place = own_place if first_ticket is None else first_ticket.place
+        self._nonce = secrets.randbits(_NONCE_BITS) if first_ticket is None else first_ticket.nonce
+        if first_ticket is None and self.node.spare:
             raise ConfigError(f"{name} is a spare: restore a voter first, and then {name} with --join")
-        if joined is not None and self.ticket(joined.origin_id, joined.index) != joined:
+        if first_ticket is not None and self.ticket(first_ticket.origin_id, first_ticket.index) != first_ticket:
             raise ConfigError(
                 "this host would not restore the same cluster as the first one. Nothing was written. Check the ticket, "
                 "and give all hosts the same release, the same nodes and [standby] in the cluster file, and the same "
                 "options --copy, --to-index, --to-time and --before"
             )
-        if joined is not None and joined.place == own_place:
+        if first_ticket is not None and first_ticket.place == own_place:
             raise ConfigError(
                 f"this ticket comes from the restore of {name}, which cannot be repeated: it would forget its votes. "
                 f"If the other nodes have a leader, start {name} with an empty directory. If they have none and the "
