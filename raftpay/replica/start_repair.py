@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final, cast
 
 from raftpay.errors import CorruptionError, DivergedLedgerError
@@ -61,15 +62,12 @@ class StartRepair:
         repairs = list[list[str]]()
         while True:
             try:
-                stored = StoredReplica.open(self.disk, self.options)
+                return StoredReplica.open(self.disk, self.options, repaired=chain.from_iterable(repairs))
             except CorruptionError as error:
                 repaired = await self.repair(error)
                 if repaired in repairs:
                     raise  # The disk does not keep what is written to it.
                 repairs.append(repaired)
-            else:
-                stored.repaired.update(*repairs)
-                return stored
 
     async def repair(self, error: CorruptionError) -> list[str]:
         """Repair something after `StoredReplica.open` has raised `error`, and name it.
