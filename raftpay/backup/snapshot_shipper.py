@@ -47,6 +47,8 @@ _EXPIRE_INTERVAL_S: Final = 86_400.0
 _EXPIRE_RETRY_S: Final = 600.0
 # Another node takes over the shipping of snapshots only after a failure, or a change of log shipper, lasts this long.
 _SETTLED_S: Final = 3.0
+# A due time that the event loop's clock has always reached.
+_AT_ONCE_S: Final = 0.0
 
 
 @dataclass(slots=True)
@@ -83,6 +85,72 @@ class _Trouble:
     @property
     def lasted_s(self) -> float:
         return 0.0 if self._since_s is None else self._now_s() - self._since_s
+
+
+@dataclass(frozen=True, slots=True)
+class _SnapshotUpload:
+    """Names the objects in which one snapshot is stored."""
+
+    # The snapshot's files, keyed by object name.
+    files: Mapping[str, StateFile]
+    # The name of the record that lists its table files, or "" if it needs none.
+    usage_record: str
+
+
+_NO_UPLOAD: Final = _SnapshotUpload(files={}, usage_record="")
+
+
+class _Schedule:
+    """Tracks when the next state is to be saved, and when the backup is to be checked."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._state_due_s = _AT_ONCE_S
+        self._check_due_s = _AT_ONCE_S
+
+    @property
+    def is_state_due(self) -> bool:
+        return self._now_s() >= self._state_due_s
+
+    @property
+    def is_check_due(self) -> bool:
+        return self._now_s() >= self._check_due_s
+
+    def make_state_due(self) -> None:
+        self._state_due_s = _AT_ONCE_S
+
+    def make_check_due(self) -> None:
+        self._check_due_s = _AT_ONCE_S
+
+    def record_state(self) -> None:
+        self._state_due_s = self._now_s() + _STATE_INTERVAL_S
+        self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
+
+    def record_check(self, *, object_count: int) -> None:
+        self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + object_count / PAGE_NAMES
+
+
+class _LogFindings:
+    """Remembers how far the target's log has been checked, and which parts of it a restore cannot rely on."""
+
+    def __init__(self) -> None:
+        # The last entry that a check has looked for in the target, or 0 before the first check.
+        self.checked_index = 0
+        # Entries up to this one may never have been shipped, so the next snapshot must cover them.
+        self.skipped_index = 0
+        self._damaged_names: set[str] = set()
+
+    def has_skipped_after(self, index: int) -> bool:
+        return self.skipped_index > index
+
+    def record_damaged(self, block_name: str) -> None:
+        self._damaged_names.add(block_name)
+
+    def is_damaged(self, block: LogBlock) -> bool:
+        return block.name in self._damaged_names
+
+    def forget_unlisted(self, listed: Iterable[LogBlock]) -> None:
+        self._damaged_names &= {block.name for block in listed}
 
 
 class _ReadBackCursor:
@@ -145,7 +213,7 @@ class _Expiry:
         self._is_proven = is_proven
         self._now_s = asyncio.get_running_loop().time
         self.worker = StoreWorker(target.replica, target.environment.threads)
-        self._due_s = 0.0
+        self._due_s = _AT_ONCE_S
 
     def start(self) -> None:
         if self._target.config.keep_days is not None:
@@ -186,18 +254,10 @@ class SnapshotShipper:
         self._failing = _Trouble(self._now_s)
         # The last state that this node has saved in the target.
         self._state: SavedState | None = None
-        # The files of the last saved state's snapshot, keyed by object name.
-        self._files: Mapping[str, StateFile] = {}
-        # The name of the record that lists that snapshot's table files, or "" if it needs none.
-        self._usage_record = ""
-        self._state_due_s = 0.0
-        self._check_due_s = 0.0
-        # The last log entry that a check has looked for in the target.
-        self._checked_index = 0
-        # Entries up to this one may never have been shipped, so the next snapshot must cover them.
-        self._skipped_index = 0
-        # The names of the log blocks that were found damaged.
-        self._damaged_blocks: set[str] = set()
+        # What that state's snapshot consists of.
+        self._upload = _NO_UPLOAD
+        self._schedule = _Schedule(self._now_s)
+        self._log_findings = _LogFindings()
         self._read_back = _ReadBackCursor()
         # Describes a damaged object that this node has failed to remove, or is "".
         self.damage = ""
@@ -245,12 +305,12 @@ class SnapshotShipper:
 
     def record_skipped(self, index: int) -> None:
         """Request a snapshot that covers the entries up to `index`, because they may be missing from the backup."""
-        self._skipped_index = index
+        self._log_findings.skipped_index = index
         self.request()
 
     def request(self) -> None:
         """Ship a snapshot soon, because the backup cannot be restored without one."""
-        self._state_due_s = 0.0
+        self._schedule.make_state_due()
         self._broken.begin()
 
     def _is_active_shipper(self) -> bool:
@@ -263,10 +323,10 @@ class SnapshotShipper:
         # Do nothing unless this node ships the log, or has found a gap or damage that other nodes may not know of.
         has_work = self._is_active_shipper() or self._broken.is_present or self.damage
         if not self._target.is_used or not has_work:
-            self._check_due_s = 0.0
+            self._schedule.make_check_due()
             return
         try:
-            if not self._is_state_due() and self._now_s() >= self._check_due_s:
+            if not self._is_state_due() and self._schedule.is_check_due:
                 await self._check()
             if self._is_state_due():
                 await self._ship_state()
@@ -282,7 +342,7 @@ class SnapshotShipper:
         if snapshot is not None and self._progress.log_bytes >= due_bytes:
             tables_bytes = sum(file.size_bytes for file in snapshot.header.files if is_replaceable(file.name))
             due_bytes = max(snapshot.size_bytes, tables_bytes * _TABLES_SHARE)
-        return self._now_s() >= self._state_due_s or self._progress.log_bytes >= due_bytes
+        return self._schedule.is_state_due or self._progress.log_bytes >= due_bytes
 
     # ---- saved states
 
@@ -293,17 +353,17 @@ class SnapshotShipper:
         snapshot = self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = 0
-        self._state_due_s = 0.0
+        self._schedule.make_state_due()
         with self._replica.snapshots.holding(snapshot):
             if self._state is None and not await self._worker.run(self._has_state):
                 self._broken.begin()
-            usage_record, files = await self._worker.run(partial(self._put_files, snapshot))
+            upload = await self._worker.run(partial(self._put_files, snapshot))
         index = raft.applied_index
         link = link_at(self._replica.journal, raft.applied_index)
         digest = await self._digest()
         while self._progress.next <= index:
             await pause(target.config.interval_s)
-        if self._skipped_index > start or await self._repair_log(start) is None:
+        if self._log_findings.has_skipped_after(start) or await self._repair_log(start) is None:
             # The journal has dropped unshipped entries that follow this snapshot, so a newer snapshot is needed.
             self._broken.begin()
             return
@@ -322,30 +382,28 @@ class SnapshotShipper:
         )
         await self._worker.run(lambda: target.open_to_write().add(state))
         self._state = state
-        self._files = files
-        self._usage_record = usage_record
-        if self._skipped_index <= start:
+        self._upload = upload
+        if not self._log_findings.has_skipped_after(start):
             self._broken.end()
-            self._state_due_s = self._now_s() + _STATE_INTERVAL_S
-            self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
+            self._schedule.record_state()
 
     def _has_state(self) -> bool:
         return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, 1))
 
-    def _put_files(self, snapshot: SnapshotInfo | None) -> tuple[str, Mapping[str, StateFile]]:
+    def _put_files(self, snapshot: SnapshotInfo | None) -> _SnapshotUpload:
         backups = self._target.open_to_write()
         disk = self._replica.disk
         backups.bind_key()
         if snapshot is None:
-            return "", {}
+            return _NO_UPLOAD
         cluster = self._target.cluster_id, self._replica.raft.bootstrap_id
         usage_record, tables = register_tables(backups, *cluster, snapshot)
         files = snapshot_files(disk, *cluster, snapshot, tables)
         # A new snapshot must not wait for a download of all large files. `_read_some` gets to each of them in turn.
         put_files(disk, backups, files, is_thorough=False)
-        for name in self._files.keys() - files.keys():
+        for name in self._upload.files.keys() - files.keys():
             backups.objects.known_pieces.pop(name, None)
-        return usage_record, files
+        return _SnapshotUpload(files, usage_record)
 
     async def _digest(self) -> str:
         slices = self._replica.ledger.state_digest_in_slices()
@@ -374,18 +432,19 @@ class SnapshotShipper:
         }
         damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
         if not damaged:
-            if self._skipped_index <= state.start:
+            if not self._log_findings.has_skipped_after(state.start):
                 self._broken.end()
-            self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE_NAMES
+            self._schedule.record_check(object_count=len(sizes))
         elif damaged in self._records(state) or damaged in pieces:
             self._schedule_repair(damaged)
         else:
             # The damaged object is a log block. The next check ships its entries again.
-            self._damaged_blocks.add(damaged)
+            self._log_findings.record_damaged(damaged)
             self._broken.begin()
 
     def _records(self, state: SavedState) -> list[str]:
-        return [state.name, self._usage_record] if self._usage_record else [state.name]
+        usage_record = self._upload.usage_record
+        return [state.name, usage_record] if usage_record else [state.name]
 
     def _schedule_repair(self, what: str) -> None:
         log_line(logger, logging.WARNING, "the backup has lost an object, shipping a snapshot", object=what)
@@ -394,9 +453,9 @@ class SnapshotShipper:
     def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
         """Return the size of each snapshot piece in the backup, and the names of missing files and records."""
         backups = self._target.open()
-        pieces = stored_pieces(backups, self._files) if self._files else {}
+        pieces = stored_pieces(backups, self._upload.files) if self._upload.files else {}
         records = [name for name in self._records(state) if not backups.store.has(name)]
-        return pieces, incomplete_files(backups.objects, self._files, pieces, is_thorough=False) + records
+        return pieces, incomplete_files(backups.objects, self._upload.files, pieces, is_thorough=False) + records
 
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """Download and verify the next few objects. Return the name of the first damaged one, or "".
@@ -422,7 +481,7 @@ class SnapshotShipper:
         return ""
 
     def _remove_damaged_piece(self, store: ObjectStore, name: str, damage: CorruptionError) -> None:
-        file = self._files[PIECE.sub("", name)]
+        file = self._upload.files[PIECE.sub("", name)]
         if self._is_unfetched(file.name):
             self.damage = (
                 f"{damage}. This node has no copy yet. Put the damaged or missing object back from a copy of the backup"
@@ -445,11 +504,11 @@ class SnapshotShipper:
         """
         journal = self._replica.journal
         last = self._progress.next - 1
-        checked_or_compacted = max(self._checked_index or start, journal.first_index - 1)
+        checked_or_compacted = max(self._log_findings.checked_index or start, journal.first_index - 1)
         begin = min(start, checked_or_compacted)
         listed = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
-        self._damaged_blocks &= {block.name for block in listed}
-        blocks = sort_blocks(block for block in listed if block.name not in self._damaged_blocks)
+        self._log_findings.forget_unlisted(listed)
+        blocks = sort_blocks(block for block in listed if not self._log_findings.is_damaged(block))
         after_snapshot = [block for block in blocks if block.last > start]
         fork_index = last_fork(after_snapshot)
         if fork_index and fork_index >= start:
@@ -457,7 +516,7 @@ class SnapshotShipper:
         for gap_first, gap_last in gaps(blocks, begin, last):
             if not await self._try_fill_gap(gap_first, min(gap_last, last), snapshot_index=start):
                 return None
-        self._checked_index = last
+        self._log_findings.checked_index = last
         return after_snapshot
 
     async def _try_fill_gap(self, first: int, last: int, *, snapshot_index: int) -> bool:
@@ -484,7 +543,7 @@ class SnapshotShipper:
         snapshots = self._replica.raft.snapshots
         if snapshots is not None and snapshots.index <= index < self._replica.raft.applied_index:
             snapshots.request("another cluster has written into the backup")
-        self._state_due_s = 0.0
+        self._schedule.make_state_due()
         raise StorageError(
             f"another cluster writes its log into this backup, at entry {index:,}: it runs on copies of this cluster's "
             "disks. Find it and stop it, and the backup repairs itself"

@@ -128,7 +128,7 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
                 flip(node, file.name, 100)
 
             for node in followers:
-                node.shipping._snapshot_shipper._state_due_s = 0.0
+                node.shipping._snapshot_shipper._schedule.make_state_due()
             away.rename(target)
             await until(lambda: any(state.snapshot for state in saved_states(backups)))
 

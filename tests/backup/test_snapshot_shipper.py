@@ -76,7 +76,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             await until(lambda: shipper.replica.snapshots.newest and shipper.replica.snapshots.newest.header.files)
             # A state that is still being shipped would postpone the next one when it arrives.
             await until(lambda: shipper.shipping._snapshot_shipper.is_proven)
-            shipper.shipping._snapshot_shipper._state_due_s = 0.0
+            shipper.shipping._snapshot_shipper._schedule.make_state_due()
 
             def is_restorable(digest: str) -> bool:
                 backups, index = BackupRepository(FolderStore(target), keys), leader.raft.applied_index
@@ -92,7 +92,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             def is_checked() -> Callable[[], bool]:
                 """Whether a check that began after now has found nothing."""
                 due_s = shipper.shipping._snapshot_shipper._now_s() + 0.15
-                return lambda: shipper.shipping._snapshot_shipper._check_due_s > due_s
+                return lambda: shipper.shipping._snapshot_shipper._schedule._check_due_s > due_s
 
             async def until_restorable() -> None:
                 await until(is_checked())
@@ -129,7 +129,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             monkeypatch.setattr("raftpay.health.BACKUP_BEHIND_S_MAX", 0.5)
             monkeypatch.setattr(FolderStore, "remove", forbidden)
             # The target also has summaries that later ones have replaced, and nobody checks those.
-            needed = shipper.shipping._snapshot_shipper._files
+            needed = shipper.shipping._snapshot_shipper._upload.files
             rot(next(file for file in files("history/*") if f"history/{file.name}" in needed))
             await until(lambda: "out of the target, and this node ships it again" in problem())
 

@@ -153,7 +153,7 @@ async def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
         await until(lambda: saved_states(backups))
         shipper.raft.snapshots.request("a test needs it")
         await until(lambda: shipper.raft.snapshot_index)
-        shipper.shipping._snapshot_shipper._state_due_s = 0.0
+        shipper.shipping._snapshot_shipper._schedule.make_state_due()
         await until(lambda: backups.history("test").snapshots)
     async with running(restored(target, tmp_path / "new", settings)) as new:
         leader = await new.leader()
