@@ -50,7 +50,7 @@ _OVERLAP_MAX: Final = 65_536
 _BLOCK_ENTRIES_MAX: Final = 1 << 20
 # The search for a folder's oldest block goes back this many entries at a time.
 _STEP_ENTRIES: Final = 100_000
-# A log that is kept from no later than this entry has few enough delete markers to be listed from its start.
+# If at most this many entries have expired, a log has few enough delete markers to be listed from its start.
 _YOUNG_ENTRIES_MAX: Final = 1_000_000
 
 
@@ -80,6 +80,7 @@ def link_after(before: str, entries: Sequence[Entry]) -> str:
     """
     last_command = _place_of_last_command(entries)
     if last_command is not None:
+        # The chain starts afresh at each command, so `before` does not count.
         return _extend_link("", entries[last_command:])
     return UNKNOWN_LINK if before == UNKNOWN_LINK else _extend_link(before, entries)
 
@@ -102,16 +103,16 @@ def _extend_link(link: str, entries: Sequence[Entry]) -> str:
 def link_at(journal: Journal, index: int) -> str:
     """Return the chain hash of a node's log after the committed entry `index`. Raises DamagedFileError."""
     tail: list[Entry] = []
-    for at in range(index, journal.first_index - 1, -1):
-        tail.insert(0, journal.entry(at))
+    for earlier_index in range(index, journal.first_index - 1, -1):
+        tail.insert(0, journal.entry(earlier_index))
         if tail[0].payload[:1] == REGULAR:
             break
     return link_after(UNKNOWN_LINK, tail)
 
 
-def links_agree(one: str, other: str) -> bool:
+def links_agree(link: str, other: str) -> bool:
     """Return whether two chain hashes for the same index may come from one log: they are equal, or one is unknown."""
-    return one == other or UNKNOWN_LINK in (one, other)
+    return link == other or UNKNOWN_LINK in (link, other)
 
 
 class BackupLog:
@@ -195,7 +196,8 @@ class BackupLog:
     def whole_tail(self, oldest: int, end: int) -> Iterator[LogBlock]:
         """Yield the tail from its oldest block on. The log is kept from entry `oldest`, and reaches to about `end`."""
         is_growing = self._store.list(self._tail, after=_sharded(max(0, end - _STEP_ENTRIES)), limit=1)
-        return self.tail(self._beginning(self._tail, _sharded, end if is_growing else oldest))
+        near = end if is_growing else oldest
+        return self.tail(self._beginning(self._tail, _sharded, near))
 
     def has_expired_start(self, oldest: int) -> bool:
         """Return whether the log's first entries are gone. `oldest` is the index of the oldest snapshot."""
@@ -239,15 +241,15 @@ class BackupLog:
 
     def head(self, near: int) -> LogBlock | None:
         """Return the backup's last log block, or None. The search is fastest if it ends close to the index `near`."""
-        for start in _backwards(near, 0):
+        for start in _backwards(near, distance=0):
             new, old = parallel_map(list, [self.chained(start), self.unchained(start)])
             if new or old:
                 return max([*new, *old], key=lambda block: (block.last, block.time_ns))
         return None
 
-    def _names(self, folder: str, after: str, form: re.Pattern[str]) -> Iterator[tuple[re.Match[str], int]]:
+    def _names(self, folder: str, after: str, pattern: re.Pattern[str]) -> Iterator[tuple[re.Match[str], int]]:
         for name, size in list_paged(self._store, folder, after):
-            if (match := form.fullmatch(name)) is not None:
+            if (match := pattern.fullmatch(name)) is not None:
                 yield match, size
 
 
@@ -301,7 +303,7 @@ def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[in
     return [*missing, (index + 1, last)] if last > index else missing
 
 
-def joined(blocks: Iterable[LogBlock]) -> list[LogBlock]:
+def merge_into_runs(blocks: Iterable[LogBlock]) -> list[LogBlock]:
     """Return one nameless block for each unbroken run of entries in these sorted blocks."""
     runs: list[list[int]] = []
     for block in blocks:
@@ -309,7 +311,7 @@ def joined(blocks: Iterable[LogBlock]) -> list[LogBlock]:
             runs[-1][1] = max(runs[-1][1], block.last)
         else:
             runs.append([block.first, block.last])
-    return [LogBlock(first, last, 0, "") for first, last in runs]
+    return [LogBlock(first, last, time_ns=0, name="") for first, last in runs]
 
 
 def last_fork(blocks: Iterable[LogBlock]) -> int:
@@ -328,6 +330,7 @@ def _padded(index: int) -> str:
 
 
 def _sharded(index: int) -> str:
+    """Return the index below three levels of subfolders: its billions, its millions and its thousands."""
     digits = _padded(index)
     return f"{digits[:11]}/{digits[11:14]}/{digits[14:17]}/{digits}"
 
@@ -403,7 +406,9 @@ def states_prefix(cluster_id: str, bootstrap_id: int) -> str:
 
 def state_index(name: str) -> int:
     """Return the log index of a saved state of format 2, parsed from its object name."""
-    return _INDEX_MAX - int(name.rpartition(".")[2].partition("-")[0])
+    _, _, index_and_hash = name.rpartition(".")
+    inverted_index, _, _ = index_and_hash.partition("-")
+    return _INDEX_MAX - int(inverted_index)
 
 
 @dataclass(frozen=True, slots=True)
@@ -552,8 +557,8 @@ class BackupHistory:
 def unreplaced_histories(histories: Sequence[BackupHistory]) -> list[BackupHistory]:
     """Return the backups of the ledgers that none of the others continues. Each may be a ledger's last copy."""
     opened = [history for history in histories if history.is_opened] or histories
-    here = {history.bootstrap_id for history in opened}
-    return [history for history in opened if not history.successor or history.successor not in here]
+    opened_ids = {history.bootstrap_id for history in opened}
+    return [history for history in opened if not history.successor or history.successor not in opened_ids]
 
 
 def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
@@ -565,6 +570,7 @@ def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
     opened = [history for history in histories if history.is_opened]
     candidates = unreplaced_histories(histories) or opened or histories
     last = max(candidates, key=lambda history: history.last_ns)
+    # `first_ns` may read the store, and a single candidate has no rival to compare it with.
     began_ns = last.first_ns if len(candidates) > 1 else 0
     rivals = [history for history in candidates if history is not last and history.last_ns > began_ns]
     if rivals:

@@ -109,7 +109,7 @@ def _content(objects: BackupObjects, file: StateFile) -> bytes:
 class BackupSource:
     """A `HistorySource` that downloads sealed files from the backup. It runs on the event loop.
 
-    `url` and the key file `identity` are those of the cluster file. What the data directory names comes first.
+    `url` and the key file `identity` are those of the cluster file. The data directory may override both.
     """
 
     def __init__(self, replica: Replica, environment: BackupEnvironment, url: str, identity: Path | None) -> None:
@@ -133,9 +133,9 @@ class BackupSource:
         """Offer this source to the fetcher. An empty node lacks history only later, once it has a snapshot."""
         fetcher = self._replica.fetcher
         fetcher.sources.append(self)
-        fetcher.on_complete.append(self._finish)
+        fetcher.on_complete.append(self._forget_restore_source)
         if not self._replica.archive.is_partial:
-            self._finish()
+            self._forget_restore_source()
 
     async def stop(self) -> None:
         for worker in list(self._workers):
@@ -189,7 +189,7 @@ class BackupSource:
             ) from error
         return BackupObjects(store, _keys(disk, self._identity))
 
-    def _finish(self) -> None:
+    def _forget_restore_source(self) -> None:
         fetcher = self._replica.fetcher
         if not self._configured_url and self in fetcher.sources:
             fetcher.sources.remove(self)

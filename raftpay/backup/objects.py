@@ -19,7 +19,7 @@ PIECE_BYTES: Final = 8 << 20
 PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
 _COUNT_BYTES: Final = 4
 _HASH_BYTES: Final = 32
-_HEX: Final = 2 * _HASH_BYTES
+_HASH_HEX_DIGITS: Final = 2 * _HASH_BYTES
 # Each stored piece of a file begins with this marker and a hash. In backup format 1, pieces had neither, and began with
 # the header of their encryption (age) or compression (zstd).
 _MARK: Final = b"raftpay2"
@@ -44,7 +44,8 @@ class BackupObjects:
         self.keys = keys
         # True once a record has shown that the keys belong to this store.
         self._has_verified = False
-        # The other pieces of each large file whose last piece was written or checked. They follow from its content.
+        # The names of the earlier pieces of each large file whose last piece was written or checked. They depend only
+        # on the file's content, so they never become stale.
         self.known_pieces: dict[str, list[str]] = {}
 
     def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:
@@ -57,7 +58,7 @@ class BackupObjects:
         # last piece is stored last, as `name` itself, and lists those hashes.
         earlier = b""
         rest = bytearray()
-        for part in _checked(parts, name[-_HEX:], f"{what} was not backed up: it"):
+        for part in _checked(parts, name[-_HASH_HEX_DIGITS:], f"{what} was not backed up: it"):
             rest += part
             # The size is fixed, so that every writer produces the same pieces.
             while len(rest) > PIECE_BYTES:
@@ -84,13 +85,13 @@ class BackupObjects:
 
     def file(self, name: str) -> Iterator[bytes]:
         """Yield a stored file in parts. Raises CorruptionError, possibly at the end, if it is damaged or missing."""
-        return _checked(self._file(name), name[-_HEX:], f"{name} in the backup")
+        return _checked(self._file(name), name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
 
     def _file(self, name: str) -> Iterator[bytes]:
         data = self.piece(name)
         for piece in _earlier_pieces(name, data):
             yield self.unpack(piece, self.piece(piece))
-        yield self.unpack(name, data[_packed_at(data) :])
+        yield self.unpack(name, data[_packed_offset(data) :])
 
     def check_piece(self, name: str, listed: Container[str]) -> None:
         """Raise CorruptionError if a piece is damaged, or if it is a file's last piece and names one that is missing.
@@ -114,7 +115,7 @@ class BackupObjects:
             digest = data[len(_MARK) : start].hex()
             (body,) = _checked([data[start:]], digest, f"{name} in the backup")
             return body
-        if not data.startswith(_PACKED) and not data.startswith(_PACKED, _packed_at(data)):
+        if not data.startswith(_PACKED) and not data.startswith(_PACKED, _packed_offset(data)):
             raise CorruptionError(f"{name} in the backup is damaged: it does not begin as an object of raftpay does")
         return data
 
@@ -127,7 +128,7 @@ class BackupObjects:
     def record(self, name: str) -> bytes:
         """Return a record's content. Raises CorruptionError if it is damaged, missing, or signed with another key."""
         stored = self._get(name)
-        (data,) = _checked([stored[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
+        (data,) = _checked([stored[SIGNATURE_BYTES:]], name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
         try:
             self.keys.check(name, stored[:SIGNATURE_BYTES])
         except OtherKeyError as error:
@@ -154,21 +155,22 @@ class BackupObjects:
 
 
 def piece_count(size_bytes: int) -> int:
-    return max(1, -(-size_bytes // PIECE_BYTES))
+    rounded_up = (size_bytes + PIECE_BYTES - 1) // PIECE_BYTES
+    return max(1, rounded_up)
 
 
 def _wrapped(body: bytes) -> bytes:
     return _MARK + hashlib.sha256(body).digest() + body
 
 
-def _packed_at(data: bytes) -> int:
+def _packed_offset(data: bytes) -> int:
     """Return the offset of the data in a file's last piece. The hashes of the earlier pieces come before it."""
     return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
 
 
 def _earlier_pieces(name: str, last_piece: bytes) -> Iterator[str]:
     """Yield the names of a file's other pieces, in order."""
-    for place in range(_COUNT_BYTES, min(_packed_at(last_piece), len(last_piece)), _HASH_BYTES):
+    for place in range(_COUNT_BYTES, min(_packed_offset(last_piece), len(last_piece)), _HASH_BYTES):
         yield f"{name}.{last_piece[place : place + _HASH_BYTES].hex()}"
 
 

@@ -33,7 +33,7 @@ _TAIL_KEPT_NS: Final = 6 * 3600 * 10**9
 # A cluster that has backed up within this time may still be running.
 _RUNNING_NS: Final = 3600 * 10**9
 
-# The name and the size in bytes of each of some objects.
+# Yields the name and the size in bytes of each object.
 _Objects = Iterator[tuple[str, int]]
 
 
@@ -78,7 +78,7 @@ def unreconciled_ids(losses: Iterable[LossInfo]) -> set[int]:
     for loss in losses:
         if loss.is_open:
             ids |= {loss.bootstrap_id, loss.bypassed_id}
-    return ids - {0}
+    return ids - {0}  # `bypassed_id` is 0 if no cluster was bypassed.
 
 
 def remove(backups: BackupRepository, names: Collection[str]) -> None:
@@ -117,8 +117,8 @@ def _steps(
 def _check_removable(histories: Sequence[BackupHistory], bootstrap_id: int, now_ns: int) -> None:
     named = next((history for history in histories if history.bootstrap_id == bootstrap_id), None)
     if named is None:
-        known = ", ".join(f"{history.bootstrap_id:x}" for history in histories) or "none"
-        problem = f"is not in this target, whose bootstrap ids for this cluster are: {known}"
+        known_ids = ", ".join(f"{history.bootstrap_id:x}" for history in histories) or "none"
+        problem = f"is not in this target, whose bootstrap ids for this cluster are: {known_ids}"
     elif [history.bootstrap_id for history in unreplaced_histories(histories)] == [bootstrap_id]:
         problem = "is the only current one in this target. Compare the ids with `raftpay backup list`"
     elif named.last_ns > now_ns - _RUNNING_NS:
@@ -146,10 +146,10 @@ def _cluster_steps(
     except StorageError as error:
         unlisted.append(detached(error))
         return
-    # This is never true of a cluster from whose own last backup the period counts.
+    # Only a replaced or unwanted cluster expires as a whole. For any other, `oldest_ns` counts back from `last_ns`.
     is_over = history.last_ns < oldest_ns
     # An interrupted run may have left gaps in the log, so the blocks beyond a gap count too.
-    base = history.last_index + 1 if is_over else _base(history, oldest_ns)
+    base = history.last_index + 1 if is_over else _oldest_needed_index(history, oldest_ns)
     states = [(state.name, state_bytes(state)) for state in history.states if state.start < base]
     earlier_failures = len(unlisted)
     yield _as_far_as_listed(_old_tail(backups, newest, newest_ns, is_over=is_over), unlisted)
@@ -172,7 +172,7 @@ def _as_far_as_listed(objects: _Objects, unlisted: list[StorageError]) -> _Objec
 
 def _abandoned(backups: BackupRepository, now_ns: int) -> _Objects:
     for name in abandoned_parts(backups.store, now_ns):
-        yield name, 0
+        yield name, 0  # Their sizes are not counted.
 
 
 def _old_tail(backups: BackupRepository, history: BackupHistory, newest_ns: int, *, is_over: bool) -> _Objects:
@@ -187,7 +187,7 @@ def _old_tail(backups: BackupRepository, history: BackupHistory, newest_ns: int,
         yield block.name, block.size_bytes
 
 
-def _base(history: BackupHistory, oldest_ns: int) -> int:
+def _oldest_needed_index(history: BackupHistory, oldest_ns: int) -> int:
     """Return the index of the oldest snapshot needed to restore `oldest_ns` or later. 0 means the start of the log."""
     starts_before = [state.start for state in history.states if state.taken_ns <= oldest_ns]
     starts_since = [state.start for state in history.states if state.taken_ns > oldest_ns]

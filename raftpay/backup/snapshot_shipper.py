@@ -34,7 +34,7 @@ logger = logging.getLogger("raftpay.node")
 # Replaying 32 MiB takes about five seconds. If the snapshot is larger, its size replaces the limit in bytes.
 _STATE_INTERVAL_S: Final = 600.0
 _STATE_LOG_BYTES: Final = 32 << 20
-# The digest reads all balances, so it waits at least for as much log as this share of the table files that have them.
+# The digest reads all balances. So the limit in bytes is also at least this share of the size of their table files.
 _TABLES_SHARE: Final = 1 / 4
 # The backup is checked for missing objects at this interval, plus one second for each thousand objects.
 _CHECK_INTERVAL_S: Final = 10.0
@@ -323,11 +323,12 @@ class SnapshotShipper:
         # Do nothing unless this node ships the log, or has found a gap or damage that other nodes may not know of.
         has_work = self._is_active_shipper() or self._broken.is_present or self.damage
         if not self._target.is_used or not has_work:
+            # The target may change unseen meanwhile, so check it as soon as this node ships again.
             self._schedule.make_check_due()
             return
         try:
             if not self._is_state_due() and self._schedule.is_check_due:
-                await self._check()
+                await self._check_and_repair()
             if self._is_state_due():
                 await self._ship_state()
         except StorageError:
@@ -353,7 +354,7 @@ class SnapshotShipper:
         snapshot = self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = 0
-        self._schedule.make_state_due()
+        self._schedule.make_state_due()  # It stays due if this attempt fails, although `log_bytes` was reset.
         with self._replica.snapshots.holding(snapshot):
             if self._state is None and not await self._worker.run(self._has_state):
                 self._broken.begin()
@@ -388,7 +389,8 @@ class SnapshotShipper:
             self._schedule.record_state()
 
     def _has_state(self) -> bool:
-        return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, 1))
+        states = self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, count=1)
+        return bool(states)
 
     def _put_files(self, snapshot: SnapshotInfo | None) -> _SnapshotUpload:
         backups = self._target.open_to_write()
@@ -399,7 +401,7 @@ class SnapshotShipper:
         cluster = self._target.cluster_id, self._replica.raft.bootstrap_id
         usage_record, tables = register_tables(backups, *cluster, snapshot)
         files = snapshot_files(disk, *cluster, snapshot, tables)
-        # A new snapshot must not wait for a download of all large files. `_read_some` gets to each of them in turn.
+        # A new snapshot must not wait for a download of all large files. `_scrub_some` gets to each of them in turn.
         put_files(disk, backups, files, is_thorough=False)
         for name in self._upload.files.keys() - files.keys():
             backups.objects.known_pieces.pop(name, None)
@@ -416,7 +418,7 @@ class SnapshotShipper:
 
     # ---- checks
 
-    async def _check(self) -> None:
+    async def _check_and_repair(self) -> None:
         """Check that the target has all objects of this node's last saved state, and test a few for damage."""
         state = self._state
         assert state is not None, "until there is one, a state is due"
@@ -426,11 +428,11 @@ class SnapshotShipper:
             self._schedule_repair(missing[0] if missing else "a part of the log")
             return
         sizes = {
-            **dict.fromkeys(self._records(state), 0),
+            **dict.fromkeys(self._records(state), 0),  # Records are small, and are not charged to the budget.
             **pieces,
             **{block.name: block.size_bytes for block in blocks},
         }
-        damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
+        damaged = await self._worker.run(partial(self._scrub_some, sizes, pieces))
         if not damaged:
             if not self._log_findings.has_skipped_after(state.start):
                 self._broken.end()
@@ -457,7 +459,7 @@ class SnapshotShipper:
         records = [name for name in self._records(state) if not backups.store.has(name)]
         return pieces, incomplete_files(backups.objects, self._upload.files, pieces, is_thorough=False) + records
 
-    def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
+    def _scrub_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """Download and verify the next few objects. Return the name of the first damaged one, or "".
 
         If that object is a piece of a file, it is removed, so that it can be uploaded again. If this node has yet to

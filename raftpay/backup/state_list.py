@@ -20,6 +20,7 @@ class StateList:
         self._read = read
         self._old = sorted(old, key=lambda state: state.index, reverse=True)
         self._names: list[str] = []
+        # The result of reading each name: a list of one state, or [] if that is unreadable.
         self._known: dict[str, list[SavedState]] = {}
 
     def at(self, place: int) -> SavedState | None:

@@ -53,8 +53,8 @@ class TableObjects:
         for record in self._records(snapshot):
             for name in self._named_in(record):
                 # Two processes may have begun to upload the same snapshot, and only one of them may have finished.
-                known = by_digest.setdefault(_digest_in(name), name)
-                if known != name and not self._store.has(known):
+                chosen_name = by_digest.setdefault(_digest_in(name), name)
+                if chosen_name != name and not self._store.has(chosen_name):
                     by_digest[_digest_in(name)] = name
         return by_digest
 

@@ -84,6 +84,7 @@ class TailShipper:
         self._workers = [target.new_worker() for _ in range(BLOCKS_IN_FLIGHT_MAX)]
         self._idle = list(self._workers)
         self._marking = target.new_worker()
+        # The running tasks, as an ordered set.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._session: _Session | None = None
         self._retry_at_s = 0.0
@@ -101,7 +102,7 @@ class TailShipper:
         return _ROUND_TRIPS * self._target.round_trip_s
 
     async def stop(self) -> None:
-        self._retry_at_s = float("inf")
+        self._retry_at_s = float("inf")  # No session may start any more.
         self._session = None
         await cancel_and_wait(*self._tasks)
         for worker in (*self._workers, self._marking):
@@ -111,7 +112,7 @@ class TailShipper:
         """Record in the target that the backup becomes synchronous in this Raft term. Raises StorageError."""
 
         def mark() -> None:
-            self._newest_state_index()
+            self._newest_state_index()  # This raises if the target has no saved state yet.
             self._target.open_to_write()
             self._target.succession().mark_synchronous(term, self._target.config.target)
 
@@ -124,7 +125,8 @@ class TailShipper:
         if not self._idle or raft.role != LEADER:
             return
         if session is not None and self._is_current(session):
-            if 0 < session.next <= raft.commit_index:
+            has_listed = session.next > 0
+            if has_listed and session.next <= raft.commit_index:
                 self._begin(self._ship_waiting, session)
         # Start a session only after an entry of this term is committed. By then, the commit index covers everything
         # that earlier leaders have uploaded.
@@ -231,7 +233,7 @@ class TailShipper:
         return start, log.with_tail(log.since(start, is_chained=True), start)
 
     def _newest_state_index(self) -> int:
-        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, count=1)
         if not states:
             raise _NoSnapshotError
         return states[0].index
@@ -267,10 +269,10 @@ class TailShipper:
         # If the answer comes too late to renew the lease, ask once more. The payments would otherwise end as unknown.
         for _ in range(2):
             began_at = clocks.lease_now()
-            seen = await worker.run(partial(self._look, session))
-            if seen is None:
+            promises = await worker.run(partial(self._look, session))
+            if promises is None:
                 return False
-            if lease_s is None or not seen.has_lease(lease_s):
+            if lease_s is None or not promises.has_lease(lease_s):
                 break
             self.listed_at = began_at if self.listed_at is None else max(self.listed_at, began_at)
             if clocks.age_s(began_at) < lease_s:
@@ -280,8 +282,8 @@ class TailShipper:
     def _look(self, session: _Session) -> Promises | None:
         """Return what one listing shows, or None if it shows a successor."""
         record = self._target.succession()
-        seen = record.promises()
-        return seen if record.may_release(seen, session.mode_term, self._target.config.target) else None
+        promises = record.promises()
+        return promises if record.may_release(promises, session.mode_term, self._target.config.target) else None
 
     def _release(self, session: _Session) -> None:
         session.absorb_early_blocks()

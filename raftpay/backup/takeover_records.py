@@ -49,6 +49,7 @@ class Promises:
     has_successor: bool = False
 
     def has_lease(self, lease_s: float) -> bool:
+        # Round the length as the record's name does.
         return float(f"{lease_s:g}") in self.leases_s
 
     def is_synchronous(self, term: int, place: str) -> bool:
@@ -97,10 +98,10 @@ class SuccessorRecord:
 
     def confirmed_successor(self) -> int:
         """Return the successor's bootstrap id, or 0 if neither a read nor a listing shows one."""
-        _, successor = self._look()
+        _, successor = self._list_with_successor()
         return successor
 
-    def _look(self) -> tuple[Collection[str], int]:
+    def _list_with_successor(self) -> tuple[Collection[str], int]:
         """Return the names in the folder, and the successor's bootstrap id or 0."""
         names, successor = both(partial(self._store.list, self.folder), self.successor)
         if _SUCCESSOR in names and not successor:
@@ -120,10 +121,10 @@ class SuccessorRecord:
         successor will see the lease.
         """
         lease = f"lease-{lease_s:g}"
-        names, successor = self._look()
+        names, successor = self._list_with_successor()
         if lease not in names:
             self._store.put_new(f"{self.folder}/{lease}", b"")
-            names, successor = self._look()
+            names, successor = self._list_with_successor()
         if not successor and lease not in names:
             raise self._contradiction()
         return successor
@@ -137,7 +138,7 @@ class SuccessorRecord:
 
     def leader_place(self, url: str) -> str:
         """Return the location whose marker a leader needs to release entries. It is the same on every machine."""
-        return self._place(url, "")
+        return self._place(url, host="")
 
     def successor_place(self, url: str) -> str:
         """Return the location whose marker a successor needs to keep the lineage."""
@@ -154,17 +155,17 @@ class SuccessorRecord:
         for place in dict.fromkeys((self.successor_place(url), self.leader_place(url))):
             self._store.put_new(f"{self.folder}/{_marker(term, place)}", b"")
 
-    def may_release(self, seen: Promises, term: int, url: str) -> bool:
-        """Return True if the listing `seen` shows no successor, so that any will find the entries stored before it.
+    def may_release(self, promises: Promises, term: int, url: str) -> bool:
+        """Return True if a listing shows no successor. Any later successor finds what was stored before the listing.
 
         The same listing must show the marker of this synchronous backup. If it shows neither, StorageError is raised.
         """
-        if not seen.has_successor and not seen.is_synchronous(term, self.leader_place(url)):
+        if not promises.has_successor and not promises.is_synchronous(term, self.leader_place(url)):
             raise StorageError(
                 f"this is not the target in which the backup became synchronous: {self.folder} lacks its marker. "
                 "Correct [backup] in this node's file. If that target is lost, see `raftpay backup synchronous --help`"
             )
-        return not seen.has_successor
+        return not promises.has_successor
 
 
 def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int, *, is_confirmed: bool = False) -> list[int]:
@@ -212,7 +213,7 @@ class TrustRecord:
         return recorded not in ("", fingerprint)
 
     def _last(self) -> tuple[int, str]:
-        """Return the number and the fingerprint of the newest record."""
+        """Return the number and the fingerprint of the newest record, or (0, "") if there is none."""
         matches = map(_NOTE.fullmatch, self._store.list(self.folder))
         records = [(int(match[1]), match[2]) for match in matches if match]
         return max(records, default=(0, ""))

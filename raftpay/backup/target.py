@@ -16,6 +16,7 @@ from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
 from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
+from raftpay.raft.configurations import BOOTSTRAP_INDEX
 from raftpay.replica.replica import Replica
 from raftpay.storage.atomic_files import read_whole, run_steps, write_file
 from raftpay.storage.journal import Entry
@@ -42,6 +43,7 @@ class BackupTarget:
         self.clocks = Clocks(environment.lease_clock())
         self._backups: BackupRepository | None = None
         self._may_write = False
+        # The identity of the folder that was accepted last. It stays "" for a bucket, which has none.
         self._identity = ""
         self._clock_correction_ns = 0
         self._noting = threading.Lock()
@@ -68,7 +70,7 @@ class BackupTarget:
         is_member = raft.is_voter or raft.is_spare
         # Exclude a node that is still fetching its data. It has applied only the first log entry, so its ledger looks
         # open although it is not yet the cluster's ledger.
-        has_data = raft.applied_index > 1
+        has_data = raft.applied_index > BOOTSTRAP_INDEX
         was_opened = epoch.is_open or epoch.successor != 0
         return is_member and has_data and was_opened and not epoch.is_copy
 
@@ -85,7 +87,7 @@ class BackupTarget:
             environment = replace(self.environment, clock_ns=self._corrected_clock_ns)
             self._backups = open_backups(self.config.target, self.config.key, environment)
         if (identity := self._backups.store.identity()) != self._identity:
-            self._accept(self._backups, identity)
+            self._check_and_save_identity(self._backups, identity)
         return self._backups
 
     def open_to_write(self) -> BackupRepository:
@@ -138,7 +140,7 @@ class BackupTarget:
             self.cluster_id, bootstrap_id, entries, samples, before, is_tail=is_tail
         )
 
-    def _accept(self, backups: BackupRepository, identity: str) -> None:
+    def _check_and_save_identity(self, backups: BackupRepository, identity: str) -> None:
         """Raise StorageError if the target's URL now leads to a different folder that has no backup of this cluster.
 
         This detects an unmounted volume. Its empty mount point would accept backups, and would hide a takeover.
@@ -150,7 +152,7 @@ class BackupTarget:
             saved = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""
             if saved != note:
                 is_known = saved.startswith(f"{url}\n".encode())
-                if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, 1):
+                if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, count=1):
                     raise StorageError(
                         f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "
                         f"that was replaced, and no other cluster has taken over, run `raftpay backup now --to {url}`"

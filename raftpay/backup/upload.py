@@ -32,6 +32,8 @@ from raftpay.storage.table_files import is_replaceable
 BLOCK_BYTES_MAX: Final = 16 << 20
 # A backup is tried this many times, because the running node may change or remove a file while it is being read.
 _TRIES_MAX: Final = 5
+# A listing of one snapshot's pieces asks for this many names at first.
+_PIECES_PAGE_NAMES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +61,15 @@ def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], App
     """
     for _ in range(_TRIES_MAX - 1):
         try:
-            return _try_take(path, backups, applied())
+            return _take_once(path, backups, applied())
         except DiskFullError:
             raise
         except StorageError:
             continue
-    return _try_take(path, backups, applied())
+    return _take_once(path, backups, applied())
 
 
-def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
+def _take_once(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
     cluster_id, node = read_identity(path)
     backups.mark_ends(cluster_id, applied.bootstrap_id)
     disk = OverlayDisk(path)
@@ -111,7 +113,7 @@ def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, appli
         last = min(gap_last, applied.index)
         while index <= last:
             entries = journal.entries(index, last, bytes_max=BLOCK_BYTES_MAX)
-            block = backups.put_entries(cluster_id, applied.bootstrap_id, entries, (), link_at(journal, index - 1))
+            block = backups.put_entries(cluster_id, applied.bootstrap_id, entries, before=link_at(journal, index - 1))
             index = block.last + 1
 
 
@@ -169,7 +171,7 @@ def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> 
     # A listing begins after the given name, so give one that sorts just before the snapshot's pieces.
     prefix = snapshot_name[:-1]
     sizes = {}
-    for name, size in list_paged(backups.store, folder, after=prefix, page=64):
+    for name, size in list_paged(backups.store, folder, after=prefix, page=_PIECES_PAGE_NAMES):
         if not name.startswith(prefix):
             break
         sizes[f"{folder}/{name}"] = size

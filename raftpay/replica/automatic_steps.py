@@ -16,18 +16,19 @@ from raftpay.replica.replica import ReplicatedLedger
 
 # Automatic steps are audited under this caller name, which no real client can have.
 BY: Final = "(automatic)"
-_STEP_KEYS: Final = tuple(f"automatic/{number}" for number in range(16))
+_STEPS_KEPT: Final = 16
+_STEP_KEYS: Final = tuple(f"automatic/{number}" for number in range(_STEPS_KEPT))
 _PAUSE_KEY: Final = "maintenance/pause"
 
 
-def _kept(ledger: Ledger) -> dict[str, AutomaticStep]:
+def _steps_by_key(ledger: Ledger) -> dict[str, AutomaticStep]:
     settings = ledger.settings
     return {key: msgpack.decode(settings[key], type=AutomaticStep) for key in _STEP_KEYS if key in settings}
 
 
 def steps_of(ledger: Ledger) -> list[AutomaticStep]:
     """Return the most recent automatic steps, oldest first."""
-    return sorted(_kept(ledger).values())
+    return sorted(_steps_by_key(ledger).values())
 
 
 def is_logged(ledger: Ledger, step: AutomaticStep) -> bool:
@@ -46,7 +47,7 @@ def _key_for(step: AutomaticStep, kept: dict[str, AutomaticStep]) -> str:
 
 def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
     """Return the audit event that records an automatic step. Applying it twice records the step only once."""
-    key = _key_for(step, _kept(ledger))
+    key = _key_for(step, _steps_by_key(ledger))
     return AuditEvent(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
 
 

@@ -1,7 +1,7 @@
-"""Brings what many committed commands need from disk into the page cache at once, as after a restart on a cold disk.
+"""Reads ahead for a backlog of committed commands, to fill the page cache. This helps after a restart.
 
-One command after the other, each payment with a random id would wait for the disk by itself. This changes no result,
-and ignores errors: a command meets them again when it is applied.
+Otherwise each payment with a random id would wait for its own disk read. Reading ahead changes no result, and ignores
+errors: a command meets them again when it is applied.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,7 +15,7 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import COMMAND_VERSION, COMMAND_VERSION_MIN
 from raftpay.replica.epochs import Epoch, advance
 
-# A node that keeps up has fewer commands to apply, and the first must not wait for the reads of the others.
+# Reading ahead delays the first command, so it starts only at this backlog. A node that keeps up stays below it.
 BACKLOG_MIN: Final = 16
 # A larger command keeps the disk busy by itself.
 _COMMAND_BYTES_MAX: Final = 64 << 10
@@ -40,6 +40,6 @@ class BacklogReader:
             size_bytes += len(payload)
             if len(payload) > _COMMAND_BYTES_MAX or size_bytes > _READ_BYTES_MAX:
                 return
-            epoch, carried_out = advance(epoch, payload)
-            if carried_out and COMMAND_VERSION_MIN <= carried_out[0] <= COMMAND_VERSION:
-                yield carried_out
+            epoch, command = advance(epoch, payload)
+            if command and COMMAND_VERSION_MIN <= command[0] <= COMMAND_VERSION:
+                yield command

@@ -17,6 +17,7 @@ SYNCHRONOUS_VERSION: Final = 6
 
 def synchronous_term(settings: Mapping[str, bytes], epoch_number: int) -> int:
     """Return the Raft term in which the backup of this epoch became synchronous, or 0 if it is asynchronous."""
+    # Epochs are numbered from 1, so the default matches none.
     number, _, term = settings.get(MODE_KEY, b"0").partition(b" ")
     return int(term) if int(number) == epoch_number else 0
 

@@ -92,18 +92,18 @@ class Epoch(Struct, frozen=True, array_like=True):
         # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
         first_bootstrap_id = line[1].origin_id if len(line) > 1 else bootstrap_id
         first_lineage = line[0].lineage or first_bootstrap_id
-        known = Lineages(f"{first_lineage:x}")
+        valid = Lineages(f"{first_lineage:x}")
         for before, epoch in pairwise(line):
             name = f"{epoch.lineage:x}"
             fork = epoch.fork
             if epoch.lineage == before.lineage:
                 continue
             if fork is None:
-                known = Lineages(name)
+                valid = Lineages(name)
             else:
-                loss = Loss(known.cursor_at(fork), sum(fork) - first_row, epoch.time, name)
-                known = Lineages(known.first, (*known.losses, loss))
-        return known
+                loss = Loss(valid.cursor_at(fork), sum(fork) - first_row, epoch.time, name)
+                valid = Lineages(valid.first, (*valid.losses, loss))
+        return valid
 
     def is_same(self, other: "Epoch") -> bool:
         """Return whether two epochs are equal, ignoring the fields that nodes of older releases drop."""

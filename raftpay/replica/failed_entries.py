@@ -30,6 +30,7 @@ logger = logging.getLogger("raftpay.node")
 PAUSE_S: Final = 30.0
 _NAME: Final = "failed-entry"
 _LOGGED_MAX: Final = 20
+_LOGGED_ID_CHARACTERS_MAX: Final = 100
 # These classes were renamed. JSON output keeps their old names as an event's kind, because programs rely on them.
 _RELEASED_KINDS: Final[dict[type, str]] = {AuditEvent: "Act", ReplaySteps: "Replay"}
 
@@ -75,13 +76,14 @@ def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
             command = command_in(entry.payload[1:]) if entry.payload[:1] == REGULAR else b""
             requests = msgspec.msgpack.decode(command[1:], type=Command).requests if command else []
         except (ValueError, RecursionError):
-            yield LoggedEvent(entry.index, "", "unreadable")
+            yield LoggedEvent(entry.index, by="", kind="unreadable")
         else:
             for request in requests:
                 yield from _events_of(entry.index, request)
 
 
 def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
+    # A request that is not a batch counts as one event.
     for event in getattr(request, "events", [request]):
         kind = _RELEASED_KINDS.get(type(event), type(event).__name__)
         if isinstance(event, Transfer):
@@ -95,7 +97,7 @@ def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
 
 def record_failure(disk: Disk, error: EntryFailedError) -> None:
     """Log the entry that could not be applied, and save the marker file if the disk allows."""
-    entry = Entry(error.index, 0, error.payload)
+    entry = Entry(error.index, 0, error.payload)  # `events_in` ignores the term.
     events = list(events_in([entry]))
     logger.critical("entry %d raised", entry.index, exc_info=error.__cause__)
     log_line(
@@ -105,7 +107,7 @@ def record_failure(disk: Disk, error: EntryFailedError) -> None:
         entry=entry.index,
         callers=", ".join(dict.fromkeys(event.by for event in events)),
         events=len(events),
-        first=", ".join(f"{event.kind} {event.id[:100]!r}" for event in events[:_LOGGED_MAX]),
+        first=", ".join(f"{event.kind} {event.id[:_LOGGED_ID_CHARACTERS_MAX]!r}" for event in events[:_LOGGED_MAX]),
     )
     note = FailedEntry(entry.index, error.cause, raftpay.__version__)
     with suppress(StorageError):

@@ -8,7 +8,7 @@ class FetchMeter:
         self._stored_bytes = 0
         # How much has arrived of each segment that is under way.
         self._arrived_bytes: dict[int, int] = {}
-        # The segments that were begun stand for the size of all, whose headers would take too long to read.
+        # The average size is estimated from the segments begun so far, because reading all headers takes too long.
         self._begun_count = 0
         self._begun_bytes = 0
 

@@ -174,9 +174,10 @@ class HistoryFetcher:
         self._failures = _Failures()
         # The background downloads go on below this segment, and begin again at the newest when none is left there.
         self._next = 0
+        # The download tasks by place. The one at place `_DOWNLOADS` takes the urgent segments.
         self._tasks: dict[int, asyncio.Task[None]] = {}
         # Only one segment that nobody waits for is given to the background worker at a time.
-        self._turn = asyncio.Lock()
+        self._storing_lock = asyncio.Lock()
         self._rests_until_s = self._loop.time()
         self._problem = _Problem(self._loop.time)
         # The name of the source that has delivered last.
@@ -210,8 +211,11 @@ class HistoryFetcher:
         Clients send such lookups to find a leader, so they are refused only while a leader with all history is there.
         """
         leader = self._raft.leader
-        is_led = self._archive.is_partial and leader is not None and self._raft.history.has_up_to(leader, 0)
-        return self._describe() if is_led else ""
+        if not self._archive.is_partial or leader is None:
+            return ""
+        # With index 0, any recent report of a complete history will do.
+        is_leader_complete = self._raft.history.has_up_to(leader, 0)
+        return self._describe() if is_leader_complete else ""
 
     def _describe(self) -> str:
         """Describe the progress to a client. Only the status has the problem, which can name the backup's URL."""
@@ -258,7 +262,7 @@ class HistoryFetcher:
         if wait is self.applying_waits:
             self._resume_applying = then
             self._raft.history.is_holding_up_log = True
-            self._loop.call_soon(self._wake)
+            self._loop.call_soon(self._resume_if_arrived)
         else:
             wait.is_over = True
             if self._is_unmet(wait):
@@ -271,7 +275,7 @@ class HistoryFetcher:
     def _is_unmet(self, wait: HistoryWait) -> bool:
         return all(number in self._archive.sealed.missing for number in wait.segments)
 
-    def _wake(self) -> None:
+    def _resume_if_arrived(self) -> None:
         if self.applying_waits is not None and not self._is_unmet(self.applying_waits):
             self._end_wait()
 
@@ -293,12 +297,12 @@ class HistoryFetcher:
         return self._failures.may_try(number, self._loop.time())
 
     def _next_urgent(self) -> int | None:
-        first = self.applying_waits.segments if self.applying_waits is not None else []
-        free = filter(self._is_free, [*first, *self._wanted])
+        for_next_entry = self.applying_waits.segments if self.applying_waits is not None else []
+        free = filter(self._is_free, [*for_next_entry, *self._wanted])
         return next(free, None)
 
     @property
-    def _is_anything_needed(self) -> bool:
+    def _is_fetching_wanted(self) -> bool:
         return not self._in_progress.isdisjoint(self._wanted)
 
     def _next_in_order(self) -> int | None:
@@ -325,7 +329,7 @@ class HistoryFetcher:
                 finally:
                     self._in_progress.discard(number)
                 self._meter.end(number, size_bytes if is_fetched else 0)
-                self._wake()
+                self._resume_if_arrived()
                 if is_fetched:
                     failures = 0
                     self._failures.forget_segment(number)
@@ -334,7 +338,7 @@ class HistoryFetcher:
                 self._failures.record_segment(number, self._loop.time())
                 if failures % _FAILURES_MAX == 0:
                     await pause(_pause_s(failures // _FAILURES_MAX))
-            self._wake()  # The node may have sealed the last missing segment itself.
+            self._resume_if_arrived()  # The node may have sealed the last missing segment itself.
             if not self._in_progress and not self._archive.sealed.missing:
                 await self._finish()
         except Exception as error:  # noqa: BLE001  This is the task's outermost frame.
@@ -364,7 +368,7 @@ class HistoryFetcher:
         if all(self._archive.disk.exists(file.name) for file in files):
             error = await self._fill(number, {}, is_urgent=is_urgent)
             if not isinstance(error, CorruptionError):
-                return await self._settle(error)
+                return await self._handle_store_result(error)
         for source in self._ranked_sources(number):
             try:
                 contents = {file.name: await source.fetch(file) for file in files}
@@ -374,7 +378,7 @@ class HistoryFetcher:
                 error = await self._fill(number, contents, is_urgent=is_urgent)
                 if not isinstance(error, CorruptionError):
                     self._source = source.name
-                    return await self._settle(error)
+                    return await self._handle_store_result(error)
                 for file in files:
                     source.note_damaged(file)
             self._failures.record_source(source, self._loop.time())
@@ -388,9 +392,9 @@ class HistoryFetcher:
     async def _fill(self, number: int, contents: Mapping[str, bytes], *, is_urgent: bool) -> StorageError | None:
         if is_urgent or number in self._wanted:
             return await self._background.finish(self._archive.fill(number, contents))
-        async with self._turn:
+        async with self._storing_lock:
             rest_s = self._rests_until_s - self._loop.time()
-            if rest_s > 0 and not self._is_anything_needed:
+            if rest_s > 0 and not self._is_fetching_wanted:
                 await pause(rest_s)
             begun_s = self._loop.time()
             applied_index = self._raft.applied_index
@@ -400,7 +404,7 @@ class HistoryFetcher:
                 self._rests_until_s = self._loop.time() + min(took_s, _REST_S_MAX)
             return error
 
-    async def _settle(self, error: StorageError | None) -> bool:
+    async def _handle_store_result(self, error: StorageError | None) -> bool:
         """Return whether storing succeeded. A full disk is waited out, and any other error stops the node."""
         if isinstance(error, DiskFullError):
             self._problem.report("the disk is full")
@@ -412,10 +416,11 @@ class HistoryFetcher:
         return error is None
 
     async def _finish(self) -> None:
-        async with self._turn:
+        async with self._storing_lock:
             if not self._archive.is_partial:
                 return
-            await self._settle(await self._background.finish(self._archive.finish()))
+            error = await self._background.finish(self._archive.finish())
+            await self._handle_store_result(error)
         if not self._archive.is_partial:
             self._raft.history.is_partial = False
             self._wanted.clear()

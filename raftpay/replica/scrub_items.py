@@ -130,7 +130,7 @@ def _segment_items(parts: ScrubParts, segments: Iterable[int]) -> Iterator[Scrub
 
 
 def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
-    number = max(0, number_in(name))
+    number = max(0, number_in(name))  # `number_in` gives -1 for a file that belongs to no segment.
     items = [*state_items(parts), *history_items(parts, range(number, number + 1))]
     return [item for item in items if item.name == name]
 
@@ -171,8 +171,10 @@ class JournalItem:
         assert reading is not None
         if not damage:
             # An error without recorded damage means that the file is missing.
-            return self._give_up(reading, str(error))
-        if damage.has_bad_header and damage.entries[:1] != [reading.header.first_index]:
+            return self._compact_away(reading, str(error))
+        # Rewriting a segment's first entry rewrites its header too.
+        is_first_entry_damaged = damage.entries[:1] == [reading.header.first_index]
+        if damage.has_bad_header and not is_first_entry_damaged:
             journal.rewrite_header(self.number)
         for run in _runs(damage.entries):
             copies = [await self._payload(index, reading) for index in run]
@@ -180,7 +182,7 @@ class JournalItem:
             if not self._is_as_read(run, reading):
                 return None  # The segment was truncated or compacted meanwhile. The caller will read it again.
             if len(payloads) < len(run):
-                return self._give_up(reading, "no peer has an intact copy")
+                return self._compact_away(reading, "no peer has an intact copy")
             journal.rewrite(run[0], payloads)
         if reading.is_finished and self.number in journal.segment_numbers[:-1]:
             for start, stop in damage.dirty:
@@ -196,8 +198,8 @@ class JournalItem:
         term = reading.terms[index - reading.header.first_index]
         if not self._is_as_read([index], reading):
             return None
-        if (known := journal.payload_in_memory(index)) is not None:
-            return known
+        if (in_memory := journal.payload_in_memory(index)) is not None:
+            return in_memory
         if index > self.parts.raft.commit_index:
             raise CorruptionError(
                 f"{self.name}: entry {index} is corrupt, is not known to be committed, and is no longer in memory: it "
@@ -215,7 +217,7 @@ class JournalItem:
             peer = await self.parts.fetch(entry_name(index, term), size, take, tried=tried)
             if peer is None:
                 return None
-            padding_bytes = -len(data) % 8
+            padding_bytes = -len(data) % 8  # Journal records are padded to a multiple of 8 bytes.
             if RECORD_HEADER_BYTES + len(data) + padding_bytes == size:
                 return bytes(data)
             tried.append(peer)
@@ -230,7 +232,7 @@ class JournalItem:
             and all(journal.term_at(index) == reading.terms[index - first] for index in run)
         )
 
-    def _give_up(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
+    def _compact_away(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
         """Get rid of a segment that cannot be repaired, by having the log compacted past it.
 
         Raises CorruptionError if the segment is missing and is the one that the node is writing to.

@@ -33,8 +33,8 @@ from raftpay.storage.marker_files import read_scrub_position, save_scrub_positio
 logger = logging.getLogger("raftpay.node")
 
 # The first scrub of the disk is delayed this long, because a starting node has enough to read already.
-_FIRST_S: Final = 60.0
-_BETWEEN_S: Final = 1.0
+_FIRST_DELAY_S: Final = 60.0
+_REST_S_MIN: Final = 1.0
 # A pass over a long history takes days. It saves its position this often, so that a restart does not set it back.
 _SAVE_S: Final = 60.0
 # Between two readings of the journal and the snapshots, history gets at least this many times as long as they took.
@@ -72,7 +72,7 @@ class Scrubber:
     @property
     def damaged(self) -> list[str]:
         """Return the name and the reason of each damaged file that is not repaired yet."""
-        self._settle()
+        self._record_finished_repairs()
         return self.start_damage.damaged + [f"{name}: {pending.why}" for name, pending in self._unrepaired.items()]
 
     def start(self) -> None:
@@ -105,12 +105,12 @@ class Scrubber:
 
     async def _run(self) -> None:
         try:
-            await pause(min(_FIRST_S, self._config.interval_s))
+            await pause(min(_FIRST_DELAY_S, self._config.interval_s))
             while True:
                 begun_s = self._loop.time()
                 await self._pass()
                 rest_s = self._config.interval_s - (self._loop.time() - begun_s)
-                rest_s_min = min(_BETWEEN_S, self._config.interval_s)
+                rest_s_min = min(_REST_S_MIN, self._config.interval_s)
                 await pause(max(rest_s, rest_s_min))
         except Exception as error:  # noqa: BLE001  A node that cannot repair its disk must stop.
             self._raft.fail(error)
@@ -120,14 +120,14 @@ class Scrubber:
         report = self.report
         read_bytes_before = background.read_bytes
         found_before = report.found
-        state_due_s = await self._check_state()
+        state_due_s = await self._scrub_state()
         saved_segment = read_scrub_position(self._disk)
         saved_s = self._loop.time()
-        count = self._parts.archive.segments
+        segment_count = self._parts.archive.segments
         segment = saved_segment
         for item in history_items(self._parts, first=saved_segment):
             if self._loop.time() >= state_due_s:
-                state_due_s = await self._check_state()
+                state_due_s = await self._scrub_state()
             if isinstance(item, SealedItem):
                 segment = number_in(item.name)
             if segment != saved_segment and self._loop.time() - saved_s >= _SAVE_S:
@@ -136,12 +136,12 @@ class Scrubber:
                 saved_s = self._loop.time()
             async with self._lock:
                 await self._check(item)
-            self._settle()
-            if isinstance(item, SealedItem) and segment == count - 1:
+            self._record_finished_repairs()
+            if isinstance(item, SealedItem) and segment == segment_count - 1:
                 # The indexes come next. If they take longer than the node runs, it must still get to the old segments.
                 segment = 0
         if saved_segment:
-            await self._save_position(0)
+            await self._save_position(0)  # The next pass begins with the oldest segment.
         report.passes += 1
         report.last_pass_bytes = background.read_bytes - read_bytes_before
         report.last_pass_ended = self._clock_ns()
@@ -154,13 +154,13 @@ class Scrubber:
             not_repaired=len(self._unrepaired),
         )
 
-    async def _check_state(self) -> float:
+    async def _scrub_state(self) -> float:
         """Check the files that a start needs, and return when they are due again, even if history takes weeks."""
         begun_s = self._loop.time()
         for item in state_items(self._parts):
             async with self._lock:
                 await self._check(item)
-            self._settle()
+            self._record_finished_repairs()
         ended_s = self._loop.time()
         history_share_s = _HISTORY_TIME_FACTOR * (ended_s - begun_s)
         return max(begun_s + self._config.interval_s, ended_s + history_share_s)
@@ -172,6 +172,7 @@ class Scrubber:
             raise error
 
     async def _check(self, item: ScrubItem) -> None:
+        """Verify a file, and repair it if it is damaged."""
         if not item.is_current() or await self._read(item) is None:
             self._note_intact(item)
             return
@@ -206,7 +207,7 @@ class Scrubber:
         if self._unrepaired.pop(item.name, None) is not None:
             self._note_repaired(item.name)
 
-    def _settle(self) -> None:
+    def _record_finished_repairs(self) -> None:
         for name in [name for name, pending in self._unrepaired.items() if pending.is_over()]:
             del self._unrepaired[name]
             self._note_repaired(name)

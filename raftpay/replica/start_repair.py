@@ -104,7 +104,7 @@ class StartRepair:
         return peers
 
     async def _ask_peers(self, inventory: Inventory, peers: FilePeer, plan: Plan) -> Plan:
-        """Ask until the plan is another, or the peers have nothing more to give. Return the last plan."""
+        """Ask until the plan is no longer `AskPeers`, or the peers have nothing more. Return the last plan."""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + self.wait_s
         try:
@@ -160,7 +160,7 @@ def _prepare_start(inventory: Inventory, plan: Start) -> list[str]:
 
 
 def _advice(plan: AskPeers, peers: FilePeer) -> str:
-    """Say what the operator can do, the least drastic first. Other files than the shared ones differ between nodes."""
+    """Say what the operator can do, the least drastic first."""
     if peers.forked:
         return (
             f"This node has another log than {', '.join(sorted(peers.forked))}, and may have the only copy of some "
@@ -170,6 +170,7 @@ def _advice(plan: AskPeers, peers: FilePeer) -> str:
     if absent := sorted(peers.addresses.keys() - peers.ever_reached):
         steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]
     names = [file.name for file in plan.files]
+    # Replaceable table files differ between nodes, so the advice to copy a file leaves them out.
     shared = [name for name in names if not (is_table_file(name) and is_replaceable(name))]
     if shared:
         steps.append(f"If no node has {', '.join(shared)}: {COPY_ADVICE}, and start this node again")

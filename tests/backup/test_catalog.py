@@ -3,7 +3,16 @@
 from itertools import combinations, combinations_with_replacement
 
 from raftpay.backup import catalog
-from raftpay.backup.catalog import UNKNOWN_LINK, LogBlock, contiguous_blocks, gaps, joined, last_fork, link_at, reach_of
+from raftpay.backup.catalog import (
+    UNKNOWN_LINK,
+    LogBlock,
+    contiguous_blocks,
+    gaps,
+    last_fork,
+    link_at,
+    merge_into_runs,
+    reach_of,
+)
 from raftpay.raft.log import NO_OP
 from tests.lone_node import CLUSTER, OWN
 from tests.tables import case, table
@@ -32,8 +41,8 @@ def test_the_gaps_and_the_reach_of_any_three_blocks():
 
         assert entries_in(gaps(blocks, 1, 5)) == missing
         assert len(gaps(blocks, 1, 5)) == run_count(missing)
-        assert entries_in(spans(joined(blocks))) == stored
-        assert len(joined(blocks)) == run_count(stored)
+        assert entries_in(spans(merge_into_runs(blocks))) == stored
+        assert len(merge_into_runs(blocks)) == run_count(stored)
         assert reach_of(blocks, 1) == max(needed, default=1)
         assert entries_in(chain) - {1} == needed
         assert not any(needed <= entries_in(set(chain) - {span}) for span in chain)  # No block is needless.

@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.backup.stores import name_proxy
 from raftpay.backup.stores.name_proxy import StoreNames
-from raftpay.backup.stores.s3 import _check_settings, _dialled_urls, _failure, _start, endpoint_host
+from raftpay.backup.stores.s3 import _check_settings, _dialled_urls, _failure, _listing_offset, endpoint_host
 from raftpay.errors import ConfigError
 from tests.tables import case, raises_like, table
 
@@ -114,7 +114,7 @@ def test_only_the_names_that_no_proxy_of_the_user_resolves_are_watched(environme
 
 @pytest.mark.parametrize(("after", "key"), [("12/0012-a", "12/0012-a"), ("12/345", "12/344~"), ("12/340/", "12/34.~")])
 def test_a_listing_never_starts_at_the_name_of_a_subfolder(after, key):
-    assert _start(after) == key
+    assert _listing_offset(after) == key
 
 
 @table(

@@ -188,7 +188,7 @@ async def test_a_hung_wait_for_the_backup_does_not_delay_the_polls(
 ) -> None:
     began, answers = threading.Event(), threading.Event()
 
-    def hang(*_: object) -> list:
+    def hang(*_: object, **_named: object) -> list:
         began.set()
         answers.wait(60)
         return []

@@ -216,7 +216,7 @@ def test_a_peers_snapshot_does_not_stand_in_for_the_entry_after_a_gap() -> None:
     snapshot = EntryId(3, 1)
     fetcher = DamagedLog(None, snapshot, 4).fetcher(Peer({}.get, [snapshot]))
 
-    assert not asyncio.run(fetcher._has([snapshot]))
+    assert not asyncio.run(fetcher._peer_has([snapshot]))
 
 
 def test_a_journal_without_any_intact_entry_is_repaired() -> None:

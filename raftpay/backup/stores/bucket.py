@@ -21,6 +21,8 @@ from raftpay.errors import StorageError
 PAGE_NAMES: Final = 1000
 # This sorts after every other name that raftpay writes. It is a hidden file, which all releases leave out of listings.
 END_MARKER: Final = "zz/.end"
+# The status of an `S3ReplyError` that has no HTTP status, usually because no reply came.
+NO_STATUS: Final = 0
 # This object never exists. Reading it must give NoSuchKey, which shows that the server really speaks S3.
 _ABSENT: Final = "parts/absent"
 # An upload is retried after each of these pauses when S3 answers 409 Conflict.
@@ -61,10 +63,10 @@ class S3ReplyError(StorageError):
 
     def __init__(self, status: int, code: str = "", message: str = "") -> None:
         super().__init__(message or f"{status} {code}".strip())
-        # `status` is the HTTP status, or 0 if no reply came. `code` is S3's error code, such as "NoSuchKey", or "".
+        # `status` is the HTTP status, or NO_STATUS. `code` is S3's error code, such as "NoSuchKey", or "".
         self.status = status
         self.code = code
-        # True if the request was sent more than once, so that one attempt may have met the effect of another.
+        # True if the request was sent more than once, so the reply may be due to an earlier attempt.
         self.is_repeated = False
 
     @property
@@ -82,7 +84,7 @@ class S3ReplyError(StorageError):
         """Whether the same request may succeed in a moment."""
         if self.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return self.status != HTTPStatus.NOT_IMPLEMENTED
-        has_no_reply = not self.status and not self.code
+        has_no_reply = self.status == NO_STATUS and not self.code
         return has_no_reply or self.status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 
 
@@ -175,7 +177,8 @@ class BucketStore:
         """List a folder, in which an earlier listing has shown the objects `known`."""
         sizes, is_whole = self._list_once(folder, after, limit)
         # A subfolder has no marker. It holds the files of one snapshot, whose record says if any are missing.
-        if not is_whole and not (sizes and "/" in folder):
+        is_filled_subfolder = bool(sizes) and "/" in folder
+        if not is_whole and not is_filled_subfolder:
             sizes = self._confirm_end(folder, known | sizes, after, limit)
         return dict(sorted(sizes.items())[:limit])
 
@@ -189,7 +192,8 @@ class BucketStore:
                     name = path[len(folder) + 1 :]
                     has_ended |= name == END_MARKER
                     # Skip hidden files, which come along if a backup folder is copied into the bucket.
-                    if name > after and "/." not in f"/{name}":
+                    is_hidden = "/." in f"/{name}"
+                    if name > after and not is_hidden:
                         sizes[name] = size
                 if limit is not None and len(sizes) >= limit:
                     return sizes, True

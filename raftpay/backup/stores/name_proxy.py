@@ -24,7 +24,7 @@ from raftpay.wire.sockets import connect
 
 # The library connects to IP addresses directly, such as that of a machine's credentials.
 NOT_PROXIED: Final = "0.0.0.0/0,::/0"
-# For each address of a name. The library gives up after four seconds in all.
+# The timeout for connecting to each address of a name. The library gives up after four seconds in all.
 _CONNECT_S: Final = 1.5
 _HEAD_S: Final = 5.0
 _HEAD_BYTES_MAX: Final = 64 << 10
@@ -96,6 +96,7 @@ class _Tunnel(StreamRequestHandler):
         return head
 
     def _join(self, authority: str, plain_head: bytes) -> None:
+        """Copy bytes both ways. `plain_head` is the head of the first request without TLS, or b"" after CONNECT."""
         with connect(authority if ":" in authority else f"{authority}:80", timeout_s=_CONNECT_S) as store:
             store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if not plain_head:

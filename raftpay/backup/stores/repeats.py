@@ -60,8 +60,9 @@ class RepeatedRequest(Generic[_Answer]):
     def __init__(self, times: AnswerTimes | None) -> None:
         self._times = times
         self._began_s = time.monotonic()
+        # An answer is wrapped in a tuple, so that it can be told from an error whatever its type is.
         self._outcomes: queue.SimpleQueue[tuple[_Answer] | BaseException] = queue.SimpleQueue()
-        self._started = 0
+        self._attempt_count = 0
         self._failures: list[S3ReplyError] = []
         # When the next attempt is due, or None if none is planned.
         self._due_s: float | None = None
@@ -86,7 +87,7 @@ class RepeatedRequest(Generic[_Answer]):
                 self._times.note(answered_s - self._began_s)
 
     def _wait(self, attempt: Callable[[], _Answer]) -> _Answer:
-        while len(self._failures) < self._started or self._due_s is not None:
+        while len(self._failures) < self._attempt_count or self._due_s is not None:
             try:
                 outcome = self._outcomes.get(timeout=_WAIT_S)
             except queue.Empty:
@@ -97,12 +98,12 @@ class RepeatedRequest(Generic[_Answer]):
                 return outcome[0]
             if not isinstance(outcome, S3ReplyError):
                 raise detached(outcome)
-            outcome.is_repeated = self._started > 1
+            outcome.is_repeated = self._attempt_count > 1
             if outcome.is_answer:
                 raise detached(outcome)
             self._failures.append(outcome)
             self._due_s = self._retry_time_s(outcome)
-        # A lasting reason tells more than a passing one, which the repeat itself may have caused.
+        # Prefer a permanent error to a transient one, which the repeat itself may have caused.
         lasting = [failure for failure in self._failures if not failure.is_transient]
         raise detached((lasting or self._failures)[-1])
 
@@ -112,10 +113,10 @@ class RepeatedRequest(Generic[_Answer]):
 
     def _retry_time_s(self, failure: S3ReplyError) -> float | None:
         now_s = time.monotonic()
-        if not failure.is_transient or self._started == _ATTEMPTS_MAX or now_s - self._began_s > _RETRY_WINDOW_S:
+        if not failure.is_transient or self._attempt_count == _ATTEMPTS_MAX or now_s - self._began_s > _RETRY_WINDOW_S:
             return None
         pauses_s = _THROTTLED_PAUSES_S if failure.status == HTTPStatus.TOO_MANY_REQUESTS else _PAUSES_S
-        return now_s + pauses_s[self._started - 1] * random.uniform(1.0, 1.5)
+        return now_s + pauses_s[self._attempt_count - 1] * random.uniform(1.0, 1.5)
 
     def _start(self, attempt: Callable[[], _Answer]) -> None:
         """Run an attempt on a thread of its own. Even the first needs one, because the library ignores Ctrl-C."""
@@ -126,6 +127,6 @@ class RepeatedRequest(Generic[_Answer]):
             except BaseException as error:  # noqa: BLE001  the calling thread raises the error again
                 self._outcomes.put(detached(error))
 
-        self._started += 1
+        self._attempt_count += 1
         self._due_s = None
         threading.Thread(target=run, daemon=True).start()

@@ -18,7 +18,7 @@ import obstore
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from raftpay.backup.stores.bucket import NOT_S3, S3ReplyError
+from raftpay.backup.stores.bucket import NO_STATUS, NOT_S3, S3ReplyError
 from raftpay.backup.stores.name_proxy import NOT_PROXIED, StoreNames, proxy_url
 from raftpay.backup.stores.repeats import AnswerTimes, RepeatedRequest
 from raftpay.errors import ConfigError
@@ -96,10 +96,12 @@ class S3Requests:
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
         is_large = len(data) > _SMALL_BYTES_MAX
+        # A large upload takes as long as the link needs, so it is not timed, and never counts as late.
+        times = None if is_large else self._puts
         # A repeated write is safe, because no object is replaced.
         self._send(
             lambda client: obstore.put(client, name, data, mode="create"),
-            None if is_large else self._puts,
+            times,
             _ClientKind(is_large, has_checksum),
         )
 
@@ -135,7 +137,7 @@ class S3Requests:
 
     def _page(self, folder: str, after: str, size: int, client: S3Store) -> list[tuple[str, int]]:
         """List one page. Each has a listing of its own, because the library's stream cannot repeat a request."""
-        offset = f"{folder}/{_start(after)}" if after else None
+        offset = f"{folder}/{_listing_offset(after)}" if after else None
         for page in obstore.list(client, folder, offset=offset, chunk_size=size):
             # A store that ignores the offset sends the earlier pages first.
             if any(item["path"] > f"{folder}/{after}" for item in page):
@@ -148,7 +150,10 @@ class S3Requests:
     def _send(
         self, request: Callable[[S3Store], _Answer], times: AnswerTimes | None = None, kind: _ClientKind = _USUAL
     ) -> _Answer:
-        """Return the request's answer, after repeats if necessary. Raises S3ReplyError."""
+        """Return the request's answer, after repeats if necessary. Raises S3ReplyError.
+
+        `times` tells when an answer is late. Without it, only a failure repeats the request.
+        """
         return RepeatedRequest[_Answer](times).send(partial(self._attempt, request, kind))
 
     def _attempt(self, request: Callable[[S3Store], _Answer], kind: _ClientKind) -> _Answer:
@@ -164,7 +169,7 @@ class S3Requests:
             trouble = trouble or self._names.look_for_trouble()
             if not trouble:
                 raise
-            raise S3ReplyError(0, message=f"{trouble.message}. Check the name servers. {error}") from error
+            raise S3ReplyError(NO_STATUS, message=f"{trouble.message}. Check the name servers. {error}") from error
 
     def _client(self, kind: _ClientKind) -> S3Store:
         if kind not in self._clients:
@@ -188,6 +193,7 @@ class S3Requests:
                         prefix=self._prefix or None,
                         config=config,
                         client_options=options,
+                        # repeats.py decides when a request is sent again.
                         retry_config={"max_retries": 0},
                     )
             except (S3ReplyError, ValueError) as error:
@@ -198,7 +204,11 @@ class S3Requests:
 
 
 def endpoint_host() -> str:
-    """Return the host of the endpoint in the environment. If several variables name different ones, return them all."""
+    """Return the host of the endpoint in the environment, to tell apart stores that have the same bucket.
+
+    If several variables name different hosts, all are returned with spaces between them. The result is never dialled:
+    it goes into the hash that names a target's location (takeover_records.py).
+    """
     hosts = {urlsplit(os.environ[name]).hostname or "" for name in _ENDPOINT_VARIABLES if name in os.environ}
     return " ".join(sorted(hosts)) or "amazonaws.com"
 
@@ -237,7 +247,7 @@ def _check_settings(bucket: str) -> None:
                 raise ConfigError(f"found {value!r} in {variable}, expected https://HOST[:PORT]. For AWS, unset it")
 
 
-def _start(after: str) -> str:
+def _listing_offset(after: str) -> str:
     """Return the key after which to start a listing. If `after` may name a subfolder, this is a key just before it.
 
     SeaweedFS skips the whole folder if the key is a folder's name. Adding "/" would not help, because obstore drops it.
@@ -269,7 +279,7 @@ def _library_errors() -> Iterator[None]:
         if type(error).__name__ != "PanicException":
             raise
         message = f"the S3 library has failed: {error}. A malformed AWS_* variable can cause that"
-        raise S3ReplyError(0, "LibraryPanic", message) from error
+        raise S3ReplyError(NO_STATUS, "LibraryPanic", message) from error
 
 
 def _failure(error: Exception) -> S3ReplyError:
@@ -281,7 +291,7 @@ def _failure(error: Exception) -> S3ReplyError:
     reason = " ".join(report.partition("\n\n")[0].split())
     if not_deleted := _NOT_DELETED.search(reason):
         code = not_deleted[1]
-        return S3ReplyError(HTTPStatus.NOT_FOUND if code == "NoSuchKey" else 0, code, not_deleted[0])
+        return S3ReplyError(HTTPStatus.NOT_FOUND if code == "NoSuchKey" else NO_STATUS, code, not_deleted[0])
     if _NO_REGION in reason:
         return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
     if _NO_RANGE in reason:
@@ -294,10 +304,10 @@ def _failure(error: Exception) -> S3ReplyError:
         detail = _element(body, "Message") if code else " ".join(body.split())
         message = ": ".join(part for part in (status_line, code, detail) if part)
         return S3ReplyError(int(status), code, message[:_REASON_CHARACTERS_MAX])
-    for sign, advice in _ADVICE.items():
-        if sign in report:
-            return S3ReplyError(0, message=f"{reason}. {advice}")
-    return S3ReplyError(0, message=reason)
+    for substring, advice in _ADVICE.items():
+        if substring in report:
+            return S3ReplyError(NO_STATUS, message=f"{reason}. {advice}")
+    return S3ReplyError(NO_STATUS, message=reason)
 
 
 def _element(xml: str, tag: str) -> str:

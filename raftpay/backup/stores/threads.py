@@ -71,5 +71,5 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
 def both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tuple[_Result, _Other]:
     """Return the results of two calls, which run at the same time."""
     calls: list[Callable[[], Any]] = [first, second]  # Any: the two results have different types.
-    one, other = parallel_map(lambda call: call(), calls)
-    return one, other
+    first_result, second_result = parallel_map(lambda call: call(), calls)
+    return first_result, second_result

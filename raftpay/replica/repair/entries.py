@@ -40,11 +40,11 @@ class EntryFetcher:
     is_stopping: Callable[[], bool]
 
     async def fill_gaps(self) -> None:
-        marked = self.journal.last_synced
-        if 0 < marked.term < self.current_term:
+        last_synced = self.journal.last_synced
+        if 0 < last_synced.term < self.current_term:
             # The current term may have had no leader, and then no entry of it can be a witness.
-            gaps = self.journal.gaps(self.base, marked.term)
-            await self._fill(takewhile(lambda gap: gap.index + gap.following_count <= marked.log_index, gaps))
+            gaps = self.journal.gaps(self.base, last_synced.term)
+            await self._fill(takewhile(lambda gap: gap.index + gap.following_count <= last_synced.log_index, gaps))
         await self._fill(self.journal.gaps(self.base, self.current_term))
         # The snapshot covers the lost entries before it, but only their sizes show where the journal ends.
         if self.journal.last_surviving < self.base and self.journal.first_gap(self.base, self.current_term):
@@ -55,10 +55,10 @@ class EntryFetcher:
             witnesses = list(gap.witnesses)
             if witnesses:
                 witnesses[-1] = await self._skip_older_terms(witnesses[-1], gap.terms.start)
-            if not await self._has(witnesses):
+            if not await self._peer_has(witnesses):
                 return
             entries = await self._read_range(gap)
-            if not entries or not await self._has(witnesses):
+            if not entries or not await self._peer_has(witnesses):
                 return
             for entry in entries:
                 if not self.journal.fill(entry.index, entry.term, entry.payload):
@@ -93,7 +93,7 @@ class EntryFetcher:
                 term += 1
         return EntryId(index, witness.term)
 
-    async def _has(self, witnesses: list[EntryId]) -> bool:
+    async def _peer_has(self, witnesses: list[EntryId]) -> bool:
         """Return whether the peer's log has these entries. For the base before a gap, the same snapshot will do."""
         for witness in witnesses:
             if await self.peers.read_entries(self.peer, witness, 1):

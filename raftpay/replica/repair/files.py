@@ -72,7 +72,7 @@ class FileFetcher:
                 # A node has always reached the term that committed its entries. raft/outline.py relies on that.
                 term = max(last.term, self._peers.term_of(peer))
                 if term > hard_state.term:
-                    hard_state.save(term, None)
+                    hard_state.save(term, None)  # This node has cast no vote in that term.
                     self._inventory.journal.record_vote_progress(hard_state.vote_progress)
                 run_steps(self._store.receive(_SNAPSHOT_PART, *last, written))
         self._store.forget([_SNAPSHOT_PART])

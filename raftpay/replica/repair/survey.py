@@ -37,9 +37,10 @@ class Inventory:
 
     @property
     def base(self) -> EntryId:
-        """Return the last entry of the newest snapshot that has its table files. It loads without `.details`."""
+        """Return the last entry of the newest snapshot that has the table files needed to load it."""
+        # A snapshot can be loaded without its `.details` files.
         lacking = {name for name in self._damaged if not name.endswith(".details")}
-        base = EntryId(0, 0)
+        base = EntryId(0, 0)  # Without such a snapshot, the log is needed from its start.
         for info in self.snapshots:
             if lacking.isdisjoint(file.name for file in info.header.table_files):
                 base = max(base, EntryId(info.index, info.term))
@@ -107,7 +108,7 @@ def _damaged_files(store: SnapshotStore, blamed: tuple[str, ...]) -> dict[str, S
     except CorruptionError:
         return {}  # No peer has this node's marker, so nothing that is fetched would let it start.
     # A node that is still fetching history can start without the marked segments, but needs all later ones.
-    postponed_max = max((number_in(file.name) for file in marked), default=-1)
+    postponed_max = max((number_in(file.name) for file in marked), default=-1)  # Segments count from 0.
     named = [file for info in (store.newest, store.previous) if info for file in info.header.files]
     named += [file for file in marked if not is_segment_file(file.name)]
     damaged = dict[str, StateFile]()

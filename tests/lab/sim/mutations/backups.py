@@ -24,7 +24,7 @@ MUTANTS: Final = (
         "backup-is-checked",
         "backup",
         "the node that ships never looks whether the target still has what it was given",
-        (Skipped(SnapshotShipper._check),),
+        (Skipped(SnapshotShipper._check_and_repair),),
         faults=("none",),
         scenario=BackupScenario(losses=((5.0, STATES),) * 3),
         violation="the backup is repaired",
