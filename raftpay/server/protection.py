@@ -22,6 +22,9 @@ class HostPort(Protocol):
     def memory_free_bytes(self) -> int | None:
         """Return how much more memory the process can get, or None if that is unknown."""
 
+    def occupancy(self) -> tuple[int, bool]:
+        """Return the number of client connections, and whether one was refused lately for lack of room."""
+
     def samples(self, after_s: float) -> Samples:
         """Return the node's per-second measurements that were taken after the time `after_s`."""
 

@@ -96,7 +96,7 @@ class LoneService(Service, Requests):
         node.raft.health.commits = set()
         parts = {field.name: None for field in fields(Protection)} | parts
         protection = Protection(**parts | {"lease_clock": node.environment.lease_clock()})
-        self.host = SimpleNamespace(host_refusal=str, memory_free_bytes=nothing)
+        self.host = SimpleNamespace(host_refusal=str, memory_free_bytes=nothing, occupancy=lambda: (0, False))
         super().__init__(replace(CONFIG, **config or {}), "n1", node, protection, self.host)
 
     def grant(self, entry):
