@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.deadlines import CallerDeadlines
 from raftpay_lab.sim.scenarios.fleet_run import FleetTrouble
 from raftpay_lab.sim.simulation import SimPlan, simulate
 
@@ -28,7 +28,7 @@ def test_goodput_returns_after_all_nodes_were_frozen():
 
 @pytest.mark.long
 def test_a_leader_that_logs_writes_too_late_for_their_callers_is_noticed(monkeypatch):
-    monkeypatch.setattr(GroupCommit, "_is_too_late", lambda *_: False)
+    monkeypatch.setattr(CallerDeadlines, "is_too_late", lambda *_: False)
 
     outcome = simulate(SimPlan(3, has_fleet=True, trouble=FleetTrouble.BURST))
 
