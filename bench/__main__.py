@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from bench.beside import BESIDE, measure_beside
-from bench.cluster import ACCOUNTS, loaded_cluster, place_of
+from bench.cluster import ACCOUNTS, loaded_cluster, place_of, use_uncompiled_client
 from bench.failover import measure_gaps
 from raftpay.client import Client
 from raftpay.local.cluster import LocalCluster
@@ -126,6 +126,7 @@ def main() -> int:
     unknown = sorted(set(arguments.work) - set(names))
     if unknown:
         parser.error(f"unknown work {', '.join(unknown)}: expected some of {', '.join(names)}")
+    use_uncompiled_client()
     chosen = arguments.work or names
     figures: dict[str, object] = {}
     with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder:

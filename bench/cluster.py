@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from raftpay import native
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.config import ClusterConfig
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
@@ -18,6 +19,14 @@ ACCOUNTS = 10_000
 QUIET_SHARE: Final = 0.15
 QUIET_EVERY_S: Final = 0.1
 QUIET_S_MAX: Final = 10.0
+
+
+def use_uncompiled_client() -> None:
+    """Make this process encode its requests as the client does that applications install.
+
+    RAFTPAY_PURE would also reach the nodes that it starts. Do not run a ledger in this process afterwards.
+    """
+    native.IS_COMPILED = False
 
 
 def place_of(cluster: LocalCluster) -> LoadTarget:

@@ -30,7 +30,7 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from bench.cluster import ACCOUNTS, loaded_cluster, nodes_s, wait_quiet
+from bench.cluster import ACCOUNTS, loaded_cluster, nodes_s, use_uncompiled_client, wait_quiet
 from raftpay import AsyncClient, Client, Condition, Transaction, Transfer, TransferFlag
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
@@ -333,6 +333,7 @@ def main() -> int:
         parser.error(f"unknown part {', '.join(unknown)}: expected some of {', '.join(PARTS)}")
     if arguments.rounds < 1 or arguments.scale <= 0:
         parser.error("--rounds and --scale must be above 0")
+    use_uncompiled_client()
     comparison = Comparison(arguments.rounds, arguments.scale)
     print(f"{'':<50}{'transfers/s':>12}{'3 nodes CPU µs':>16}{'client CPU µs':>16}", flush=True)
     for part in parts:

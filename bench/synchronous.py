@@ -20,6 +20,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from bench.cluster import use_uncompiled_client
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.backup.repository import BackupRepository, SavedState
 from raftpay.backup.stores.store import FolderStore
@@ -139,6 +140,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=10.0, help="how long each load lasts (10)")
     parser.add_argument("--before", type=Path, metavar="TREE", help="a compiled checkout from before the mode")
     arguments = parser.parse_args()
+    use_uncompiled_client()
     keep_s3_clients_local(os.environ)
     off, on = (
         measure("asynchronous", "", arguments.seconds),
