@@ -4,7 +4,8 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from typing import Final
 
-from bench.cluster import ACCOUNTS
+from bench.cluster import ACCOUNTS, use_uncompiled_client
+from raftpay import native
 from raftpay_lab.bench.loads import LOADS, PAYERS, BenchPayers, Load
 from raftpay_lab.bench.results import CallRecorder
 from raftpay_lab.drills.load import LoadTarget, run_load
@@ -22,7 +23,8 @@ def measure_beside(
     """What became of the small requests, and of the bulk."""
     context = get_context("spawn")
     pipe, other_end = context.Pipe()
-    process = context.Process(target=_pay_when_told, args=(place, name, seconds, other_end), daemon=True)
+    arguments = (place, name, seconds, other_end, native.IS_COMPILED)
+    process = context.Process(target=_pay_when_told, args=arguments, daemon=True)
     process.start()
     other_end.close()
     pipe.recv()
@@ -33,8 +35,10 @@ def measure_beside(
     return small, large
 
 
-def _pay_when_told(place: LoadTarget, name: str, seconds: float, pipe: Connection) -> None:
+def _pay_when_told(place: LoadTarget, name: str, seconds: float, pipe: Connection, is_compiled: bool) -> None:
     """In a process of its own: a client that encodes large batches would delay these calls."""
+    if not is_compiled:
+        use_uncompiled_client()
     load, calls_per_s = BESIDE[name]
     pipe.send("ready")
     pipe.recv()
