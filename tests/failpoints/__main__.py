@@ -1,7 +1,7 @@
 """`python -m tests.failpoints`: as test_steps.py, at more steps and one at a time. Part of `make faults`.
 
 The first pages of a file are steps of their own, and a nested operation has separate steps for each caller. After each
-kill the node starts undisturbed, and is checked. This takes some minutes.
+kill the node starts undisturbed, and is checked. This takes about half an hour.
 """
 
 import shutil

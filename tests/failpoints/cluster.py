@@ -3,7 +3,7 @@
 import contextlib
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Self
 
@@ -148,6 +148,9 @@ class FailpointCluster(LocalCluster):
         data = self.config.nodes[name].data
         return {str(path.relative_to(data)) for path in data.glob(pattern)}
 
+    def victims_segment_count(self) -> int:
+        return len(self.files(self.victim.name, "index/*.lookup"))
+
     def check_all(self) -> None:
         """Every acknowledged transfer is on every node, once, and nothing else; the archives are the same and whole."""
         for name, address in zip(self.names, self.addresses, strict=True):
@@ -188,10 +191,12 @@ def _first_index(data: Path) -> int:
             return int.from_bytes(head[28:36], "little")
 
 
-def until(what: str) -> Iterator[None]:
-    """Go round until the caller leaves; fail at the deadline."""
-    end_s = time.monotonic() + DEADLINE_S
-    while time.monotonic() < end_s:
-        yield
-        time.sleep(0.002)  # between two looks
-    raise AssertionError(f"not within {DEADLINE_S:g} s: {what}")
+def until(what: str, progress: Callable[[], int] = lambda: 0) -> Iterator[None]:
+    """Go round until the caller leaves. Fail once `progress` has not grown within a whole deadline."""
+    while True:
+        before = progress()
+        end_s = time.monotonic() + DEADLINE_S
+        while time.monotonic() < end_s:
+            yield
+            time.sleep(0.002)  # between two looks
+        assert progress() > before, f"not within {DEADLINE_S:g} s: {what}"

@@ -71,7 +71,8 @@ def let_it_refill(cluster: FailpointCluster) -> None:
 def start_until_it_lives(cluster: FailpointCluster, ends_max: int) -> None:
     """It comes back until a life does not end by itself, and has what the others have."""
     ends = 0
-    for _ in until("the victim has what the others have"):
+    # A late refill fetches hundreds of segments, which can take longer than one deadline.
+    for _ in until("the victim has what the others have", progress=cluster.victims_segment_count):
         if cluster.victim.has_ended():
             ends += 1
             cluster.victim.arm(is_armed=ends < ends_max)
