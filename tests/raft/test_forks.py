@@ -152,6 +152,79 @@ def test_a_fork_that_no_hello_has_shown_is_seen_before_the_leaders_snapshot(lab)
     assert forks(lab)["n1"] == ["n3"]
 
 
+def fork_beside_an_empty_node(clock, later_count):
+    """Return five running nodes. n1 is one side, n4 is empty, and the other side has a leader."""
+    lab = Lab(clock, size=5, snapshots=FREQUENT)
+    lab.kill("n5")
+    roll_back(lab)
+    lab.kill("n4")
+    start(lab, "n5")
+    fork(lab, later_count)
+    lab.wipe_stopped("n4")
+    assert forks(lab)["n4"] == []
+    return lab
+
+
+@pytest.mark.parametrize("later_count", [1, 150], ids=["from the log", "from a snapshot"])
+@pytest.mark.parametrize("is_stopped", [False, True], ids=["other side runs", "other side has stopped"])
+def test_a_node_that_catches_up_with_one_side_sees_its_fork_from_the_other(clock, later_count, is_stopped):
+    lab = fork_beside_an_empty_node(clock, later_count)
+    if is_stopped:
+        lab.kill("n1")
+
+    lab.run_s(2.0)
+
+    assert lab.members["n4"].applied == lab.members["n3"].applied
+    assert forks(lab)["n4"] == ["n1"]
+
+
+def of_another_ledger(hello):
+    return replace(hello, bootstrap_id=77)
+
+
+def with_uncommitted_end(hello):
+    starts = (*hello.outline.starts, TermStart(term=9, first_index=4))
+    return replace(hello, outline=replace(hello.outline, committed_index=3, starts=starts))
+
+
+@pytest.mark.parametrize("change", [of_another_ledger, with_uncommitted_end])
+def test_a_node_that_catches_up_takes_no_other_difference_for_a_fork(clock, change):
+    lab = fork_beside_an_empty_node(clock, later_count=1)
+    hello = change(lab.members["n1"].engine.hello("n4"))
+    lab.kill("n1")
+    lab.members["n4"].engine.membership.record_hello(hello)
+
+    lab.run_s(2.0)
+
+    assert lab.members["n4"].applied == lab.members["n3"].applied
+    assert forks(lab)["n4"] == []
+
+
+def test_a_node_that_had_not_learned_of_the_last_commit_is_named_with_the_side_that_it_joins(lab):
+    lab.elect("n1")
+    older = copy.deepcopy(lab.disks["n2"])
+    lab.kill("n3")
+    lab.propose(b"real")
+    lab.settle()
+    assert lab.acknowledged == [b"real"]
+    assert lab.members["n2"].engine.commit_index < lab.members["n1"].engine.commit_index
+    lab.kill("n1")
+    lab.kill("n2")
+    right = lab.disks["n2"]
+    lab.disks["n2"] = older
+    start(lab, "n2", "n3")
+    lab.elect("n3")
+    pay(lab, b"stray", 1)
+    lab.kill("n3")
+    lab.kill("n2")
+    lab.disks["n2"] = right
+
+    start(lab, "n1", "n2", "n3")
+    lab.run_s(3.0)
+
+    assert forks(lab) == {"n1": ["n2", "n3"], "n2": ["n1"], "n3": ["n1"]}
+
+
 def test_the_uncommitted_end_of_a_deposed_leader_is_no_fork():
     shared = TermStart(1, 2, 3, 77)
     deposed = LogOutline(term=3, committed_index=5, last_index=9, starts=(shared, TermStart(3, 6, 7, 88)))

@@ -94,6 +94,8 @@ def boot_copies_in_isolation(site):
     for name in ("n2", "n3"):
         snapshot(site, name)
     site.pay("real")
+    # Unless n2 knows that this payment is committed, it belongs to neither side, and may join the stray one.
+    run("raftpay node ready --name n2")
     site.wait_for_backup()
     site.wait_for_receiver()
     site.kill(*site.names, "relay")
@@ -181,6 +183,18 @@ def test_nothing_is_lost_if_the_real_side_is_the_minority(make_site, is_rebuilt,
 
     site.check_books()
     assert "trial" not in site.receiver.ids
+
+
+def test_a_node_that_is_refilled_during_a_fork_is_named_with_its_side(make_site):
+    site = make_site(has_backup=False, has_spare=True).found()
+    boot_copies_in_isolation(site)
+    shutil.rmtree(site.data("n4"))
+    site.start("n1", "n4")
+    wait_for_status("2 of 4 nodes up", "the cluster exists")
+
+    site.start("n2", "n3")
+
+    wait_for_status("n1 has another log than n2, n3, n4")
 
 
 @pytest.mark.parametrize("is_synchronous", [False, True])

@@ -7,6 +7,8 @@ Say n1 and n2 commit entries 4 to 200 while n3 is down. Then n2 is restored from
    both sides see that in each other's outline (outline.py). They record it durably, and ignore each other's messages.
    So each side keeps its payments until an operator decides. Neither takes payments or answers current reads.
 3. If the outlines share no index, only one side may see the fork. Its next hello tells the other.
+4. A node that has committed nothing beyond entry 3 contradicts neither side. It joins the first that leads it, and
+   sees its fork from the other as it catches up.
 
 A fork is forgotten when the peer returns with a new data directory, or with a log that agrees.
 """
@@ -62,6 +64,21 @@ class Forks:
             self.record(peer, index)
         elif peer in self.peers and shared_indexes(own, outline):
             self._forget(peer)
+
+    def on_commit(self, old_commit_index: int) -> None:
+        """Compare the newly committed entries with those that the peers' hellos have shown to be committed.
+
+        A hello may be old. The peer may have replaced its uncommitted entries since, so those prove nothing.
+        """
+        for peer, hello in self._membership.hellos.items():
+            theirs = hello.outline
+            if theirs is None or theirs.committed_index <= old_commit_index:
+                continue
+            if hello.bootstrap_id != self._log.bootstrap_id:
+                continue  # While this node was empty, it also took hellos from the nodes of another ledger.
+            index = try_find_fork(self._log.outline(), theirs)
+            if index is not None and index <= min(self._log.journal.committed_index, theirs.committed_index):
+                self.record(peer, index)
 
     def record(self, peer: str, index: int) -> None:
         if peer not in self.peers:
