@@ -68,7 +68,8 @@ def diagnose_cluster(
     findings.sort(key=lambda one: (one.effect != STOPPED, _ORDER[one.condition]))
     if forks := [one for one in findings if one.condition == "log_forked"]:
         # Advice for lesser findings, such as to rebuild a node that lags, could destroy the only copy of a payment.
-        fork = replace(forks[0], evidence=" ".join(one.evidence for one in forks))
+        sentences = dict.fromkeys(one.evidence for one in forks)  # A node may repeat what another has reported.
+        fork = replace(forks[0], evidence=" ".join(sentences))
         findings = [fork, *(one for one in findings if one.effect == STOPPED)]
     leader = moment.leader
     return Diagnosis(

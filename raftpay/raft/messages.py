@@ -94,6 +94,8 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     # Both are False in releases up to 0.6.0, which cannot decode a `Confirm` or a `LeadRequest`.
     knows_confirm: bool = False
     knows_lead_requests: bool = False
+    # The members whose logs have forked from the sender's, each with an index. Releases up to 0.9.0 do not say.
+    forked_members: dict[str, Count] = {}
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):

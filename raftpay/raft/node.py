@@ -382,7 +382,7 @@ class RaftNode:
 
     @property
     def fork(self) -> str:
-        """Return from which members this node's committed log differs, or "" if from none (rules/forks.py)."""
+        """Return which members' committed logs differ, or "" if this node knows of none (rules/forks.py)."""
         return self._engine.forks.evidence
 
     def record_digest(self, index: int, digest: int, digests_per_cycle: int) -> None:

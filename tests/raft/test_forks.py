@@ -5,6 +5,7 @@ import copy
 import pytest
 from msgspec.structs import replace
 
+from raftpay.raft.configurations import MEMBERS_MAX
 from raftpay.raft.io.transport import HELLO_BYTES_MAX
 from raftpay.raft.messages import AppendReply, LogOutline, TermStart, encode
 from raftpay.raft.outline import TERMS_MAX, try_find_fork
@@ -80,14 +81,20 @@ def test_each_side_keeps_its_log_and_the_majority_keeps_its_leader(lab, election
     assert lab.acknowledged[-1] == b"more 0"
 
 
+def leave_the_fork_behind(lab, monkeypatch):
+    """Let the side of n3 go on until neither its outline nor its journal reaches back to the fork."""
+    monkeypatch.setattr("raftpay.raft.outline.TERMS_MAX", 2)
+    for _ in range(2):
+        lab.members["n3"].engine.state.step_down()
+        lab.elect("n3")
+    pay(lab, b"more", 150)
+
+
 def test_a_fork_is_remembered_after_a_restart_and_beyond_the_outline(lab, monkeypatch):
     roll_back(lab)
     fork(lab)
     lab.kill("n1", power_loss=True)
-    monkeypatch.setattr("raftpay.raft.outline.TERMS_MAX", 1)
-    lab.members["n3"].engine.state.step_down()
-    lab.elect("n3")
-    pay(lab, b"more", 150)
+    leave_the_fork_behind(lab, monkeypatch)
 
     start(lab, "n1")
     lab.run_s(2.0)
@@ -178,6 +185,21 @@ def test_a_node_that_catches_up_with_one_side_sees_its_fork_from_the_other(clock
     assert forks(lab)["n4"] == ["n1"]
 
 
+def test_a_forked_node_keeps_its_log_from_a_leader_that_is_too_far_ahead_to_compare(clock, monkeypatch):
+    lab = fork_beside_an_empty_node(clock, later_count=150)
+    lab.kill("n4")
+    leave_the_fork_behind(lab, monkeypatch)
+    start(lab, "n4")
+    lab.run_s(3.0)
+    kept = lab.members["n1"].engine.log.outline()
+
+    lab.members["n3"].engine.hand_over("n4")
+    lab.run_s(3.0)
+
+    assert forks(lab)["n4"] == ["n1"]
+    assert lab.members["n1"].engine.log.outline().starts == kept.starts
+
+
 def of_another_ledger(hello):
     return replace(hello, bootstrap_id=77)
 
@@ -225,6 +247,60 @@ def test_a_node_that_had_not_learned_of_the_last_commit_is_named_with_the_side_t
     assert forks(lab) == {"n1": ["n2", "n3"], "n2": ["n1"], "n3": ["n1"]}
 
 
+def fork_that_only_n2_has_seen(lab):
+    """Leave n2 and n3 running on one side. n1, the other side, has met only n2, and is down."""
+    roll_back(lab)
+    start(lab, "n2", "n3")
+    lab.elect("n3")
+    pay(lab, b"later", 1)
+    lab.kill("n3")
+    start(lab, "n1")
+    lab.kill("n1")
+    start(lab, "n3")
+    return lab.elect("n3")
+
+
+def test_a_leader_learns_of_a_fork_from_its_own_side(lab):
+    leader = fork_that_only_n2_has_seen(lab)
+    lab.kill("n2")
+
+    assert leader.forks.evidence == "From entry 4 on, n2 has another log than n1"
+
+
+def test_a_reported_fork_ends_when_the_forked_node_is_rebuilt(lab):
+    leader = fork_that_only_n2_has_seen(lab)
+    late_report = lab.members["n2"].engine.hello("n3")
+
+    lab.wipe_stopped("n1")
+    assert leader.forks.evidence == ""
+
+    leader.on_hello(late_report)
+    assert leader.forks.evidence == ""
+
+
+def test_a_reported_fork_ends_when_the_reporter_is_rebuilt(lab):
+    leader = fork_that_only_n2_has_seen(lab)
+
+    lab.wipe("n2")
+
+    assert leader.forks.evidence == ""
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"bootstrap_id": 77}, {"sender": "removed"}, {"forked_members": {"removed": 4}}, {"forked_members": {"n3": 4}}],
+    ids=["from another ledger", "from no member", "about no member", "about this node, which compares for itself"],
+)
+def test_other_reports_of_a_fork_stop_nothing(lab, changes):
+    leader = lab.elect("n3")
+    lab.kill("n1")
+    report = replace(lab.members["n2"].engine.hello("n3"), forked_members={"n1": 4})
+
+    leader.on_hello(replace(report, **changes))
+
+    assert leader.forks.evidence == ""
+
+
 def test_the_uncommitted_end_of_a_deposed_leader_is_no_fork():
     shared = TermStart(1, 2, 3, 77)
     deposed = LogOutline(term=3, committed_index=5, last_index=9, starts=(shared, TermStart(3, 6, 7, 88)))
@@ -238,9 +314,18 @@ def test_the_uncommitted_end_of_a_deposed_leader_is_no_fork():
 def test_the_longest_outline_fits_into_a_hello(lab):
     start = TermStart(2**32 - 1, 2**63, 2**63, 2**32 - 1)
     outline = LogOutline(2**32 - 1, 2**63, 2**63, (start,) * TERMS_MAX, 2**63)
-    names = dict.fromkeys(("cluster_id", "sender", "receiver", "address"), "x" * 255)
+    names = [f"{number:032}" for number in range(MEMBERS_MAX)]
+    hello = replace(
+        lab.members["n1"].engine.hello("n2"),
+        cluster_id="x" * 255,
+        address="x" * 255,
+        sender=names[0],
+        receiver=names[1],
+        outline=outline,
+        forked_members=dict.fromkeys(names, 2**63),
+    )
 
-    assert len(encode(replace(lab.members["n1"].engine.hello("n2"), outline=outline, **names))) < HELLO_BYTES_MAX - 16
+    assert len(encode(hello)) < HELLO_BYTES_MAX - 16
 
 
 @pytest.mark.parametrize("elections", [0, 1], ids=["older term", "same term"])

@@ -197,6 +197,23 @@ def test_a_node_that_is_refilled_during_a_fork_is_named_with_its_side(make_site)
     wait_for_status("n1 has another log than n2, n3, n4")
 
 
+def test_a_leader_that_has_never_met_the_other_side_takes_no_payments(make_site):
+    site = make_site(has_backup=False).found()
+    boot_copies_in_isolation(site)
+    # With this timeout, n2 nearly always leaves the lead to n3.
+    file = site.folder / "n2/cluster.toml"
+    file.write_text(file.read_text().replace("election_timeout_max_s = 2.0", "election_timeout_max_s = 60.0"))
+    site.start("n1", "n2")
+    wait_for_status("n2 has another log than n1")
+    site.kill("n1")
+
+    site.start("n3")
+
+    assert wait_for_status(" leads", "log_forked", "payments_refused").count("n2 has another log than n1") == 1
+    assert "the log has forked" in said("raftpay --deadline 5 transfer bank ann 1.00 --id stray")
+    assert "stray" not in latest_transfers(site.data("n3"))
+
+
 @pytest.mark.parametrize("is_synchronous", [False, True])
 def test_a_side_without_payments_of_its_own_is_no_stray_copy(make_site, is_synchronous):
     site = make_site(has_backup=is_synchronous)

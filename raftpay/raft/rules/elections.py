@@ -239,7 +239,7 @@ class Elections:
         journal = self._log.journal
         if self._state.leader is not None:
             return ""
-        if self._forks.evidence:
+        if self._forks.forked_members:
             return "its log has forked from that of other nodes"
         if membership.is_spare:
             return ""

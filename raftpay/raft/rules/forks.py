@@ -7,8 +7,9 @@ Say n1 and n2 commit entries 4 to 200 while n3 is down. Then n2 is restored from
    both sides see that in each other's outline (outline.py). They record it durably, and ignore each other's messages.
    So each side keeps its payments until an operator decides. Neither takes payments or answers current reads.
 3. If the outlines share no index, only one side may see the fork. Its next hello tells the other.
-4. A node that has committed nothing beyond entry 3 contradicts neither side. It joins the first that leads it, and
-   sees its fork from the other as it catches up.
+4. A node that has committed nothing beyond entry 3 contradicts neither side. It joins the side whose leader
+   reaches it first, and sees its fork from the other as it catches up.
+5. If n1 has met only n2 and is down again, n2 *reports* the fork in its hello, so that n3 takes no payments either.
 
 A fork is forgotten when the peer returns with a new data directory, or with a log that agrees.
 """
@@ -35,10 +36,13 @@ class Forks:
         self._watermarks = membership.watermarks
         # For each forked peer, an index from which its log differs.
         self.peers = self._watermarks.forks()
+        # The forks that peers have reported, by the reporter and the forked node. The next hello of either ends one.
+        self._reports: dict[tuple[str, str], int] = {}
 
     def on_hello(self, hello: Hello, *, is_leader: bool) -> None:
         """Look for a fork in a peer's hello. Call this after `Membership.record_hello`."""
         peer = hello.sender
+        self._update_reports(hello)
         if peer in self.peers and not self._watermarks.of(peer).fork_index:
             self._forget(peer)  # The peer has a new data directory, which has reset its watermark.
         if hello.outline is None:
@@ -56,6 +60,13 @@ class Forks:
         elif is_leader and is_peer_ahead_in_our_term:
             self.record(peer, own.starts[-1].first_index)  # This term has had another leader.
 
+    def _update_reports(self, hello: Hello) -> None:
+        self._reports = {pair: index for pair, index in self._reports.items() if hello.sender not in pair}
+        for name, index in hello.forked_members.items():
+            can_compare_itself = name == self._membership.name or name in self._membership.incoming_peers
+            if not can_compare_itself:
+                self._reports[hello.sender, name] = index
+
     def compare(self, peer: str, outline: LogOutline) -> None:
         """Record a fork if the peer's outline shows one, and forget a recorded fork if the logs now agree."""
         is_timed = outline.committed_ns > 0  # Our own time may need a disk read, and is useless without the peer's.
@@ -64,6 +75,9 @@ class Forks:
             self.record(peer, index)
         elif peer in self.peers and shared_indexes(own, outline):
             self._forget(peer)
+        elif own.last_index < outline.starts[0].first_index and self.forked_members:
+            # The peer is too far ahead to compare. If it is on the other side, its snapshot would erase this log.
+            self.record(peer, min(self.forked_members.values()))
 
     def on_commit(self, old_commit_index: int) -> None:
         """Compare the newly committed entries with those that the peers' hellos have shown to be committed.
@@ -72,13 +86,15 @@ class Forks:
         """
         for peer, hello in self._membership.hellos.items():
             theirs = hello.outline
-            if theirs is None or theirs.committed_index <= old_commit_index:
+            if theirs is None or theirs.committed_index <= old_commit_index or self._is_foreign(peer):
                 continue
-            if hello.bootstrap_id != self._log.bootstrap_id:
-                continue  # While this node was empty, it also took hellos from the nodes of another ledger.
             index = try_find_fork(self._log.outline(), theirs)
             if index is not None and index <= min(self._log.journal.committed_index, theirs.committed_index):
                 self.record(peer, index)
+
+    def _is_foreign(self, peer: str) -> bool:
+        """Return whether a peer's hello came from another ledger. A node accepts such hellos while it is empty."""
+        return self._membership.hellos[peer].bootstrap_id != self._log.bootstrap_id
 
     def record(self, peer: str, index: int) -> None:
         if peer not in self.peers:
@@ -111,13 +127,22 @@ class Forks:
         return sorted(ahead)
 
     @property
+    def forked_members(self) -> dict[str, int]:
+        return {peer: index for peer, index in sorted(self.peers.items()) if self._membership.is_member(peer)}
+
+    @property
     def evidence(self) -> str:
-        """Tell the operator from which members this node's log differs, or return "" if from none."""
-        if not self.peers:
+        """Tell the operator which members' logs differ, or return "" if this node knows of none."""
+        if not self.peers and not self._reports:
             return ""
-        forked = {peer: index for peer, index in sorted(self.peers.items()) if self._membership.is_member(peer)}
-        if not forked:
-            return ""
-        return (
-            f"From entry {min(forked.values()):,} on, {self._membership.name} has another log than {', '.join(forked)}"
-        )
+        membership = self._membership
+        if forked := self.forked_members:
+            return _describe_fork(membership.name, forked)
+        for (reporter, name), index in sorted(self._reports.items()):
+            if membership.is_member(reporter) and membership.is_member(name) and not self._is_foreign(reporter):
+                return _describe_fork(reporter, {name: index})
+        return ""
+
+
+def _describe_fork(name: str, forked: dict[str, int]) -> str:
+    return f"From entry {min(forked.values()):,} on, {name} has another log than {', '.join(forked)}"
