@@ -140,7 +140,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     catch_up: the progress of a node that is behind its leader; None if it is not, has no leader, or is older than 0.8.
     connections: how many clients are connected.
     is_refusing_connections: whether `connections_max` has turned a client away within the last minute.
-    fork: from which members the node's committed log differs, after a disk was rolled back; otherwise "".
+    fork: which members' committed logs the node knows to differ, after a disk was rolled back; otherwise "".
     file_error: why the node cannot create a file in its data directory, as it must to store a vote; otherwise "".
     leader_zone: the zone that should lead, by the node's file; or "".
     """

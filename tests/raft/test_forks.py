@@ -196,8 +196,34 @@ def test_a_forked_node_keeps_its_log_from_a_leader_that_is_too_far_ahead_to_comp
     lab.members["n3"].engine.hand_over("n4")
     lab.run_s(3.0)
 
-    assert forks(lab)["n4"] == ["n1"]
+    assert lab.leader() == "n4"
     assert lab.members["n1"].engine.log.outline().starts == kept.starts
+
+
+def test_a_node_that_is_too_far_behind_to_compare_catches_up_once_the_fork_is_over(clock, monkeypatch):
+    lab = fork_beside_an_empty_node(clock, later_count=1)
+    lab.run_s(2.0)
+    lab.kill("n5")
+    leave_the_fork_behind(lab, monkeypatch)
+    start(lab, "n5")
+    lab.run_s(1.0)
+
+    lab.wipe("n1")
+    lab.run_s(5.0)
+
+    assert not any(member.engine.forks.evidence for member in lab.members.values())
+    assert lab.members["n5"].applied == lab.members["n3"].applied
+
+
+def test_a_report_names_the_whole_other_side(clock):
+    lab = Lab(clock, size=5)
+    lab.kill("n1")
+    lab.kill("n4")
+    engine = lab.members["n3"].engine
+
+    engine.on_hello(replace(lab.members["n2"].engine.hello("n3"), forked_members={"n1": 4, "n4": 4}))
+
+    assert engine.forks.evidence == "From entry 4 on, n2 has another log than n1, n4"
 
 
 def of_another_ledger(hello):

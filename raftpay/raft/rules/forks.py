@@ -38,6 +38,8 @@ class Forks:
         self.peers = self._watermarks.forks()
         # The forks that peers have reported, by the reporter and the forked node. The next hello of either ends one.
         self._reports: dict[tuple[str, str], int] = {}
+        # Whether a peer's latest outline began after the end of this node's log, so that a fork may have gone unseen.
+        self._is_too_far_ahead: dict[str, bool] = {}
 
     def on_hello(self, hello: Hello, *, is_leader: bool) -> None:
         """Look for a fork in a peer's hello. Call this after `Membership.record_hello`."""
@@ -75,9 +77,11 @@ class Forks:
             self.record(peer, index)
         elif peer in self.peers and shared_indexes(own, outline):
             self._forget(peer)
-        elif own.last_index < outline.starts[0].first_index and self.forked_members:
-            # The peer is too far ahead to compare. If it is on the other side, its snapshot would erase this log.
-            self.record(peer, min(self.forked_members.values()))
+        self._is_too_far_ahead[peer] = own.last_index < outline.starts[0].first_index
+
+    def forbids_snapshot_from(self, peer: str) -> bool:
+        """Return whether the peer may be on the other side of a fork, so that its snapshot could erase payments."""
+        return self._is_too_far_ahead.get(peer, False) and bool(self.forked_members)
 
     def on_commit(self, old_commit_index: int) -> None:
         """Compare the newly committed entries with those that the peers' hellos have shown to be committed.
@@ -138,10 +142,14 @@ class Forks:
         membership = self._membership
         if forked := self.forked_members:
             return _describe_fork(membership.name, forked)
+        by_reporter: dict[str, dict[str, int]] = {}
         for (reporter, name), index in sorted(self._reports.items()):
             if membership.is_member(reporter) and membership.is_member(name) and not self._is_foreign(reporter):
-                return _describe_fork(reporter, {name: index})
-        return ""
+                by_reporter.setdefault(reporter, {})[name] = index
+        if not by_reporter:
+            return ""
+        first_reporter = min(by_reporter)
+        return _describe_fork(first_reporter, by_reporter[first_reporter])
 
 
 def _describe_fork(name: str, forked: dict[str, int]) -> str:
