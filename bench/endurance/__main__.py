@@ -60,7 +60,7 @@ async def watch(site: Site, seconds: float, out: Path, is_over: threading.Event)
         is_over.set()
         (out / "samples.json").write_bytes(msgspec.json.encode(samples))
         (out / "usage.svg").write_text(plot(samples, seconds))
-    return judge(samples, HOSTS, seconds)
+    return judge(samples, HOSTS, seconds, wiped=upkeep.WIPED)
 
 
 def read_payments(readers: Sequence[NodeReader]) -> Tally:

@@ -50,21 +50,25 @@ def try_sample(time_s: float, pid: int, folder: Path) -> Sample | None:
     return Sample(time_s, memory_mb, len(files), history_files, status_of(pid, "Threads"), round(disk_bytes / 1e6))
 
 
-def judge(samples: Samples, nodes: Iterable[str], seconds: float) -> list[DrillFinding]:
+def judge(samples: Samples, nodes: Iterable[str], seconds: float, *, wiped: str = "") -> list[DrillFinding]:
     """Compare the last third of a run with its middle third, and the nodes with each other.
 
     Callers pile up during an election. So files and threads are judged by their median, which a leak raises too.
+
+    The peak of the `wiped` node varies by over a tenth with the snapshot that has refilled it, and a third has only two
+    refills. So its last third is compared with both earlier ones.
     """
 
     def levels_off(what: str, measure: Callable[[list[Sample]], float], slack: int = 0) -> DrillFinding:
         is_good = True
         texts = []
         for name, own in samples.items():
-            middle = measure([one for one in own if seconds / 3 <= one.time_s < 2 * seconds / 3])
+            since_s = 0 if name == wiped else seconds / 3
+            earlier = measure([one for one in own if since_s <= one.time_s < 2 * seconds / 3])
             last = measure([one for one in own if 2 * seconds / 3 <= one.time_s])
-            has_grown = last > max(GROWTH_MAX * middle, middle + slack)
+            has_grown = last > max(GROWTH_MAX * earlier, earlier + slack)
             is_good &= not has_grown
-            texts.append(f"{name} {middle:g} to {last:g}{' (too much)' if has_grown else ''}")
+            texts.append(f"{name} {earlier:g} to {last:g}{' (too much)' if has_grown else ''}")
         return DrillFinding(f"{what} by at most a tenth in the last third", is_good, ", ".join(texts))
 
     peaks = [max(one.memory_mb for one in samples[name]) for name in nodes]

@@ -27,7 +27,7 @@ REFILLS: Final = "refills of a wiped node"
 RENEWALS: Final = "renewals of all certificates"
 EXPIRED: Final = "expired objects of the backup"
 # The same nodes go through this in every round, so that what it leaks adds up, and the thirds of a run are alike.
-_WIPED: Final = "n5"
+WIPED: Final = "n5"
 _FAR_BEHIND: Final = "n3"
 _TURN_S: Final = 10.0
 # In one turn of so many the leader hangs. In the others it is told to hand over.
@@ -76,7 +76,7 @@ class Upkeep:
         self.done[LEADER_CHANGES] += self._leader() != leader
 
     def _steps(self) -> Generator[None, None, None]:
-        for name in cycle(name for name in HOSTS if name != _WIPED):
+        for name in cycle(name for name in HOSTS if name != WIPED):
             yield from self._cut_off(name, BY_LOG)
             yield from self._cut_off(_FAR_BEHIND, BY_SNAPSHOT)
             self._renew_certificates()
@@ -107,11 +107,11 @@ class Upkeep:
             relay.send_signal(signal.SIGCONT)
 
     def _wipe(self) -> Iterator[None]:
-        self._absent = _WIPED
+        self._absent = WIPED
         # The check of `wipe` would take an election for a reason to refuse. The four other nodes have everything.
-        self._cluster.wipe(_WIPED, force=True)
-        self._cluster.start_node(_WIPED)
-        yield from self._until_back(_WIPED, REFILLS)
+        self._cluster.wipe(WIPED, force=True)
+        self._cluster.start_node(WIPED)
+        yield from self._until_back(WIPED, REFILLS)
 
     def _until_back(self, name: str, kind: str) -> Iterator[None]:
         give_up_s = time.monotonic() + TIMEOUT_S

@@ -53,5 +53,14 @@ def test_growth_and_an_uneven_node_fail_the_run(since_s, change, failed):
     assert [one.claim.split()[0] for one in judge(samples, samples, 9) if not one.is_good] == failed
 
 
+def test_only_the_wiped_node_may_return_to_its_peak_of_the_first_third():
+    uneven = [one if 3 <= one.time_s < 6 else replace(one, memory_mb=115) for one in LEVEL]
+    samples = {"n1": uneven, "n2": uneven}
+
+    memory, *_ = judge(samples, samples, 9, wiped="n2")
+
+    assert memory.found == "n1 100 to 115 (too much), n2 115 to 115"
+
+
 def test_the_plot_has_four_lines_for_each_process():
     assert len(ElementTree.fromstring(plot({"n1": LEVEL, "n2": LEVEL}, 9)).findall("{*}polyline")) == 8
