@@ -96,6 +96,15 @@ def test_a_reader_that_does_not_rewind_is_told_of_a_loss_wherever_it_has_saved(a
     assert read("start") == [*range(1, 10)]
 
 
+def test_a_reader_at_the_end_of_a_restored_ledger_goes_on_if_the_opening_keeps_the_old_lineage():
+    """Sending it back to the start would give it every payment a second time."""
+    first = Site("ab")
+    opened = first.restored(2, "c", lineage=first.bootstrap)
+    cursor_before_the_opening = Site("ab", bootstrap=opened.bootstrap).page("end").cursor
+
+    assert [change.transfer.id for change in opened.read(cursor_before_the_opening)] == ["c"]
+
+
 def test_no_reader_passes_a_loss_before_it_can_be_told():
     """After lost quorum, the entries in doubt are there already."""
     first = Site("ab")

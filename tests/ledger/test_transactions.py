@@ -260,3 +260,15 @@ def test_a_transaction_that_was_read_ahead_is_reversed_without_being_found_again
 
     assert bank.apply(command)[0][1] == ["created"]
     assert [(leg.debit_account, leg.amount) for leg in bank.receipts[0].legs] == [("ann:usd", 108), ("bank", 100)]
+
+
+def test_a_reversal_does_not_reuse_the_id_of_a_transfer_that_has_left_memory() -> None:
+    """The legs of the reversal `undo` would get the ids `undo/0` and `undo/1`."""
+    bank = SealingLedger()
+    bank.transact(EXCHANGE)
+    bank.pay(Transfer("undo/1", "bank", "shop", 1))
+    bank.pay(Transfer("later", "bank", "shop", 1))
+
+    result, _ = bank.transact(Transaction("undo", reverses="x"))
+
+    assert result == "leg_id_taken"
