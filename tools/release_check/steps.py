@@ -1,4 +1,4 @@
-"""What a release must pass, and the rows of its table. All of it takes five to six hours on two cores."""
+"""What a release must pass, and the rows of its table. All of it takes six to seven hours on two cores."""
 
 from raftpay_lab.drills.faults import KINDS
 from tools.release_check import counts
