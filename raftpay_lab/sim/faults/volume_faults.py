@@ -173,6 +173,9 @@ class VolumeFaults:
         elif self._schedule.now_s > end_s and knowing.role != "leader":
             # Not a violation: a leader that did not know the copy was old may have sent the missing entries first.
             self.is_busy = False
+        elif self._schedule.now_s > end_s and _has_removed(knowing, member.name):
+            # Not a violation: the members refuse a removed node's connections, so none of them can tell it.
+            self.is_busy = False
         elif self._schedule.now_s > end_s:
             raise self._invariants.trace.violated(
                 "older copies are noticed", f"{member.name} still has its old data directory id"
@@ -202,6 +205,10 @@ class VolumeFaults:
         for notes, note in zip(self._invariants.of_disks(), volume.notes, strict=True):
             if note is not None:
                 notes[member.name] = note
+
+
+def _has_removed(leader: SimNode, name: str) -> bool:
+    return leader.process is not None and name not in leader.process.raft.members
 
 
 def last_index_of(disk: SimDisk, options: JournalOptions) -> int:

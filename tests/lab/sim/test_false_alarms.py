@@ -207,3 +207,25 @@ def test_an_older_copy_is_put_back_only_if_the_node_that_knows_can_tell(idle):
     assert copied.disk is older.disk
     assert copied.process.hard_state.incarnation != older.incarnation
     assert (knowing.starts, knowing.process.loop.busy_s < 1.0) == (1, True)
+
+
+def test_an_older_copy_need_not_be_noticed_if_its_node_is_removed_before_it_starts(idle, monkeypatch):
+    leader, volumes = leader_of(idle.members), idle.faults._volumes
+    copied = next(member for member in idle.members if member is not leader)
+    assert volumes.copy(copied, Random(0))
+    ((_, older, _),) = volumes._copies
+    copied.start()
+    idle.workload.start()
+    idle._wait(2.0)
+    # The check insists on the notice only if the node that knows is the leader.
+    monkeypatch.setattr(volumes, "_members", [leader])
+
+    volumes.put_back()
+    loop, raft = leader.process.loop, leader.process.raft
+    loop.deliver(lambda: loop.create_task(raft.remove_member(copied.name)))
+    idle._wait(NOTICED_S + 0.1)
+
+    assert copied.disk is older.disk
+    assert copied.name not in raft.members
+    assert copied.process.hard_state.incarnation == older.incarnation
+    assert not volumes.is_busy
