@@ -84,6 +84,8 @@ class Fleet:
 
     def _goodput(self, since_s: float) -> float:
         now_s = self._loop.time()
+        if now_s == since_s:
+            return 0.0  # No payment arrived, so no simulated time has passed.
         return sum(since_s <= one.paid_s <= now_s for one in self.payments) / (now_s - since_s)
 
     async def finish(self) -> None:

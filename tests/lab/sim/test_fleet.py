@@ -1,8 +1,12 @@
 """Under a fleet of impatient clients, goodput returns after every burst and fault."""
 
+import asyncio
+from random import Random
+
 import pytest
 
 from raftpay.server.writes.deadlines import CallerDeadlines
+from raftpay_lab.sim.scenarios.fleet import Fleet
 from raftpay_lab.sim.scenarios.fleet_run import FleetTrouble
 from raftpay_lab.sim.simulation import SimPlan, simulate
 
@@ -34,3 +38,12 @@ def test_a_leader_that_logs_writes_too_late_for_their_callers_is_noticed(monkeyp
 
     assert outcome.violation == "goodput"
     assert "--fleet" in outcome.plan.command()
+
+
+async def test_an_offer_in_which_no_payment_arrives_has_no_goodput(monkeypatch):
+    fleet = Fleet([], Random(0))
+    with monkeypatch.context() as patch:
+        # A simulated clock stands still until somebody waits.
+        patch.setattr(asyncio.get_running_loop(), "time", lambda: 1.0)
+
+        assert await fleet.offer(rate=1e-9, seconds=1) == 0
