@@ -11,7 +11,7 @@ from typing import Final
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.errors import DamagedFileError, DiskFullError, MembershipError
 from raftpay.failover.host_restore import with_one_voter
-from raftpay.failover.restore import fill_disks
+from raftpay.failover.restore import fill_disks, note_origin
 from raftpay.raft.configurations import Member, Members
 from raftpay.raft.role import LEADER
 from raftpay.server.operations.admin_operations import unlogged_steps
@@ -252,6 +252,7 @@ def restored_cluster(
     is_standby = site.standby is not None
     fill_disks(disks, members, state, is_standby=is_standby, is_copy=is_copy, draw=lambda name: drawn[name].incarnation)
     for member in cluster.members:
+        note_origin(member.disk, state)
         member.release = NEXT_COMMAND_VERSION
     return cluster
 

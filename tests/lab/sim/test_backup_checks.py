@@ -9,6 +9,7 @@ import pytest
 
 from raftpay.backup.stores.bucket import END_MARKER, S3ReplyError
 from raftpay.errors import StorageError
+from raftpay.storage.marker_files import read_origin_nodes
 from raftpay_lab.sim.scenarios.backup_scenario import (
     BLOCKS,
     HEALTHY_WEIGHT,
@@ -20,6 +21,7 @@ from raftpay_lab.sim.scenarios.backup_scenario import (
     draw_scenario,
 )
 from raftpay_lab.sim.simulation import FAULTS_MIN_S, SimPlan, Simulation, simulate, without_logs_and_gc
+from raftpay_lab.sim.world.cluster import restored_cluster
 from raftpay_lab.sim.world.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
 from raftpay_lab.sim.world.runtime import SimScheduler
 from tests.lab.sim.mutations import backups, standbys
@@ -39,6 +41,19 @@ def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(sim
 
     assert (outcome.violation, outcome.what) == ("", "")
     assert any("the target loses" in line for line in lines)
+
+
+def test_a_simulated_restore_records_the_old_nodes_as_a_real_one_does(simulator) -> None:
+    """Only this record keeps `raftpay open` from closing a live cluster whose target has lost its states and log."""
+    with closing(Simulation(SimPlan(1, kinds=(), scenario=BackupScenario()), links={})) as run:
+        run.cluster.start()
+        run.cluster.bootstrap()
+        run._wait(5.0)
+        world = run.cluster.world
+        with run.backup.rebuilt(run.backup.objects) as state:
+            restored = restored_cluster(world, state, ["n7"], world.site, random.Random(0))
+
+        assert list(read_origin_nodes(restored.members[0].disk)) == ["n1", "n2", "n3"]
 
 
 def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simulator) -> None:

@@ -100,6 +100,25 @@ async def opened(client: Client, *replaces: int) -> tuple[str, str] | None:
     return None
 
 
+async def test_a_running_cluster_without_a_snapshot_is_noticed_from_a_new_target(
+    run_cluster: RunCluster, target: Path, tmp_path: Path
+) -> None:
+    backups = BackupRepository(FolderStore(target))
+    new_target = tmp_path / "new-target"
+    new_target.mkdir()
+
+    async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+        first = await old.leader()
+        await until(lambda: saved_states(backups) and backups.history("test").end >= first.raft.applied_index)
+        assert backups.history("test").snapshots == []
+
+        async with running(restored(target, tmp_path / "new", f"{STEADY}{backup_to(new_target)}")) as new:
+            refusal = await opened(await new.client(await new.leader()))
+
+    assert refusal is not None
+    assert "it is running: n1 at" in refusal[1]
+
+
 async def test_opening_ends_only_a_cluster_that_is_silent_and_seen_to_be_down_or_named(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
