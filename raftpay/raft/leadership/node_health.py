@@ -169,6 +169,7 @@ class HealthMonitor:
         now_s = self._now()
         self._send(peer, Pong(sent_us=ping.sent_us))
         self._reported[peer] = now_s, ping.health
+        self.step_aside.note_report(ping.health, now_s)
         self.history.note(peer, ping.has_history_up_to)
         if ping.health.since_asked_preferred_s is not None:
             asked_preferred_at_s = now_s - ping.health.since_asked_preferred_s
@@ -383,6 +384,13 @@ class StepAsidePolicy:
         is_cooling_down = self._cooldown_end_s is not None and now_s < self._cooldown_end_s
         return aside_s, is_cooling_down
 
+    def note_report(self, health: HealthStats, now_s: float) -> None:
+        """Remember when a peer has stepped aside. A follower does so too, because the peer forgets it in a restart."""
+        if health.aside_s is not None:
+            aside_at_s = now_s - health.aside_s
+            if self._latest_aside_s is None or aside_at_s > self._latest_aside_s:
+                self._latest_aside_s = aside_at_s
+
     def begin_term(self, now_s: float) -> None:
         """Forget the health observations of earlier terms, because this node has just become the leader."""
         self._better.clear()
@@ -392,11 +400,6 @@ class StepAsidePolicy:
 
     def choose_successors(self, survey: HealthSurvey, now_s: float) -> list[str]:
         """Return the members to which this leader should hand over now, best first. Call it once a second."""
-        for health in survey.health.values():
-            if health.aside_s is not None:
-                aside_at_s = now_s - health.aside_s
-                if self._latest_aside_s is None or aside_at_s > self._latest_aside_s:
-                    self._latest_aside_s = aside_at_s
         better = survey.better_than(self._name)
         self._better.append(better)
         if self._healthy_s < HEALTHY_S:

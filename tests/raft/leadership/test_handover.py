@@ -73,3 +73,12 @@ def test_an_operator_is_told_why_a_node_cannot_take_over(clock) -> None:
             leader.check_successor(name)
     for name in ("n1", "n2"):
         leader.check_successor(name)
+
+
+def test_a_peer_that_restarts_does_not_end_the_wait_after_it_has_stepped_aside(busy):
+    busy.reports["n2"] = {"aside_s": 0.0}
+    busy.run(0.25)
+    busy.reports["n2"] = {"aside_s": None}
+    busy.run(1)
+
+    assert not busy.health.step_aside.may_step_aside(busy.lab.clock())
