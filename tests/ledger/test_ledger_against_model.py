@@ -5,7 +5,6 @@ seeds, for as long as there is patience: RAFTPAY_LEDGER_EXAMPLES=20000 pytest te
 """
 
 import os
-import secrets
 from collections import Counter
 from collections.abc import Iterable
 from random import Random
@@ -31,7 +30,8 @@ SEED_COMMANDS = 50
 SIZES = ((1, 1), (3, 7), (8, 30))
 # Rows, slots and failed ids are numbered from 0, or pass a number of 31 or 32 bits, or of ten digits, on the way.
 FIRST_NUMBERS = (0, 0, 2**31 - 20, 2**32 - 20, 10**10 - 20)
-FRESH_SEEDS = [secrets.randbits(48) for _ in range(EXAMPLES_ASKED)]
+# All workers of a parallel run must collect the same tests, so they draw from the run's random id.
+FRESH_SEEDS = Random(os.environ.get("PYTEST_XDIST_TESTRUNUID")).sample(range(2**48), EXAMPLES_ASKED)
 ENUMS = {"account": CreateAccountResult, "transfer": CreateTransferResult, "operator": OperatorResult}
 
 dice = st.randoms(use_true_random=False)
