@@ -169,7 +169,7 @@ class HealthMonitor:
         now_s = self._now()
         self._send(peer, Pong(sent_us=ping.sent_us))
         self._reported[peer] = now_s, ping.health
-        self.step_aside.note_report(ping.health, now_s)
+        self.step_aside.note_report(peer, ping.health, now_s)
         self.history.note(peer, ping.has_history_up_to)
         if ping.health.since_asked_preferred_s is not None:
             asked_preferred_at_s = now_s - ping.health.since_asked_preferred_s
@@ -368,8 +368,8 @@ class StepAsidePolicy:
         self._better: deque[list[str]] = deque(maxlen=max(1, ceil(step_aside_s)))
         # When this node has recently stepped aside, oldest first.
         self._own_asides_s: list[float] = []
-        # When any member last stepped aside.
-        self._latest_aside_s: float | None = None
+        # When each peer last stepped aside. A late ping gives too late a time, which the next ping corrects.
+        self._peer_asides_s: dict[str, float] = {}
         self._led_since_s: float | None = None
         self._postponed_until_s: float | None = None
         self._cooldown_end_s: float | None = None
@@ -384,12 +384,10 @@ class StepAsidePolicy:
         is_cooling_down = self._cooldown_end_s is not None and now_s < self._cooldown_end_s
         return aside_s, is_cooling_down
 
-    def note_report(self, health: HealthStats, now_s: float) -> None:
+    def note_report(self, peer: str, health: HealthStats, now_s: float) -> None:
         """Remember when a peer has stepped aside. A follower does so too, because the peer forgets it in a restart."""
         if health.aside_s is not None:
-            aside_at_s = now_s - health.aside_s
-            if self._latest_aside_s is None or aside_at_s > self._latest_aside_s:
-                self._latest_aside_s = aside_at_s
+            self._peer_asides_s[peer] = now_s - health.aside_s
 
     def begin_term(self, now_s: float) -> None:
         """Forget the health observations of earlier terms, because this node has just become the leader."""
@@ -417,13 +415,15 @@ class StepAsidePolicy:
         """Return whether the last handover for a fault, by any member, is long enough ago (rules 3 and 4)."""
         if self._postponed_until_s is not None and now_s < self._postponed_until_s:
             return False
-        if self._latest_aside_s is None:
+        asides_s = [*self._own_asides_s, *self._peer_asides_s.values()]
+        if not asides_s:
             return True
-        gap_end_s = self._latest_aside_s + GAP_FACTOR * self._step_aside_s
+        latest_aside_s = max(asides_s)
+        gap_end_s = latest_aside_s + GAP_FACTOR * self._step_aside_s
         follows_unhealthy_leader = self._led_since_s is None or self._led_since_s < gap_end_s
         was_never_healthy = self._healthy_s < HEALTHY_S
         if follows_unhealthy_leader and was_never_healthy and not self._has_asked:
-            return now_s >= self._latest_aside_s + self._wait_s(BACKOFF_FACTOR, now_s)
+            return now_s >= latest_aside_s + self._wait_s(BACKOFF_FACTOR, now_s)
         return now_s >= gap_end_s
 
     def begin_attempt(self) -> None:
@@ -434,7 +434,6 @@ class StepAsidePolicy:
         """Record that this node has asked another to take over. It then avoids leading for a while."""
         self._cooldown_end_s = now_s + self._wait_s(COOLDOWN_FACTOR, now_s)
         self._own_asides_s = [*self._recent_asides_s(now_s), now_s]
-        self._latest_aside_s = now_s
         self._has_asked = True
 
     def postpone(self, now_s: float) -> None:

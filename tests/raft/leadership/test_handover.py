@@ -82,3 +82,15 @@ def test_a_peer_that_restarts_does_not_end_the_wait_after_it_has_stepped_aside(b
     busy.run(1)
 
     assert not busy.health.step_aside.may_step_aside(busy.lab.clock())
+
+
+def test_a_late_ping_does_not_prolong_the_wait_after_a_peer_has_stepped_aside(busy):
+    """A node that was frozen first reads old pings, in which the handover looks recent."""
+    busy.reports["n2"] = {"aside_s": 0.0}
+    busy.run(0.25)
+    assert not busy.health.step_aside.may_step_aside(busy.lab.clock())
+
+    busy.reports["n2"] = {"aside_s": 300.0}
+    busy.run(0.25)
+
+    assert busy.health.step_aside.may_step_aside(busy.lab.clock())

@@ -61,8 +61,8 @@ def asides(is_starved, seconds: int) -> list[int]:
     nodes[leader].begin_term(0)
     for now_s in range(1, seconds):
         figures = {name: dict(zip(("aside_s", "is_resting"), nodes[name].report(now_s), strict=True)) for name in nodes}
-        for report in figures.values():
-            nodes[leader].note_report(HealthStats(**report), now_s)
+        for name, report in figures.items():
+            nodes[leader].note_report(name, HealthStats(**report), now_s)
         figures[leader] |= HUNGRY if is_starved(now_s, now_s - max([0, *moves])) else {}
         if successors := nodes[leader].choose_successors(survey(**figures), now_s):
             nodes[leader].record_step_aside(now_s)
