@@ -58,7 +58,8 @@ class BackupObjects:
         # last piece is stored last, as `name` itself, and lists those hashes.
         earlier = b""
         rest = bytearray()
-        for part in _checked(parts, name[-_HASH_HEX_DIGITS:], f"{what} was not backed up: it"):
+        error_start = f"{what} was not backed up: it"
+        for part in _checked(parts, name[-_HASH_HEX_DIGITS:], error_start):
             rest += part
             # The size is fixed, so that every writer produces the same pieces.
             while len(rest) > PIECE_BYTES:
@@ -113,9 +114,10 @@ class BackupObjects:
         if data.startswith(_MARK):
             start = len(_MARK) + _HASH_BYTES
             digest = data[len(_MARK) : start].hex()
-            (body,) = _checked([data[start:]], digest, f"{name} in the backup")
-            return body
-        if not data.startswith(_PACKED) and not data.startswith(_PACKED, _packed_offset(data)):
+            return _checked_bytes(data[start:], digest, f"{name} in the backup")
+        # In format 1, the packed data begins at once, or in a file's last piece after the list of hashes.
+        is_format_1 = data.startswith(_PACKED) or data.startswith(_PACKED, _packed_offset(data))
+        if not is_format_1:
             raise CorruptionError(f"{name} in the backup is damaged: it does not begin as an object of raftpay does")
         return data
 
@@ -128,7 +130,7 @@ class BackupObjects:
     def record(self, name: str) -> bytes:
         """Return a record's content. Raises CorruptionError if it is damaged, missing, or signed with another key."""
         stored = self._get(name)
-        (data,) = _checked([stored[SIGNATURE_BYTES:]], name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
+        data = _checked_bytes(stored[SIGNATURE_BYTES:], name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
         try:
             self.keys.check(name, stored[:SIGNATURE_BYTES])
         except OtherKeyError as error:
@@ -172,6 +174,11 @@ def _earlier_pieces(name: str, last_piece: bytes) -> Iterator[str]:
     """Yield the names of a file's other pieces, in order."""
     for place in range(_COUNT_BYTES, min(_packed_offset(last_piece), len(last_piece)), _HASH_BYTES):
         yield f"{name}.{last_piece[place : place + _HASH_BYTES].hex()}"
+
+
+def _checked_bytes(data: bytes, digest: str, what: str) -> bytes:
+    """Return `data`, or raise CorruptionError if its SHA-256 differs from `digest`."""
+    return b"".join(_checked([data], digest, what))
 
 
 def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:

@@ -8,7 +8,7 @@ from typing import Final
 # Checks of a working target follow each other within this time. It is well below the shortest failover timeout.
 _USUAL_GAP_S: Final = 2.0
 # One gap between two checks adds at most this much to the silence.
-GAP_S: Final = 5.0
+COUNTED_GAP_S_MAX: Final = 5.0
 # A gap this long between two checks always resets `SilenceTimer`. It allows for six S3 requests of four seconds each.
 SLOW_GAP_S: Final = 30.0
 
@@ -20,9 +20,9 @@ class SilenceTimer:
     is no evidence of silence, because the target may have hung or this machine may have been frozen. But a target that
     is always slow must not prevent a promotion forever. So:
 
-    1. The count restarts after a gap of _USUAL_GAP_S between two successful checks.
-    2. From then on, gaps of up to twice that gap are tolerated, but never a gap of SLOW_GAP_S.
-    3. No gap adds more than GAP_S to the count, because a slow target delays the primary's log too.
+    1. The count restarts when the gap between two successful checks reaches a limit, at first _USUAL_GAP_S.
+    2. The limit grows to twice the longest gap so far, up to SLOW_GAP_S. A gap of SLOW_GAP_S resets the limit too.
+    3. No gap adds more than COUNTED_GAP_S_MAX to the count, because a slow target delays the primary's log too.
 
     To err on the safe side, gaps use the lease clock, which may run ahead, and the count uses the monotonic clock.
     """
@@ -52,7 +52,7 @@ class SilenceTimer:
         gap_s = self._gap_s()
         now_s = self._monotonic_s()
         if gap_s < self._gap_limit_s:
-            self._counted_s += min(GAP_S, began_s - self._counted_until_s)
+            self._counted_s += min(COUNTED_GAP_S_MAX, began_s - self._counted_until_s)
             self._counted_until_s = began_s
         else:
             self._counted_s = 0.0

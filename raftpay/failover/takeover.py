@@ -136,12 +136,13 @@ class Takeover:
         predecessor_id = chain[chain.index(own_id) - 1] if own_id in chain else chain[-1]
         states = backups.newest_states(cluster_id, predecessor_id)
         saved_nodes = read_origin_nodes(self._target.replica.disk) if predecessor_id == chain[0] else {}
+        peer_lists = [state.peers for state in states if state.peers]
         known_index = max([self._machine.epoch.index, *(state.index for state in states)])
         head = backups.log(cluster_id, predecessor_id).head(known_index)
         head_ns = 0 if head is None else head.time_ns
         return chain, Predecessor(
             founding_id=predecessor_id,
-            nodes=next((state.peers for state in states if state.peers), saved_nodes),
+            nodes=peer_lists[0] if peer_lists else saved_nodes,
             time=max([head_ns, *(state.taken_ns for state in states)]),
             is_fenced=bool(SuccessorRecord(backups.store, cluster_id, predecessor_id).leases_s()),
         )
@@ -172,17 +173,19 @@ class Takeover:
 
         Addresses that this cluster now uses count as down.
         """
-        knock = self._target.environment.knock
-        # An answer is True if the node accepts the connection, False if its host refuses, and None if that is silent.
-        answers = parallel_map(
-            lambda address: address not in own_addresses and knock(address), list(predecessor.nodes.values())
-        )
+
+        def answer_of(address: str) -> bool | None:
+            """Return True if the node accepts the connection, False if its host refuses, and None if that is silent."""
+            return False if address in own_addresses else self._target.environment.knock(address)
+
+        answers = parallel_map(answer_of, list(predecessor.nodes.values()))
         places = [f"{name} at {address}" for name, address in predecessor.nodes.items()]
         if running := [place for place, answer in zip(places, answers, strict=True) if answer]:
             return f"it is running: {', '.join(running)}. {_TEST_ADVICE}. If it is not, stop those nodes first"
         silent = [place for place, answer in zip(places, answers, strict=True) if answer is None]
         is_majority_silent = 2 * len(silent) > len(places)
-        has_run_at_unknown_addresses = predecessor.time and not places
+        has_backed_up = predecessor.time != 0
+        has_run_at_unknown_addresses = has_backed_up and not places
         if is_majority_silent or has_run_at_unknown_addresses:
             why = f"no answer from {', '.join(silent)}" if places else "its addresses are not known"
             return (

@@ -30,7 +30,8 @@ class LiveLedger(LedgerReader, Protocol):
 
     def changes(self, after: str, /, *, follow: bool) -> Iterator[Change]: ...
 
-    def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]: ...
+    def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]:
+        """Return the `planned_at` for the next call, and one result number for each event. 0 means success."""
 
 
 class PlanVerdict(Enum):
@@ -76,7 +77,7 @@ class PlanOptions:
     skipped_before: Collection[str] = ()
     # True if senders never resend a payment under a new id. An equal payment made since the loss is then no duplicate.
     trusts_ids: bool = False
-    # The names in `include` and `skip` that have matched an id so far.
+    # The names in `include`, `skip` and `skipped_before` that have matched an id so far.
     matched: set[str] = field(default_factory=set)
 
     @cached_property

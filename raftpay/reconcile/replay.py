@@ -79,7 +79,9 @@ def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> Plan
             is_payment_left |= bool(item.records)
         elif item.verdict is PlanVerdict.OMITTED:
             plan.omitted.append(item)
-        elif not (is_payment_left and _concludes(item)):
+        elif is_payment_left and _concludes(item):
+            continue  # No payment file is marked as complete while a payment is left to the operator.
+        else:
             tally = plan.kinds[item.kind]
             names = item.ids if item.kind == "accounts" else [item.what or item.ids[0]]
             for name in names:
@@ -181,10 +183,12 @@ class _Sender:
                 items_max *= 2
                 continue
             place, result_number = _first_refusal(steps, results)
-            reason = "" if result_number == STALE else _reason(steps[place], result_number)
-            # Plan again if another replay ran meanwhile, or if a different transfer has just taken this id. Later items
-            # might otherwise post or reverse that other transfer.
-            if result_number == STALE or reason.startswith("exists_with"):
+            if result_number == STALE:  # Another replay ran meanwhile.
+                self.is_stale = True
+                return False
+            reason = _reason(steps[place], result_number)
+            # Plan again if a different transfer has just taken this id. Later items might otherwise post or reverse it.
+            if reason.startswith("exists_with"):
                 self.is_stale = True
                 return False
             # "exists" is no failure: the same request has reached the new ledger since the plan was made.

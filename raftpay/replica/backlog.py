@@ -29,7 +29,10 @@ class BacklogReader:
         self.last_index = 0
 
     def read(self, epoch: Epoch, commands: Iterable[tuple[int, bytes]]) -> Slices[None]:
-        """Read for the first few thousand `commands`, which are log indexes with payloads. They begin in `epoch`."""
+        """Cache the rows that `commands` will need, up to the first large command or _READ_BYTES_MAX of payloads.
+
+        Each command is a log index with its payload. `epoch` is the epoch before the first one.
+        """
         with suppress(StorageError, ValueError, RecursionError):
             yield from self._ledger.cache_rows(map(read_command, self._small_payloads(epoch, commands)))
 
@@ -41,5 +44,8 @@ class BacklogReader:
             if len(payload) > _COMMAND_BYTES_MAX or size_bytes > _READ_BYTES_MAX:
                 return
             epoch, command = advance(epoch, payload)
-            if command and COMMAND_VERSION_MIN <= command[0] <= COMMAND_VERSION:
+            if not command:
+                continue
+            version = command[0]
+            if COMMAND_VERSION_MIN <= version <= COMMAND_VERSION:
                 yield command

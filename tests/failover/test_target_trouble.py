@@ -75,7 +75,7 @@ async def following_leader(site):
     """Yield the standby's leader and a client of it, once it has read the backup to its end."""
     async with running(site.restored) as standby:
         leader = await standby.leader()
-        await until(lambda: leader.standby_follower._complete_s)
+        await until(lambda: leader.standby_follower._caught_up_at_s)
         yield leader, await standby.client(leader)
 
 

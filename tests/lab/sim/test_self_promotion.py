@@ -124,7 +124,7 @@ CONDITIONS = {
         gap,
         "not in the backup",
         never(AutoPromoter._following_problem),
-        ReadAs(StandbyFollower, "_complete_s", lambda one: one._round_s, within=StandbyFollower._note_silence),
+        ReadAs(StandbyFollower, "_caught_up_at_s", lambda one: one._round_s, within=StandbyFollower._note_silence),
     ),
     "the same CAs": (other_cas, "other CAs", never(AutoPromoter._ca_problem)),
     "all voters": (voter_down, "not all its voters", never(AutoPromoter._voter_problem)),
@@ -153,7 +153,7 @@ def outcome(name):
 @pytest.mark.parametrize("name", CONDITIONS)
 def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(name, monkeypatch):
     # A failed check also leaves a gap between two good ones, which must not stand in for the condition under test.
-    monkeypatch.setattr(silence_timer, "_USUAL_GAP_S", silence_timer.GAP_S)
+    monkeypatch.setattr(silence_timer, "_USUAL_GAP_S", silence_timer.COUNTED_GAP_S_MAX)
     _, words, *mutations = CONDITIONS[name]
 
     has_decided, said = outcome(name)
