@@ -55,7 +55,8 @@ def compact(node):
     node.journal.compact_to(node.pay(30, is_applied=False))
 
 
-def foreign(index, **options):
+def put_foreign_entry(index, **options):
+    """Return a change that backs up an entry which differs from this node's, under this cluster's id."""
     return lambda node: node.put_log(OWN, index, index, payload=command(1), **options)
 
 
@@ -107,9 +108,9 @@ def test_a_node_without_authority_releases_nothing_and_reports_no_problem(node, 
         "another target": (lambda node: lose(node, "end-"), "lacks its marker"),
         "no state": (lambda node: lose(node, "states/"), "no snapshot"),
         "the journal has dropped what the target lacks": (compact, "no snapshot"),
-        "another entry in the log": (foreign(4), "this cluster lacks"),
-        "another entry in the tail": (foreign(4, is_tail=True), "this cluster lacks"),
-        "a later entry": (foreign(6), "this cluster lacks"),
+        "another entry in the log": (put_foreign_entry(4), "this cluster lacks"),
+        "another entry in the tail": (put_foreign_entry(4, is_tail=True), "this cluster lacks"),
+        "a later entry": (put_foreign_entry(6), "this cluster lacks"),
         "a later state": (lambda node: node.put_state(OWN, index=6), "this cluster lacks"),
         "the upload fails": (lambda node: node.before.update({UPLOAD: unavailable}), "writing"),
         "the listing fails": (lambda node: node.before.update({"pages end-": unavailable}), "listing"),
@@ -204,7 +205,7 @@ def test_a_leader_goes_on_through_many_terms_with_more_entries_than_workers(node
         next_term(node)
         for _ in range(6):  # There are four workers.
             node.pay(is_applied=False)
-            tail.ship()
+            tail.ship()  # `ship` calls this again at once, so that two workers compete for the entry.
             ship(node, tail, 0.01)
 
         assert ship(node, tail) == node.raft.commit_index
@@ -223,10 +224,11 @@ def test_a_target_without_a_backup_is_not_marked(node, tail):
 def test_the_journal_must_reach_back_to_the_end_of_the_backup(node, tail, gap):
     last = node.pay(20, is_applied=False)
     node.ship(4, node.journal.segments[-1].first_index - 1 - gap, is_tail=True)
-    node.raft.release(last - 1)
-    node.journal.compact_to(last - 1)
+    released = last - 1
+    node.raft.release(released)
+    node.journal.compact_to(released)
 
-    assert ship(node, tail) == last - gap
+    assert ship(node, tail) == (released if gap else last)
     assert node.wants_snapshot == bool(gap)
 
 
@@ -246,7 +248,7 @@ def test_damage_is_left_to_the_scrubber_and_a_bug_stops_the_leader(node, tail, e
 
     assert ship(node, tail) == BACKED_UP
     assert names == checked
-    assert len(node.raft.failures) == (not checked)
+    assert len(node.raft.failures) == (0 if checked else 1)
     node.raft.failures.clear()
 
 
@@ -277,7 +279,7 @@ def test_a_target_with_another_key_is_not_marked(node):
 
 
 def test_a_leader_that_is_deposed_while_it_lists_takes_the_next_leaders_entries_for_no_fork(node, tail):
-    foreign(6)(node)
+    put_foreign_entry(6)(node)
     node.before["pages states"] = node.raft.step_down
     assert ship(node, tail) == BACKED_UP
     assert tail.problem == ""
@@ -327,7 +329,7 @@ def test_each_release_renews_the_lease(node, tail):
 def test_a_failure_is_followed_by_a_pause_and_forgotten_only_with_the_next_release(node, tail):
     node.ship(4, 5)
     node.raft.release(5)
-    block = foreign(6)(node)
+    block = put_foreign_entry(6)(node)
     ship(node, tail, 0.05)
     del node.objects[block.name]
     requests = count_requests(node, "pages log-pay-1-b.2")
@@ -335,7 +337,7 @@ def test_a_failure_is_followed_by_a_pause_and_forgotten_only_with_the_next_relea
     assert not requests
 
     ship(node, tail)
-    assert requests.total() == 2
+    assert requests.total() == 2  # One survey lists the log before and after the tail.
     assert tail.has_found_fork
 
     node.pay(is_applied=False)

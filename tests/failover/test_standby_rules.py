@@ -60,6 +60,11 @@ def damage(node, first=11, last=12):
     node.objects[node.put_log(OLD, first, last).name] = b"damaged"
 
 
+def put_entry_one_byte_too_long(node):
+    room_bytes = node.raft.options.entry_bytes_max - len(encode_followed(11, b""))
+    node.put_log(OLD, 11, 11, payload=NO_OP * (room_bytes + 1))
+
+
 def fork(node):
     node.put_log(OLD, 11, 11, payload=command(1))
     node.put_log(OLD, 12, 12, before="1" * 16)
@@ -130,7 +135,7 @@ def test_a_round_ends_at_the_first_gap_and_names_it(node, standby, monkeypatch):
             10,
             NotCommitted("upgrade all nodes"),
         ),
-        "a long entry": (lambda node: node.put_log(OLD, 11, 11, payload=NO_OP * 65_528), 10, NotCommitted("too long")),
+        "a long entry": (put_entry_one_byte_too_long, 10, NotCommitted("too long")),
         "an empty source": (lambda node: node.objects.clear(), 10, NotCommitted("has no backup")),
         "a ledger that began empty": (
             lambda node: node.change_epoch(origin=None, is_open=True),
@@ -247,6 +252,7 @@ def wait_for_silent_primary(node, take_over, marked_url, wait_s, *, accepts_loss
         node.run_s(seconds)
 
 
+# The lease of 2 s is waited out for 2.1 s, to allow for clock drift. Accepting a loss adds 3 s.
 @table(
     "marked_url, accepts_loss, wait_s, is_complete",
     {
@@ -297,7 +303,7 @@ def begin_synchronous_backup_here(node):
     {
         "an ordinary backup": (nothing, "its last entries have not arrived yet$"),
         "a synchronous backup": (begin_synchronous_backup_here, "its last entries have not arrived yet$"),
-        "a gap": (lambda node: node.put_log(OLD, 12, 12), "no other one can: .* --replace b`$"),
+        "a gap": (lambda node: node.put_log(OLD, 12, 12), f"no other one can: .* --replace {OWN:x}`$"),
     },
 )
 def test_a_takeover_in_progress_says_what_it_waits_for(node, take_over, change, reason):
@@ -607,6 +613,7 @@ def test_a_deposed_leader_drops_its_complaint(node, standby):
 
 
 def test_the_status_warns_if_a_successor_could_go_unnoticed_for_long(node, standby):
+    """The standby looks for a successor every 5 s, and reports a failure once that has lasted for 5 s."""
     node.before["get end-"] = unavailable
 
     node.run_s(6)

@@ -61,7 +61,7 @@ def survey_of(disk, blamed=()):
         "nothing": ({}, "", ""),
         "history that no start reads": ({"rotten": "0"}, "", ""),
         "history that the start has blamed": ({"rotten": "0", "blamed": "0 1"}, "0", ""),
-        "history that the next start would read": ({"rotten": "0", "lost": "lookup-0"}, "0", ""),
+        "history that a start would read, as its lookup file is lost": ({"rotten": "0", "lost": "lookup-0"}, "0", ""),
         "lost history": ({"lost": "2"}, "2", ""),
         "later history, with the catalog that lists it": ({"blamed": "3 4"}, "", "catalog-3 3 4"),
         "later history that is gone": ({"blamed": "3", "lost": "3"}, "", "catalog-3"),
@@ -88,7 +88,13 @@ def test_damaged_files_that_a_start_needs_are_to_be_fetched_and_later_ones_may_b
     assert survey.journal is (JournalState.HAS_GAP if survey.unusable_snapshots else JournalState.INTACT)
 
 
-@pytest.mark.parametrize(("lost", "fetched"), [("0 1 2", "2"), ("older newer summary", "summary")])
+@table(
+    "lost, fetched",
+    {
+        "segments 0 and 1 are marked, and 2 is not": ("0 1 2", "2"),
+        "the marker names the summary, even without a snapshot": ("older newer summary", "summary"),
+    },
+)
 def test_a_node_that_is_fetching_history_needs_all_but_the_segments_that_it_has_marked(stopped, names, lost, fetched):
     disk = copy_of(stopped.disk)
     run_steps(mark_partial(disk, stopped.snapshots.previous.header.files))

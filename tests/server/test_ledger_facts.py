@@ -10,24 +10,28 @@ FOLLOWER = {"role": "follower", "leader": "n2", "is_ready": False}
 CLOSED = {"is_open": False}
 FENCED = {"is_fenced": True}
 WAITING = {"waits_for_target": True}
+REFUSING_PEER = "n3"
 
 
 def serve(node, raft, epoch, fence, **parts):
     scripted = ScriptedFence()
     vars(scripted).update(fence)
     service = LoneService(node, fence=scripted, **parts)
-    node.raft.health.peers = {"n2": SimpleNamespace(is_refusing=False), "n3": SimpleNamespace(is_refusing=True)}
+    node.raft.health.peers = {
+        "n2": SimpleNamespace(is_refusing=False),
+        REFUSING_PEER: SimpleNamespace(is_refusing=True),
+    }
     vars(node.raft).update(raft)
     node.change_epoch(**epoch)
     return service
 
 
-@table(
-    "raft, epoch, fence, state, holds",
+SITUATIONS = table(
+    "raft, epoch, fence, state, true_flags",
     {
         "a leader": ({}, {}, {}, "live", "acknowledges"),
         "a leader without a lease": ({}, {}, FENCED | WAITING, "fenced", "fenced waits"),
-        "a leader that has not looked at the target": ({}, {}, {"may_acknowledge": bool}, "unconfirmed", ""),
+        "a leader that has not looked at the target": ({}, {}, {"may_acknowledge": lambda: False}, "unconfirmed", ""),
         "the leader of a test copy": ({}, {"is_copy": True}, FENCED, "live", "fenced"),
         "the leader of a forked log": ({"fork": "n2"}, {}, {}, "fenced", "acknowledges fenced"),
         "the leader of a restored ledger": ({}, CLOSED, FENCED | WAITING, "unopened", "acknowledges"),
@@ -40,25 +44,41 @@ def serve(node, raft, epoch, fence, **parts):
             "unconfirmed",
             "fenced",
         ),
-        "a follower whose leader refuses": (FOLLOWER | {"leader": "n3"}, {}, {}, "unconfirmed", "acknowledges"),
+        "a follower whose leader refuses": (
+            FOLLOWER | {"leader": REFUSING_PEER},
+            {},
+            {},
+            "unconfirmed",
+            "acknowledges",
+        ),
         "a follower without a leader": (FOLLOWER | {"leader": None}, {}, {}, "leaderless", "acknowledges"),
         "a follower without data": (FOLLOWER | {"applied_index": 1}, {}, {}, "leaderless", "acknowledges"),
     },
 )
+
+
+@SITUATIONS
 def test_a_node_is_live_only_with_an_open_ledger_and_a_leader_that_may_take_payments(
-    node, raft, epoch, fence, state, holds
+    node, raft, epoch, fence, state, true_flags
 ):
     service = serve(node, raft, epoch, fence)
-    lifecycle = service.lifecycle
 
     welcome = service.ask("greet", None).reply
 
     assert welcome["standing"] == state
     assert welcome["is_open"] == (state in ("live", "fenced", "unconfirmed"))
-    assert lifecycle.may_acknowledge() == ("acknowledges" in holds)
-    assert lifecycle.is_fenced == ("fenced" in holds)
-    assert lifecycle.waits_for_target() == ("waits" in holds)
-    assert lifecycle.may_reject_token == (node.raft.is_ready and state in ("live", "unopened"))
+    assert service.lifecycle.may_reject_token == (node.raft.is_ready and state in ("live", "unopened"))
+
+
+@SITUATIONS
+def test_a_node_says_whether_it_may_acknowledge_is_fenced_or_waits_for_the_target(
+    node, raft, epoch, fence, state, true_flags
+):
+    lifecycle = serve(node, raft, epoch, fence).lifecycle
+
+    assert lifecycle.may_acknowledge() == ("acknowledges" in true_flags)
+    assert lifecycle.is_fenced == ("fenced" in true_flags)
+    assert lifecycle.waits_for_target() == ("waits" in true_flags)
 
 
 @table(
