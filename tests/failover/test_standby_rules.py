@@ -239,6 +239,15 @@ def test_a_switch_does_not_begin_while_the_standby_is_behind(node, take_over):
     assert node.record(OLD).successor() == 0
 
 
+def test_a_standby_that_has_seen_no_log_does_not_guess_how_far_it_is_behind(node):
+    node.restore(lineage=0)
+    node.put_state(OLD)
+    standby = follow(node)
+
+    with pytest.raises(NotCommitted, match="no log yet"):
+        node.result_of(standby.take_over(accepts_loss=False))
+
+
 def wait_for_silent_primary(node, take_over, marked_url, wait_s, *, accepts_loss):
     """Check that a takeover still waits just before `wait_s`, and let that time pass."""
     node.record(OLD).watch(lease_s=2)
