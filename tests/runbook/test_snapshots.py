@@ -197,6 +197,26 @@ def test_a_node_that_is_refilled_during_a_fork_is_named_with_its_side(make_site)
     wait_for_status("n1 has another log than n2, n3, n4")
 
 
+def test_a_fork_that_a_returning_node_remembers_ends_when_the_rebuilt_node_starts(make_site):
+    site = make_site(has_backup=False, has_spare=True).found()
+    boot_copies_in_isolation(site)
+    put_back_own_disk(site, "n2")
+    site.start("n3", "n4")
+    wait_for_status("log_forked")
+    site.kill("n3", "n4")
+    drop_stray_copy(site, "n3")
+    site.start("n1", "n2", "n3")
+    site.pay("cured")
+    site.kill("n3")
+    site.start("n4")
+    wait_for_status("n4 has another log than n3", "payments_refused")
+
+    site.start("n3")
+
+    site.start_relay()
+    site.check_books()
+
+
 def test_a_leader_that_has_never_met_the_other_side_takes_no_payments(make_site):
     site = make_site(has_backup=False).found()
     boot_copies_in_isolation(site)
