@@ -180,6 +180,17 @@ def test_the_changelog_gives_the_commit_of_every_release() -> None:
     assert [release.commit for release in RELEASES if f"| `{release.commit}" not in changelog] == []
 
 
+def test_the_changelog_is_short() -> None:
+    assert len((ROOT / "CHANGELOG.md").read_text().split()) <= 4000
+
+
+def test_the_tests_that_advisories_name_exist() -> None:
+    named = re.findall(r"`([\w/]+\.py)::(\w+)`", (ROOT / "docs/advisories.md").read_text())
+
+    assert named
+    assert [name for path, name in named if f"def {name}(" not in (ROOT / path).read_text()] == []
+
+
 def test_the_reference_names_every_variable_that_a_command_reads() -> None:
     read = {name for path in SOURCES for name in re.findall(r'"(RAFTPAY_[A-Z_]+)"', path.read_text())}
 
