@@ -23,3 +23,18 @@ def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
     finally:
         with suppress(OSError):
             draft.unlink()
+
+
+def rewrite(path: Path, data: bytes) -> None:
+    """Write a file atomically. An existing one keeps its rights, its owner and the links to it. Raises OSError."""
+    path = path.resolve()
+    old = path.stat() if path.exists() else None
+    try:
+        with replace_atomically(path, mode=0o666 if old is None else 0o600) as file:
+            if old is not None:
+                with suppress(OSError):  # Only root may give a file away, and some file systems have no owners.
+                    os.fchmod(file.fileno(), old.st_mode & 0o777)
+                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
+            file.write(data)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from error

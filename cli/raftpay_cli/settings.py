@@ -7,11 +7,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import click
+
 from raftpay.addresses import is_loopback, split_address
 from raftpay.environment import CONFIG_NAME as CONFIG_NAME
 from raftpay.environment import DATA_DEFAULT as DATA_DEFAULT
 from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
 from raftpay.errors import ConfigError
+from raftpay.file_lock import locked
 from raftpay_cli.exits import Done, ExitCode
 
 if TYPE_CHECKING:
@@ -52,6 +55,14 @@ class CliSettings:
         """
         self.done = Done(what, code)
         return code
+
+    def lock(self, path: Path) -> None:
+        """Lock a file or folder until the command ends, waiting up to --deadline for it. Raises NotCommitted."""
+        click.get_current_context().with_resource(locked(path, wait_s=self.deadline_s))
+
+    def lock_site(self) -> None:
+        """Lock the folder of the cluster file. A command that rewrites files there calls this before it reads any."""
+        self.lock(self.config_path().parent)
 
     def config_path(self) -> Path:
         """Return the cluster file's path: the given one, or the first default that exists. Raises ConfigError."""

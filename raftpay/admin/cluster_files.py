@@ -23,7 +23,7 @@ from urllib.parse import unquote, urlsplit
 
 from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
-from raftpay.atomic_file import replace_atomically
+from raftpay.atomic_file import rewrite
 from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.config import ClusterConfig, NodeConfig, check_zones, name_complaint, parse
 from raftpay.errors import ConfigError
@@ -210,7 +210,7 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
     """Create one host's folder, with `text` as its cluster file. The host gets no TLS key other than its own."""
     host = config.path.parent / name
     host.mkdir(exist_ok=True)
-    (host / "cluster.toml").write_text(text, encoding="utf-8")
+    rewrite(host / "cluster.toml", text.encode())
     _copy(backup_keys, host)
     if config.tls is not None:
         own = make_node_certificate(config.cluster_id, config.tls.folder, name)
@@ -431,8 +431,7 @@ class NewHost:
         try:
             if not before.exists():
                 shutil.copy(path, before)
-            with replace_atomically(path.resolve(), mode=path.stat().st_mode & 0o777) as file:
-                file.write(_render_document(self._document).encode())
+            rewrite(path, _render_document(self._document).encode())
         except OSError as error:
             raise ConfigError(f"{path} cannot be updated: {error.strerror}. Fix that, and run this again") from error
         return before

@@ -23,6 +23,7 @@ def check_not_given(names: set[str]) -> None:
 
 
 def update_folder(settings: CliSettings, folder: Path, storage: str | None, *, separates_secrets: bool) -> None:
+    settings.lock(folder)
     before = try_load_site(folder)
     if before is None:
         raise ConfigError(f"{folder} has no {FOLDER_NAME}/site.json: give the folder that `init --kubernetes` made")

@@ -129,6 +129,7 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
     from raftpay.admin.kubernetes.settings import try_load_site  # noqa: PLC0415
     from raftpay_cli.cluster.init import named_hosts  # noqa: PLC0415
 
+    settings.lock_site()
     pods = try_load_site(settings.config_path().parent)
     ports = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics"))
     successor = None

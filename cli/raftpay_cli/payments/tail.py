@@ -69,7 +69,8 @@ def tail(
     raftpay tail --after start --json --cursor-file events.cursor >> events.jsonl
 
     After a crash or a full disk, the next run with --cursor-file removes a JSON line that was cut off. The last lines
-    may be printed again: skip them by their cursor.
+    may be printed again: skip them by their cursor. A second run with the same file waits up to --deadline for the
+    first to end, and then exits with 4.
     """
     if after is not None and begin is not None:
         raise click.UsageError("--after and --from cannot be combined")
@@ -77,8 +78,10 @@ def tail(
         after = f"@{parse_time_ns(begin)}"
     elif after is None:
         after = "start" if no_follow else "end"
-    cursor = (cursor_file and saved_cursor(cursor_file)) or after
+    cursor = after
     if cursor_file is not None:
+        settings.lock(cursor_file)
+        cursor = saved_cursor(cursor_file) or after
         end_last_line(_LINE_START)
     with open_client(settings, follows_switch=True) as client:
         read = partial(_read, client, internal=not no_internal, rewind=rewind)

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from raftpay.admin.cluster_files import backup_folder
+from raftpay.atomic_file import rewrite
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
 
@@ -84,7 +85,7 @@ class KubernetesSite(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError("--backup-role is for a bucket: add --backup s3://BUCKET/PREFIX")
 
     def save(self, folder: Path) -> None:
-        (folder / FOLDER_NAME / _FILE_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(self)) + b"\n")
+        rewrite(folder / FOLDER_NAME / _FILE_NAME, msgspec.json.format(msgspec.json.encode(self)) + b"\n")
 
 
 def try_load_site(folder: Path) -> KubernetesSite | None:
