@@ -1,0 +1,39 @@
+"""Files are paid after a lazy restore, although the history of other payments has not arrived."""
+
+import re
+
+import pytest
+
+from raftpay.errors import ConfigError
+from raftpay.payments import PayOptions, PayRun
+from tests.backup.ledgers import batch
+from tests.failover.lazy_restores import BATCHES, Backup, running
+from tests.payments.back_office import HEADER
+from tests.payments.thread_worker import workers_on_threads
+from tests.server.cluster import run_scenario
+
+WAGES = HEADER + "alice,bob,10.00,EUR,Wage\nalice,bob,20.00,EUR,Bonus\n"
+
+
+@pytest.mark.usefixtures("in_process_nodes")
+def test_wages_are_paid_and_copies_recognised_while_history_is_missing(tmp_path):
+    backup = Backup.make(tmp_path / "backup", [batch(number) for number in range(BATCHES)])
+    config, _, _ = backup.restore(is_copy=True)
+    backup.hide_history()
+
+    async def pay(name, text, **options):
+        (tmp_path / name).write_text(text)
+        summary = await PayRun(PayOptions(tmp_path / name, config.client_addresses, patience_s=20, **options)).pay()
+        return summary.created
+
+    async def scenario():
+        async with running(config) as (cluster, client):
+            await client.open_books()
+            assert await pay("january.csv", WAGES) == 2
+            assert await pay("february.csv", WAGES, run="february") == 2
+            with pytest.raises(ConfigError, match=re.escape("shares payments with january.csv")):
+                await pay("longer.csv", WAGES + "alice,bob,30.00,EUR,Travel\n")
+            assert all(node.replica.archive.is_partial for node in cluster.nodes.values())
+
+    with workers_on_threads():
+        run_scenario(scenario)
