@@ -79,6 +79,8 @@ class AdminOperations:
         self._refusals = refusals
         # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
         self._changes: set[asyncio.Task[None]] = set()
+        # The name that each recent change of access is about, with its call. See `_is_access_changing`.
+        self._access_changes: list[tuple[str, Call]] = []
         self._raft.lead_requests.hand_over = self._hand_over_for
 
     def _is_audited(self, call: Call) -> bool:
@@ -174,7 +176,7 @@ class AdminOperations:
 
     def remove_access(self, call: Call, request: AccessName) -> None:
         if request.name == call.caller.name:
-            # Admins cannot revoke their own access, which guarantees that at least one admin remains.
+            # With `_is_access_changing`, this guarantees that at least one admin remains.
             call.refuse(FORBIDDEN, f"{request.name} would lock itself out permanently: do this as another admin")
             return
         if not self._awaits_opening():
@@ -188,6 +190,10 @@ class AdminOperations:
             raise ProtocolError(f"name: {complaint}")
         if call.caller is LOCAL:
             raise ProtocolError("this cluster has no TLS: every program on its machine may do everything")
+        if self._is_access_changing(call.caller.name):
+            call.refuse(UNAVAILABLE, f"the access of {call.caller.name} is just being changed; nothing was written")
+            return
+        self._access_changes.append((entry.name, call))
         if self._awaits_opening():
             act = AuditEvent(call.caller.name, description, entry)
             self._epoch_changer.change(call, check_single_request(act), self._machine.epoch)
@@ -198,6 +204,17 @@ class AdminOperations:
             self._group_commit.submit(marked_call, token_mark(entry.token))
         else:
             self._submit(call, description, entry)
+
+    def _is_access_changing(self, name: str) -> bool:
+        """Return whether a change of this name's access may still be committed.
+
+        Such a caller must try again, and is then judged by its new rights. So two admins cannot revoke each other.
+        """
+        # A call that has timed out may still be in the log.
+        in_log = (write.call for batch in self._group_commit.proposer.in_flight.values() for write in batch)
+        if all(call.is_open for call in in_log):
+            self._access_changes = [(changed, call) for changed, call in self._access_changes if call.is_open]
+        return any(changed == name for changed, _ in self._access_changes)
 
     def _awaits_opening(self) -> bool:
         """Return whether the ledger was restored from a backup and has not been opened yet.
