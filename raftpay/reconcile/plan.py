@@ -15,6 +15,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.audit import AuditSubject
 from raftpay.ledger.types import Step
+from raftpay.reconcile.admin_changes import Affected
 from raftpay.reconcile.comparison import (
     LedgerReader,
 )
@@ -57,6 +58,8 @@ class PlanItem(Struct, frozen=True, array_like=True):
     records: Sequence[TransferRecord] = ()
     # A description of the account change or audit event, if the item is one.
     what: str = ""
+    # The thing that such an item changes, if a newer change of that thing would keep the item out.
+    affected: Affected | None = None
 
     def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
         return replace(self, step=None, verdict=verdict, why=why)

@@ -22,7 +22,7 @@ from raftpay.ledger.results import (
     SettingResult,
 )
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
-from raftpay.ledger.types import Step
+from raftpay.ledger.types import SpendId, Step
 from raftpay.reconcile.comparison import is_conclusion
 from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanVerdict
 from raftpay.reconcile.planner import CLOSINGS
@@ -41,6 +41,8 @@ _RESULTS: Final[dict[type, type[Result]]] = {
     SetSetting: SettingResult,
 }
 _OTHER_RESULTS: Final = {AHEAD: "it is dated after the nodes' clocks", MALFORMED: "it is malformed"}
+
+_Approval = Callable[[Sequence[PlanItem]], bool]
 
 
 @dataclass(slots=True)
@@ -114,22 +116,31 @@ def _concludes(item: PlanItem) -> bool:
 
 
 def replay_plan(
-    plan: Callable[[], Iterable[PlanItem]], new: LiveLedger, *, planned_at: int, keeps_going: bool
+    plan: Callable[[], Iterable[PlanItem]],
+    new: LiveLedger,
+    *,
+    planned_at: int,
+    keeps_going: bool,
+    try_approve: _Approval,
 ) -> list[PlanItem]:
     """Send the plan's items to the new ledger, and return those that it refused. Their ids stay unused.
 
     This stops at the first refusal unless `keeps_going` is set. `plan` makes a fresh plan from the current ledgers.
-    `planned_at` is the new ledger's time before planning. Raises ClientError; it is always safe to call this again.
+    `planned_at` is the new ledger's time before planning. A batch that `try_approve` declines causes a new plan.
+    Raises ClientError; it is always safe to call this again.
     """
     for _ in range(_PLANS_MAX):
-        sender = _Sender(new, planned_at, keeps_going=keeps_going)
+        sender = _Sender(new, planned_at, try_approve, keeps_going=keeps_going)
         for batch in _batches(plan()):
             if not sender.send(batch):
                 break
         if not sender.is_stale:
             return sender.refused
         planned_at = sender.planned_at
-    raise OutcomeUnknown("replies keep getting lost, or somebody else reconciles too", "Run the same command again")
+    raise OutcomeUnknown(
+        "replies keep getting lost, or somebody else reconciles or changes the same things",
+        "Run the same command again",
+    )
 
 
 def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
@@ -144,7 +155,9 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
             continue
         step_bytes = len(msgspec.msgpack.encode(item.step))
         weight = item.step.weight
-        if batch and (event_count + weight > _EVENTS_MAX or size_bytes + step_bytes > _BYTES_MAX):
+        is_full = event_count + weight > _EVENTS_MAX or size_bytes + step_bytes > _BYTES_MAX
+        # Refused ids get batches of their own, so that they can be checked before any payment follows.
+        if batch and (is_full or _is_refused_id(item) != _is_refused_id(batch[-1])):
             yield batch
             batch = []
             event_count = 0
@@ -155,11 +168,16 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
     yield batch
 
 
+def _is_refused_id(item: PlanItem) -> bool:
+    return item.step is not None and isinstance(item.step.request, SpendId)
+
+
 class _Sender:
     """Sends one plan to the new ledger, batch by batch."""
 
-    def __init__(self, new: LiveLedger, planned_at: int, *, keeps_going: bool) -> None:
+    def __init__(self, new: LiveLedger, planned_at: int, try_approve: _Approval, *, keeps_going: bool) -> None:
         self._new = new
+        self._try_approve = try_approve
         self._keeps_going = keeps_going
         self.planned_at = planned_at
         # True once the ledger has changed so that a new plan is needed.
@@ -177,7 +195,13 @@ class _Sender:
                 batch = [item for item in batch if not _concludes(item) and item.kind != CLOSINGS]
             if not (steps := [item.step for item in batch if item.step is not None]):
                 continue
+            if not self._try_approve(batch):
+                self.is_stale = True
+                return False
             self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
+            if _is_refused_id(batch[0]) and self._was_any_paid(batch, results):
+                self.is_stale = True
+                return False
             # A result of 0 means success.
             if not any(results):
                 items_max *= 2
@@ -203,6 +227,14 @@ class _Sender:
             waiting.extendleft(reversed(batch[place + 1 :]))
             items_max = 2 * (place + 1)
         return True
+
+    def _was_any_paid(self, refused_ids: Sequence[PlanItem], results: bytes) -> bool:
+        """Return whether one of the ids that were just spent again had been paid since the plan was made.
+
+        The ledger passes over such an id in silence, but the plan may have a retry that would pay the same line again.
+        """
+        applied_count = next((place for place, result in enumerate(results) if result), len(results))
+        return not all(self._new.lookup_refusals([item.ids[0] for item in refused_ids[:applied_count]]))
 
 
 def _first_refusal(steps: Sequence[Step], results: bytes) -> tuple[int, int]:

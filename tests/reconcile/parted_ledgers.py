@@ -28,6 +28,7 @@ from raftpay.ledger import (
     TransferQuery,
     days,
 )
+from raftpay.ledger.change_feed import order_of
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -35,6 +36,7 @@ from raftpay.ledger.types import ReplaySteps
 from raftpay.money.units import setting_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS
 from raftpay.reconcile.events import events_since
+from raftpay.reconcile.newer_decisions import NewerDecisions
 from raftpay.reconcile.plan import PlanOptions
 from raftpay.reconcile.planner import all_missing
 from raftpay.reconcile.replay import replay_plan, summarize_plan
@@ -92,7 +94,9 @@ class Live:
         return run_slices(self.ledger.queries.audit_subjects(ids))
 
     def changes(self, after, *, follow):
-        return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
+        if after == "start" or after.startswith("@"):
+            return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
+        return (event for event in events_since(self.ledger, 0) if order_of(event.cursor) > order_of(after))
 
     def replay(self, steps, *, planned_at):
         luck = self.dice.random() if self.dice else 1
@@ -113,7 +117,9 @@ def applied(old, new, *, keeps_going=False, **choices):
     plan = partial(
         all_missing, old, None, new, PlanOptions(**{"certain_until": TIME_MAX, "now_ns": new.time, **choices})
     )
-    refused = replay_plan(plan, new, planned_at=new.time, keeps_going=keeps_going)
+    newer = NewerDecisions(new, f"@{new.time}", tuple)
+    refused = replay_plan(plan, new, planned_at=new.time, keeps_going=keeps_going, try_approve=newer.try_approve)
+    assert newer.overridden() == []
     return refused, summarize_plan(plan(), with_ids=True)
 
 

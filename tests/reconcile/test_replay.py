@@ -259,7 +259,7 @@ def test_refused_ids_come_back_from_sealed_history():
             run(archive.seal(segment.rows()))
             old.drop_before(segment.number + 1)
 
-    replay_plan(partial(lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
+    replay_plan(partial(lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False, try_approve=bool)
 
     assert archive.segments > 1
     assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))

@@ -93,7 +93,9 @@ def test_any_history_comes_back_with_its_balances_and_the_figures_of_each_day(se
     if seed % 2:
         new.dice = None
         summarize_plan(spool_plan(kept, plan_of(old, new)))
-        refused = replay_plan(lambda: read_spooled_plan(kept), new, planned_at=now_ns, keeps_going=False)
+        refused = replay_plan(
+            lambda: read_spooled_plan(kept), new, planned_at=now_ns, keeps_going=False, try_approve=bool
+        )
         ended = refused, summarize_plan(plan_of(old, new))
     while ended is None:
         with suppress(OutcomeUnknown):

@@ -63,7 +63,9 @@ def test_a_replay_stops_at_a_refusal_unless_told_to_go_on_and_plans_again_if_its
     sent = []
     plans = iter([map(item, plan.split()), [item("replanned")]])
 
-    left = replay.replay_plan(plans.__next__, SimpleNamespace(replay=apply), planned_at=0, keeps_going=keeps_going)
+    left = replay.replay_plan(
+        plans.__next__, SimpleNamespace(replay=apply), planned_at=0, keeps_going=keeps_going, try_approve=bool
+    )
 
     assert sent == requests
     assert [refusal.ids[0] for refusal in left] == refused
@@ -77,7 +79,7 @@ def requests_for(plan):
         return planned_at, bytes(len(steps))
 
     sent = []
-    replay.replay_plan(lambda: plan, SimpleNamespace(replay=apply), planned_at=0, keeps_going=False)
+    replay.replay_plan(lambda: plan, SimpleNamespace(replay=apply), planned_at=0, keeps_going=False, try_approve=bool)
     return sent
 
 
@@ -126,7 +128,7 @@ def test_a_replay_whose_plans_are_all_stale_does_not_pass_for_finished():
     new = SimpleNamespace(replay=lambda _steps, planned_at: (planned_at, bytes([STALE])))
 
     with pytest.raises(OutcomeUnknown, match="somebody else reconciles"):
-        replay.replay_plan(lambda: [item("a")], new, planned_at=0, keeps_going=True)
+        replay.replay_plan(lambda: [item("a")], new, planned_at=0, keeps_going=True, try_approve=bool)
 
 
 @table(

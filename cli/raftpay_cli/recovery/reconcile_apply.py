@@ -1,7 +1,7 @@
 """Implements `raftpay reconcile --apply`: it shows the plan, replays the lost events, and reports what is left."""
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import IO, Any, Final, NamedTuple
 
@@ -11,7 +11,9 @@ from rich.table import Table
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.client import Client
 from raftpay.errors import ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.reconcile.admin_changes import Affected
 from raftpay.reconcile.loss_record import ComparedLoss
+from raftpay.reconcile.newer_decisions import NewerDecisions
 from raftpay.reconcile.plan import PlanItem, PlanOptions
 from raftpay.reconcile.planner import REDATED, all_missing
 from raftpay.reconcile.replay import (
@@ -23,6 +25,7 @@ from raftpay.reconcile.replay import (
     summarize_plan,
 )
 from raftpay_cli.amounts import format_money
+from raftpay_cli.command import warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, is_confirmed, say, table
 from raftpay_cli.recovery.recover import unapplied_tables
@@ -67,14 +70,20 @@ def apply(
     kept: IO[bytes],
 ) -> int:
     status = client.status()
-    make = partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
     end = client.changes_page("end").cursor if status.epoch.is_open else ""
+    newer = NewerDecisions(client, end or f"@{status.ledger_time}", partial(scope.compared.read_skips, client))
+
+    def make() -> Iterator[PlanItem]:
+        current = replace(choices, skipped_before=newer.skips_for_plan())
+        return all_missing(old.replica.ledger, old.replica.archive, client, current)
+
     plan = rest = summarize_plan(_counted("Planned", spool_plan(kept, make())), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
         raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
     if not settings.is_json:
         emit(None, is_json=False, table=lambda: [*_tables(plan), *unapplied_tables(old.unapplied)])
     refused: list[PlanItem] = []
+    overridden: list[Affected] = []
     if plan.count and not mode.dry_run:
         if not status.epoch.is_open and not client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
@@ -91,7 +100,11 @@ def apply(
                 client,
                 planned_at=status.ledger_time,
                 keeps_going=mode.keep_going,
+                try_approve=newer.try_approve,
             )
+            overridden = newer.overridden()
+            for one in overridden:
+                warn(f"{one.name} was changed ({one.kind}) just as an older change came back. Repeat the newer change.")
             rest = summarize_plan(make(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
             raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
@@ -99,7 +112,7 @@ def apply(
             say(f"{_RETRY_ADVICE}.")
             raise
     is_reconciled = not (rest.count or rest.left)
-    code = ExitCode.OK if is_reconciled and not scope.compared.open_elsewhere else ExitCode.REFUSED
+    code = ExitCode.OK if is_reconciled and not (scope.compared.open_elsewhere or overridden) else ExitCode.REFUSED
     dropped = dropped_since(plan, rest, read_spooled_plan(kept))
     count = plan.count - rest.count - dropped.count
     unchanged = "Nothing was changed." if mode.dry_run or scope.compared.loss is None else "Nothing was brought back."
@@ -109,6 +122,7 @@ def apply(
         **_result_json(plan, rest, dropped, refused),
         "unapplied": msgspec.to_builtins(old.unapplied),
         "unchecked": scope.gaps,
+        "overridden": [one._asdict() for one in overridden],
         "is_good": code is ExitCode.OK,
         "loss_state": state,
     }
