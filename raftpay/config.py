@@ -436,7 +436,8 @@ def _tls(reader: _Reader, document: Mapping[str, object]) -> TlsConfig:
     reader.check_keys("tls", table, ("folder", "client"))
     folder = reader.text("tls", "folder", table, form=_FILE, expected="a folder")
     client = reader.text("tls", "client", table, form=_NAME, expected=_NAME_FORM)
-    return TlsConfig((reader.path.parent / folder).resolve(), client)
+    # The folder may be a link that each renewal points elsewhere, so it is not resolved.
+    return TlsConfig((reader.path.parent / folder).absolute(), client)
 
 
 def _backup(reader: _Reader, document: Mapping[str, object]) -> BackupConfig:

@@ -36,9 +36,14 @@ class Expiry:
 
 
 def chain_expiry(chain: Sequence[Expiry]) -> Expiry:
-    """Return the earliest end in a chain, with the lifetime of the certificate whose warning comes first."""
+    """Return the earliest end in a chain, with a lifetime by which the warning begins as soon as any link is due."""
     first_due = min(chain, key=lambda link: link.warns_s)
-    return Expiry(min(link.expires_s for link in chain), first_due.lifetime_s)
+    expires_s = min(link.expires_s for link in chain)
+    if expires_s == first_due.expires_s:
+        return first_due
+    # One link ends first, and another is due first. Alerts see only one end and one lifetime, and warn in its last
+    # quarter. For example, if the end is 9 days after the warning, the lifetime is given as 36 days.
+    return Expiry(expires_s, lifetime_s=round(4 * (expires_s - first_due.warns_s)))
 
 
 def peer_chain(connection: ssl.SSLObject) -> list[Expiry]:

@@ -23,6 +23,7 @@ from raftpay_cli.exits import ExitCode
 from tests.cli.command_tree import raftpay
 from tests.gateway.web import Http
 from tests.relay.receivers import Receiver, until
+from tests.wire.sample_certificates import make_below_root
 
 ROOT = Path(__file__).parents[2]
 NAMED = [f"--node=n{number}=host{number}" for number in (1, 2, 3)]
@@ -413,6 +414,26 @@ def test_the_installer_renews_no_certificate_whose_ca_is_not_installed_yet(proce
 
     assert (refused.returncode, contents(root / "var/lib/raftpay/tls")) == (1, installed)
     assert "the other nodes may not trust it" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("trusted", "issuer", "exit_code"), [("own", "own", 0), ("root", "own", 0), ("own", "sibling", 1)]
+)
+def test_the_installer_renews_below_an_intermediate_and_trusts_no_other_ca(
+    processes, tmp_path, monkeypatch, trusted, issuer, exit_code
+):
+    init(tmp_path / "pay", *NAMED)
+    host, machine = tmp_path / "pay/n1", tmp_path / "machine"
+    for name in ("own", "sibling"):
+        make_below_root(tmp_path / name, tmp_path / "root")
+    shutil.copy(tmp_path / trusted / "nodes-ca.crt", host / "tls")
+    install(host, machine)
+    shutil.copy(tmp_path / issuer / "node-n1.crt", host / "tls")
+    # The machine trusts the company's root, as a company's machines do.
+    subprocess.run(["openssl", "rehash", tmp_path / "root"], check=True, capture_output=True)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path / "root"))
+
+    assert install(host, machine, "--renew").returncode == exit_code
 
 
 @pytest.mark.parametrize(("folder", "said"), [("other/n1", "has none of the CAs"), ("pay/n2", "is not installed")])

@@ -39,3 +39,22 @@ def redate(path: Path, signer: Path, *, left_days: float, age_days: float = 365)
         builder = builder.add_extension(value, extension.critical)
     new = builder.sign(serialization.load_pem_private_key(signer.read_bytes(), None), hashes.SHA256())
     path.write_bytes(b"".join(one.public_bytes(serialization.Encoding.PEM) for one in (new, *issuers)))
+
+
+def make_below_root(folder: Path, root: Path) -> Path:
+    """Make the certificates of a cluster "pay" whose CAs are intermediates below `root`, which is made if it is new.
+
+    Each certificate's file has its whole chain, as Vault gives it. The CAs' files have only the intermediates.
+    """
+    root_ca = root / "nodes-ca.crt"
+    if not root_ca.exists():
+        certificates.make_authorities("company", root)
+        redate(root_ca, root / "nodes-ca.key", left_days=3000)
+    certificates.make_authorities("pay", folder)
+    for authority in folder.glob("*-ca.crt"):
+        redate(authority, root / "nodes-ca.key", left_days=1500)
+    node, _ = certificates.make_node_certificate("pay", folder, "n1")
+    client, _ = certificates.make_client_certificate("pay", folder, "alice")
+    for path, authority in ((node, "nodes-ca.crt"), (client, "clients-ca.crt")):
+        path.write_text(path.read_text() + (folder / authority).read_text() + root_ca.read_text())
+    return folder

@@ -55,6 +55,14 @@ def test_a_chain_is_reported_once_any_link_is_due(left_days, lifetime_days, ca_l
     assert (expiry.warns_s < time.time()) is is_reported
 
 
+def test_a_fresh_certificate_below_an_old_intermediate_is_reported_when_that_is_due():
+    intermediate = link(50, 365)
+
+    expiry = chain_expiry([link(29, 29), intermediate])
+
+    assert (days_left(expiry), expiry.warns_s) == (29, intermediate.warns_s)
+
+
 def test_a_node_warns_of_its_old_ca_until_it_has_a_certificate_of_the_new_one(tmp_path):
     certificates.make_authorities("pay", tmp_path)
     redate(tmp_path / "nodes-ca.crt", tmp_path / "nodes-ca.key", left_days=10)

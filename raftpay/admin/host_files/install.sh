@@ -93,8 +93,10 @@ nodes-ca.crt and clients-ca.crt into $2 on every node, and reload them. Nothing 
     done
 }
 
+# Checks the certificate $1 as a node does. Intermediates may follow it, and the CAs in $2 may be intermediates too.
+# Unlike -CAfile, -trusted leaves out the system's CAs.
 is_signed() {
-    openssl verify -no_check_time -CAfile "$2" "$1" > /dev/null 2>&1
+    openssl verify -no_check_time -partial_chain -trusted "$2" -untrusted "$1" "$1" > /dev/null 2>&1
 }
 
 # Replaces each certificate and key in one step, and keeps its owner.
