@@ -338,6 +338,18 @@ def test_the_fragments_of_a_page_compile(page: Path) -> None:
         assert compile(block, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "sh")], ids=name_of)
+def test_the_commands_of_a_page_mean_the_same_in_zsh(page: Path) -> None:
+    commands = "\n".join(blocks(page, "sh"))
+    expanded = re.sub(r"""("[^"]*")|'[^']*'""", r"\1", commands)
+    unquoted = re.sub(r'"[^"]*"', "", expanded)
+
+    assert not re.findall(r"\$\w+(?::[a-zA-Z&]|\[)", expanded), "zsh reads a modifier or an index: write ${name}"
+    assert not re.findall(r"\w[?[]\w", re.sub(r"#.*", "", unquoted)), "zsh stops at a pattern without a match: quote it"
+    if re.search(r"(^|\s)#", unquoted):
+        assert "`setopt interactive_comments`" in prose(page), "an interactive zsh takes a comment for arguments"
+
+
 def test_the_recipes_are_shown_as_they_are_in_their_file() -> None:
     shown = blocks(ROOT / "docs/develop/recipes.md", "py")
 
