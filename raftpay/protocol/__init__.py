@@ -339,9 +339,7 @@ class Operations:
     remove_member = Write(
         MemberName, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"
     )
-    hand_over = Write(
-        MemberName, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at="the status"
-    )
+    hand_over = Write(MemberName, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at=None)
     finish_upgrade = Write(Request, int, Role.ADMIN, "Ends a hold. Replies with the command version.", look_at=None)
     log_in = Query(
         Token,
