@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from raftpay.raft.events import BURST_LINES, LINES_PER_S, RaftEventLog
-from raftpay.raft.messages import RequestVote
+from raftpay.raft.messages import PreVote, RequestVote
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 
 Taken = Callable[[], list[str]]
@@ -156,3 +156,11 @@ def test_a_node_without_a_leader_does_not_remember_its_lines_for_ever(taken: Tak
         events.note_once("refusal", text)
 
     assert taken() == ["waits", *others, "waits"]
+
+
+def test_a_node_that_has_never_had_a_leader_does_not_say_that_it_has_one(taken: Taken, lab: Lab) -> None:
+    pre_vote = PreVote(term=1, last_log_index=0, last_log_term=0)
+
+    lab.members["n2"].engine.elections.note_refused_pre_vote("n1", pre_vote)
+
+    assert "refuses n1 a pre-vote: it has only just started or lost its leader" in taken()

@@ -306,7 +306,9 @@ class Elections:
             self._pre_vote = None
 
     def note_refused_pre_vote(self, peer: str, message: PreVote) -> None:
-        why = "there is still a leader" if self._has_leader() else self._refusal_reason(peer, message)
+        why = self._refusal_reason(peer, message)
+        if self._has_leader():
+            why = "there is still a leader" if self._state.leader else "it has only just started or lost its leader"
         self._events.note_once("refusal", f"refuses {peer} a pre-vote: {why}")
 
     def _refusal_reason(self, peer: str, message: PreVote | RequestVote) -> str:

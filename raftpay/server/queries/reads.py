@@ -186,8 +186,11 @@ class LinearizableReads:
                 for call in self._given_up(served):
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():
+                reason = f"no majority confirmed the leader within {self._timeout_s} s; try again"
+                if (catch_up := self._raft.catch_up) is not None:
+                    reason = f"this node {catch_up.progress}; ask another node"
                 for call in self._given_up(served):
-                    call.refuse(UNAVAILABLE, f"no majority confirmed the leader within {self._timeout_s} s; try again")
+                    call.refuse(UNAVAILABLE, reason)
             case _:
                 raise error
         if self._waiting and self._round is None:

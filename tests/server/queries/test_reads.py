@@ -1,11 +1,13 @@
 """Queries: what they see, how they are refused, and that readers share one round."""
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
 import pytest
 
 from raftpay.client import AsyncClient
+from raftpay.indicators import CatchUpInfo
 from raftpay.ledger import AMOUNT_MAX, CurrencyTotals, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from tests.server.cluster import STEADY, Client, Cluster
@@ -215,6 +217,21 @@ async def test_a_leader_without_a_majority_answers_no_linearizable_query(run_clu
 
         assert refused == ("unavailable", "no majority confirmed the leader within 0.2 s; try again")
         assert alice["id"] == "alice"
+
+
+async def test_a_node_that_is_catching_up_does_not_blame_the_majority(run_cluster: RunCluster, monkeypatch) -> None:
+    report = CatchUpInfo(step="load", source="n1", elapsed_s=1.0, left_entries=5)
+
+    async with run_cluster("[limits]\nrequest_timeout_s = 0.2\n") as cluster:
+        await cluster.leader()
+        follower, _ = await cluster.followers()
+        client = await cluster.client(follower)
+        monkeypatch.setattr(type(follower.raft), "catch_up", report)
+        monkeypatch.setattr(follower.raft, "read_barrier", asyncio.Future)
+
+        refused = await client.refusal("lookup_accounts", ["alice"])
+
+    assert refused == ("unavailable", f"this node {report.progress}; ask another node")
 
 
 async def test_a_digest_of_an_index_not_reached_yet_is_unavailable(run_cluster: RunCluster) -> None:
