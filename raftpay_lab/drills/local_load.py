@@ -105,7 +105,7 @@ class LocalLoad:
         drill_log = self._drill_log
         payers = self._payers
         deadline_s = self._options.deadline_s
-        self._say(f"{payers.sent:,} payments sent; waiting up to {deadline_s:g} s for the last answers and the nodes")
+        self._say(f"The load has ended; waiting up to {deadline_s:g} s for the last answers and the nodes")
         self._follow(lambda: payers.has_ended, deadline_s)
         payers.check()
         self._follow(lambda: self._running() <= self._current().keys(), deadline_s if payers.has_ended else 0)

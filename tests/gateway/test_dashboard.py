@@ -238,11 +238,12 @@ def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, pag
     page.wait(lambda: page.number("#checked"))
 
     killed = page.leader()
-    page.order(killed, "kill")
+    page.one("#kill-leader").click()
     page.wait_for_text(f'[data-node="{killed}"] .role', "killed")
     page.wait_for_text("#rate-legend", f"{page.leader(other_than=killed)} led")
     page.wait_for_text("#rate text.deed", f"{killed} killed")
     page.wait_for_text("#sentence", f"needs attention: {killed} is down")
+    assert page.one(f'[data-node="{killed}"] [data-action="start"]').is_displayed()
     page.order(killed, "start")
     page.wait_for_text(f'[data-node="{killed}"] .quiet', "lag")
 

@@ -7,7 +7,8 @@ const LEFT = 52;
 const BOTTOM = 22;
 const LABEL_ROW = 17;
 const LABEL_ROWS = 2;
-const LETTER_WIDTH = 6.6;
+// In pixels, for the labels' bold 12px font. Too small a value cuts off a label at the right edge.
+const LETTER_WIDTH = 7.6;
 // A sample arrives up to a second after its end, and later while a node does not answer.
 const RECENT_S = 4;
 

@@ -34,11 +34,15 @@ export function nodeButtons(node) {
   const buttons = Array.from({ length: 10 }, make);
   const summary = element("summary", { "aria-label": `Faults of ${node}` }, "Faults");
   const whole = element("details", { class: "faults" }, summary, element("p", { class: "orders" }, ...buttons));
+  let wasAlive = true;
 
   function update(process) {
     whole.hidden = !process;
     if (!process) return;
     const isAlive = ["running", "paused"].includes(process.state);
+    // Show "Start" when the node dies, but let the tester fold the menu again.
+    if (wasAlive && !isAlive) whole.open = true;
+    wasAlive = isAlive;
     const offers = [
       isAlive ? ["kill", "Kill", true] : ["start", "Start", true],
       process.state === "paused" ? ["resume", "Resume", true] : ["pause", "Pause", isAlive],

@@ -5,7 +5,9 @@ from itertools import product
 import pytest
 
 from raftpay.errors import ConfigError
-from raftpay.payments import Layout
+from raftpay.payments import Layout, PayOptions
+from raftpay.payments.formats import source_of
+from raftpay.payments.intake import copy_of
 from raftpay.payments.options import Noun
 from tests.payments.file_reader import events, read, rejections
 
@@ -51,3 +53,15 @@ def test_a_field_means_the_same_from_a_column_and_from_set(noun, fields):
         expected = None if is_forbidden else result(noun, columns | settings, {})
 
         assert result(noun, columns, settings) == expected, chosen
+
+
+def test_ignored_columns_beyond_the_first_twenty_are_counted(tmp_path):
+    others = ",".join(f"extra{number}" for number in range(23))
+    path = tmp_path / "wide.csv"
+    path.write_text(f"id,debit_account,credit_account,amount,currency,{others}\np1,a,b,1.00,EUR,{others}\n")
+    options = PayOptions(path, layout=Layout(ignore_columns=True))
+
+    with copy_of(options) as copy:
+        understood = source_of(copy, options).understood
+
+    assert understood[-1].endswith("'extra19' and 3 more")
