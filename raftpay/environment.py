@@ -8,6 +8,8 @@ from raftpay.errors import ConfigError
 
 DATA_DEFAULT: Final = "raftpay-data"
 CONFIG_NAME: Final = "cluster.toml"
+# `raftpay up` writes this file beside the cluster file, so the file also shows that `up` has run that cluster.
+GATEWAY_URL_NAME: Final = "gateway.url"
 
 
 def path_in_variable(name: str) -> Path | None:

@@ -157,7 +157,8 @@ def global_options() -> list[click.Parameter]:
             default=None,
             expose_value=False,
             callback=_setter("is_local"),
-            help="Read one node's own copy of the ledger, which may be stale. Required on a standby.",
+            help="Read one node's own copy of the ledger, which may be stale. --address chooses the node. "
+            "Required on a standby.",
         ),
         click.Option(
             ["--json"],

@@ -34,10 +34,13 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False, repeats:
     With --local, all reads go to one node, because nodes lag by different amounts and would give inconsistent answers.
     With `follows_switch`, the client also finds a standby cluster that has taken over, if --address lists it.
     """
-    addresses = payment_addresses(settings) if follows_switch and not settings.is_local else settings.addresses()
+    if settings.is_local:
+        addresses = [_node_to_read(settings)]
+    else:
+        addresses = payment_addresses(settings) if follows_switch else settings.addresses()
     connect = partial(
         Client,
-        addresses[:1] if settings.is_local else addresses,
+        addresses,
         deadline_s=settings.deadline_s,
         certificate=settings.certificate(),
         read="local" if settings.is_local else "linearizable",
@@ -51,6 +54,18 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False, repeats:
     use_units(units)
     with connect(repeats=repeats) as client:
         yield client
+
+
+def _node_to_read(settings: CliSettings) -> str:
+    """Return the address for --local: the most advanced node, but never one that --address leaves out."""
+    given = settings.use_given_addresses()
+    if len(given) == 1:
+        return given[0]
+    ranked = [address for address in settings.addresses() if address in given or not given]
+    names = {address: name for name, address in settings.named_addresses().items()}
+    chosen = (ranked or list(names))[0]
+    say(f"--local reads the node {names.get(chosen, chosen)}.")
+    return chosen
 
 
 def payment_addresses(settings: CliSettings) -> list[str]:

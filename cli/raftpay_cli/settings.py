@@ -12,7 +12,7 @@ import click
 from raftpay.addresses import is_loopback, split_address
 from raftpay.environment import CONFIG_NAME as CONFIG_NAME
 from raftpay.environment import DATA_DEFAULT as DATA_DEFAULT
-from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
+from raftpay.environment import GATEWAY_URL_NAME, check_default_certificate, default_config_path, path_in_variable
 from raftpay.errors import ConfigError
 from raftpay.file_lock import locked
 from raftpay_cli.exits import Done, ExitCode
@@ -68,13 +68,16 @@ class CliSettings:
         """Return the cluster file's path: the given one, or the first default that exists. Raises ConfigError."""
         return self.config or default_config_path("use --config PATH or --address HOST:PORT")
 
-    def directory(self, data: Path | None) -> Path:
+    def directory(self, data: Path | None, *, is_starting: bool = False) -> Path:
         """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data.
 
+        Unless the command starts a cluster, the default can also be the current directory, if `up` has run there.
         Raises ConfigError if only --address says which cluster is meant, and it names another one.
         """
         directory = self._directory(data)
         is_named = data is not None or self.config is not None
+        if not is_named and not is_starting and _is_local_cluster_here():
+            directory = Path()
         if self.given_addresses and not is_named and (directory / CONFIG_NAME).exists():
             from raftpay.config import load  # noqa: PLC0415 - as in `cluster`
 
@@ -159,6 +162,15 @@ class CliSettings:
     def data_directories(self) -> dict[str, Path]:
         """Return each node's data directory from the cluster.toml, or nothing if the user gave only addresses."""
         return {} if self.given_addresses else {node.name: node.data for node in self.cluster().nodes.values()}
+
+
+def _is_local_cluster_here() -> bool:
+    """Return whether `up` runs ./cluster.toml, or has run only that. A running ./raftpay-data goes first."""
+    from raftpay.local.control import SOCKET_NAME  # noqa: PLC0415 - as in `CliSettings.cluster`
+
+    if Path(DATA_DEFAULT).exists():
+        return Path(SOCKET_NAME).exists() and not Path(DATA_DEFAULT, SOCKET_NAME).exists()
+    return Path(SOCKET_NAME).exists() or Path(GATEWAY_URL_NAME).exists()
 
 
 def _checked_address(address: str) -> str:

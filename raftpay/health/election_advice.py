@@ -5,9 +5,9 @@ from typing import Final
 from raftpay.health.conditions import CONDITIONS
 from raftpay.health.observations import ClusterMoment
 
-_FIRST_START: Final = (
+FIRST_START: Final = (
     "If this cluster has never run, start each node with `sudo systemctl start raftpay@NAME` or `raftpay node run "
-    "--name NAME`, and then run `raftpay found`."
+    "--name NAME`, and then run `raftpay found`. If it has run before: "
 )
 _OLD_COPIES: Final = (
     'If data directories are older copies, keep them all, and see "Volumes came back from snapshots" in the runbook.'
@@ -22,7 +22,7 @@ def election_advice(moment: ClusterMoment, *, has_majority: bool) -> str:
     if waiting and not any(status.members_index for status in statuses):
         return f"A node says: {waiting[0].waits_for}."
     if moment.is_present and not moment.statuses and not any(node.samples for node in moment.nodes):
-        return f"{_FIRST_START} If it has run before: {usual}"
+        return FIRST_START + usual
     if not has_majority:
         return usual
     said = [f"{status.name} says: {status.waits_for}." for status in waiting if status.members_index]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftpay.admin.discovery import try_status
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
 from raftpay.futures import resolve
-from raftpay.local.cluster import LocalCluster
+from raftpay.local.cluster import LocalCluster, NodeState
 from raftpay.local.control import (
     LINE_BYTES_MAX,
     SOCKET_NAME,
@@ -66,6 +66,8 @@ class Supervisor:
         self._request_lock = asyncio.Lock()
         # The names of the nodes whose death has been reported already.
         self._reported: set[str] = set()
+        # The node that last was paused while it led. `resume leader` means that node, not its successor.
+        self._paused_leader: str | None = None
         self._ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._answering: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
@@ -224,6 +226,8 @@ class Supervisor:
             cluster.heal()
             return self._answer(message=message + self._still_sick())
         leader = cluster.leader()
+        if request.action == "resume" and self._paused_leader in self._paused():
+            leader = self._paused_leader
         names = self._resolve((request.node, *request.more_nodes), leader)
         if request.action == "cut":
             peers = self._resolve(request.peers, leader)
@@ -268,6 +272,9 @@ class Supervisor:
             raise ConfigError(f"that names no link: only those between {', '.join(names)} and other nodes are slowed")
         return replace(sickness, peers=others)
 
+    def _paused(self) -> list[str]:
+        return [name for name in self._cluster.names if self._cluster.state(name) is NodeState.PAUSED]
+
     def _still_sick(self) -> str:
         return "".join(f"; {name} is still sick" for name in self._cluster.names if str(self._cluster.sickness(name)))
 
@@ -288,10 +295,13 @@ class Supervisor:
                 message = f"{name}{was} {how}; start it again with `raftpay local start {name}`"
             case "pause":
                 cluster.pause(name)
+                if name == leader:
+                    self._paused_leader = name
                 message = f"{name}{was} is paused (SIGSTOP); continue it with `raftpay local resume {name}`"
             case "resume":
+                message = f"{name} continues (SIGCONT)" if name in self._paused() else f"{name} was not paused"
                 cluster.resume(name)
-                message = f"{name} continues (SIGCONT)"
+                message += "".join(f"; {other} is still paused" for other in self._paused())
             case "slow":
                 if request.sickness is None or not str(request.sickness):
                     raise ConfigError(f"that would not slow {name}. To end its sickness: `raftpay local cure {name}`")

@@ -95,7 +95,7 @@ def up(
     \b
     raftpay up --nodes 5 --zone main=n1,n2 --zone near=n3 --zone far=n4,n5 --leader-zone main
     """
-    directory = settings.directory(data)
+    directory = settings.directory(data, is_starting=True)
     _check_not_running(directory)
     cluster = LocalCluster(
         directory,
@@ -140,7 +140,10 @@ def up(
 @data_option
 @pass_settings
 def down(settings: CliSettings, data: Path | None) -> int:
-    """Stop the local cluster that runs in a directory, and wait until it has ended."""
+    """Stop the local cluster that runs in a directory, and wait until it has ended.
+
+    Without options, `down` and `local` also find a cluster that `raftpay up --config cluster.toml` runs here.
+    """
     directory = settings.directory(data)
     answer = send(directory, ControlRequest("down"))
     settings.mark_done(f"{answer.message}.")

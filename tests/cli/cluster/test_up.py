@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from raftpay import Client
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
@@ -334,3 +335,76 @@ def test_the_wrong_side_of_a_fork_keeps_its_data_under_up() -> None:
 
     (kept,) = Path("raftpay-data").glob("n1.aside-*")
     assert "only-on-n1" in raftpay("sql", "--data", str(kept), "SELECT id FROM accounts").stdout
+
+
+def printed(*words: str) -> str:
+    done = raftpay(*words)
+    return " ".join(f"{done.stdout} {done.stderr}".split())
+
+
+@pytest.mark.long
+def test_the_cluster_file_of_this_folder_is_found_and_advice_names_only_the_command_that_fits() -> None:
+    prepare(".")
+    with run_up("--config", "cluster.toml") as up:
+        up.wait_ready()
+        leader = up.ready["leader"]
+        other = next(name for name in up.pids() if name != leader)
+        raftpay("local", "pause", "leader")
+        wait_until(lambda: json.loads(raftpay("status", "--json").stdout)["leader"] not in (None, leader))
+        not_paused = printed("local", "resume", other)
+        raftpay("local", "kill", other)
+        without_majority = printed("status")
+        resumed = printed("local", "resume", "leader")
+        down = raftpay("down")
+
+    stopped = printed("status")
+
+    assert not_paused == f"{other} was not paused; {leader} is still paused"
+    assert f"`raftpay local resume {leader} --config cluster.toml`" in without_majority
+    assert f"`raftpay local start {other} --config cluster.toml`" in without_majority
+    assert "systemctl" not in without_majority
+    assert resumed == f"{leader} continues (SIGCONT)"
+    assert down.returncode == ExitCode.OK
+    assert re.findall("`(.*?)`", stopped) == ["raftpay up --config cluster.toml"]
+    assert len(json.loads(raftpay("status", "--json").stdout)["findings"]) == 1 + len(up.pids())
+
+
+def test_advice_for_a_cluster_that_up_has_never_run_names_no_local_command() -> None:
+    prepare(".")
+
+    advice = printed("status")
+
+    assert "sudo systemctl start raftpay@n1" in advice
+    assert "raftpay local" not in advice
+
+
+@pytest.mark.long
+def test_a_local_read_goes_to_the_given_node_and_names_a_node_that_it_chooses() -> None:
+    prepare()
+    with run_up() as up:
+        up.wait_ready()
+        addresses = {node["name"]: node["client"] for node in up.ready["nodes"]}
+        raftpay("local", "cut", "n3")
+        created = raftpay("--deadline=25", "account", "create", "ann", "EUR")
+
+        at_n3 = raftpay("--local", "--address", addresses["n3"], "account", "show", "ann")
+        anywhere = raftpay("--local", "account", "show", "ann")
+
+    assert (created.returncode, at_n3.returncode, anywhere.returncode) == (0, ExitCode.INCOMPLETE, 0)
+    assert re.fullmatch(r"--local reads the node n[12]\.\n", anywhere.stderr)
+
+
+@pytest.mark.long
+def test_member_lead_succeeds_through_a_follower_that_waits_for_a_slow_leader() -> None:
+    prepare()
+    with run_up() as up:
+        up.wait_ready()
+        addresses = {node["name"]: node["client"] for node in up.ready["nodes"]}
+        leader = up.ready["leader"]
+        successor, follower = (name for name in addresses if name != leader)
+        raftpay("local", "slow", leader, "--disk", "300")
+
+        with Client([addresses[follower], addresses[successor]]) as client:
+            term = client.hand_over(successor)
+
+            assert (client.status(address=addresses[successor]).leader, term > 1) == (successor, True)
