@@ -25,3 +25,11 @@ def anchors(page: Path) -> set[str]:
     written = set(re.findall(r'<a id="([\w-]+)">', prose(page)))
     headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | written
+
+
+def make_targets() -> list[str]:
+    """Return the targets of the Makefile, and of the files that it includes."""
+    text = (ROOT / "Makefile").read_text()
+    (included,) = re.findall(r"^include (.*)", text, re.MULTILINE)
+    text += "".join((ROOT / name).read_text() for name in included.split())
+    return re.findall(r"^([a-z-]+):", text, re.MULTILINE)

@@ -27,7 +27,7 @@ from raftpay.relay import endpoints
 from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
-from tests.manual import ROOT, anchors, blocks, prose
+from tests.manual import ROOT, anchors, blocks, make_targets, prose
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.releases.table import RELEASES
 from tools.reference.cli import ENVIRONMENT
@@ -239,7 +239,7 @@ def test_every_page_that_the_source_names_exists() -> None:
 @each_page
 def test_the_files_modules_and_make_targets_that_a_page_names_exist(page: Path) -> None:
     code = "\n".join([*inline_code(page), *blocks(page, "sh", "")])
-    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    targets = make_targets()
     files = re.findall(r"^[\w/]+/\w+\.pyx?\b", code, re.MULTILINE)
     modules = [name.replace(".", "/") for name in re.findall(r"python3? -m ((?:bench|tests|tools)[\w.]*)", code)]
 

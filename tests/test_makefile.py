@@ -5,14 +5,14 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.manual import ROOT, make_targets
+
 pytestmark = pytest.mark.usefixtures("processes")
 
-ROOT = Path(__file__).resolve().parent.parent
-TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+TARGETS = make_targets()
 
 
 def make(*arguments):
@@ -23,11 +23,19 @@ def compiles(target):
     return "python hatch_build.py" in make("--dry-run", "--always-make", target)
 
 
-def test_help_describes_every_target_once_and_begins_with_the_demo():
-    listed = re.findall(r"^  ([a-z-]+) +\w", make("help"), re.MULTILINE)
+def listed_by(*helps):
+    return re.findall(r"^  ([a-z-]+) +\w", make(*helps), re.MULTILINE)
+
+
+def test_help_is_short_and_begins_with_the_demo():
+    listed = listed_by("help")
 
     assert listed[0] == "demo"
-    assert sorted(listed) == sorted(TARGETS)
+    assert len(listed) <= 18
+
+
+def test_every_target_is_described_once():
+    assert sorted(listed_by("help", "help-benchmarks", "help-release")) == sorted(TARGETS)
 
 
 def test_the_demo_does_not_wait_for_the_compiler():
@@ -56,7 +64,7 @@ def test_benchmarks_and_tests_compile_the_ledger_first(target):
 )
 def test_pip_installs_if_uv_fails_or_would_ignore_its_settings(tmp_path, pip_settings, uv_exit_code, expected):
     """Both installers only record their calls, because a test must not reach an index."""
-    for name in ("Makefile", "pyproject.toml", "requirements", "raftpay"):
+    for name in ("Makefile", "pyproject.toml", "requirements", "raftpay", "bench", "tools"):
         (tmp_path / name).symlink_to(ROOT / name)
     (tmp_path / ".venv/bin").mkdir(parents=True)
     scripts = {"python": f'[ "$3" != config ] || exec "{sys.executable}" "$@"', "uv": f"exit {uv_exit_code}"}
@@ -76,7 +84,7 @@ def test_pip_installs_if_uv_fails_or_would_ignore_its_settings(tmp_path, pip_set
 
 def install_with(folder, pythons):
     """Run make with only these Pythons on the PATH, by name and minor version. They record how they are called."""
-    for name in ("Makefile", "pyproject.toml", "requirements", "raftpay"):
+    for name in ("Makefile", "pyproject.toml", "requirements", "raftpay", "bench", "tools"):
         (folder / name).symlink_to(ROOT / name)
     for name, minor in pythons.items():
         program = folder / name

@@ -7,7 +7,7 @@ Rules find the other causes. These need a model because heavy load looks much li
 the time for its bytes, the CPU's counts only timers that are late while the process is not running, and the network's
 leave out the delay in both nodes. A round trip between zones is compared only with its own past.
 
-`make doctor` trains the tree (bench/doctor/) on signals from this same code, and writes model.json.
+`make train-doctor` trains the tree (bench/doctor/) on signals from this same code, and writes model.json.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""Some stories of the judge. `make judge` plays fresh ones."""
+"""Some stories of the judge. `make test-payment-stories` plays fresh ones."""
 
 import pytest
 

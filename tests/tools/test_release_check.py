@@ -116,7 +116,8 @@ def test_each_step_is_in_one_row_and_behind_what_it_needs():
 
 
 def test_the_steps_have_all_of_make_faults():
-    (recipe,) = re.findall(r"^faults:.*\n((?:\t.*\n)+)", (Path(__file__).parents[2] / "Makefile").read_text(), re.M)
+    makefile = Path(__file__).parents[2] / "tools/release.mk"
+    (recipe,) = re.findall(r"^faults:.*\n((?:\t.*\n)+)", makefile.read_text(), re.M)
     commands = [line.strip().replace("$(BIN)", ".venv/bin").partition(" --")[0] for line in recipe.splitlines()]
 
     assert set(commands) <= {step.command.partition(" --")[0] for step in STEPS}

@@ -22,7 +22,7 @@ def simulator(name: str, options: str, minutes: float) -> Step:
     return Step(name, command.strip(), minutes, counts.of_simulator, after=("probes",))
 
 
-# The long one has `make model`.
+# The long one has `make check-takeover-model`.
 TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 15), tier("long", "test-long", 80)]
 SIMULATOR = [
     simulator("sim", "", 3),
@@ -63,7 +63,7 @@ STEPS = [
     FAILPOINTS,
     *SIMULATOR,
     Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 140, totals(cases=r"^([\d,]+) cases, 0 failed$")),
-    Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
+    Step("judge", "make test-payment-stories SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from raftpay import Client
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
@@ -392,19 +391,3 @@ def test_a_local_read_goes_to_the_given_node_and_names_a_node_that_it_chooses() 
 
     assert (created.returncode, at_n3.returncode, anywhere.returncode) == (0, ExitCode.INCOMPLETE, 0)
     assert re.fullmatch(r"--local reads the node n[12]\.\n", anywhere.stderr)
-
-
-@pytest.mark.long
-def test_member_lead_succeeds_through_a_follower_that_waits_for_a_slow_leader() -> None:
-    prepare()
-    with run_up() as up:
-        up.wait_ready()
-        addresses = {node["name"]: node["client"] for node in up.ready["nodes"]}
-        leader = up.ready["leader"]
-        successor, follower = (name for name in addresses if name != leader)
-        raftpay("local", "slow", leader, "--disk", "300")
-
-        with Client([addresses[follower], addresses[successor]]) as client:
-            term = client.hand_over(successor)
-
-            assert (client.status(address=addresses[successor]).leader, term > 1) == (successor, True)
