@@ -1,7 +1,7 @@
 """Reads and strictly validates the cluster file: one TOML file that is the same on every node.
 
-The type, range and default of every key are defined only here. `cluster.example.toml` documents the keys, and a test
-checks that it agrees with this module. This module opens no socket and touches no data directory.
+The type, range and default of every key are defined only here. docs/reference/cluster-file.md documents the keys,
+and a test checks that it agrees with this module. This module opens no socket and touches no data directory.
 """
 
 import dataclasses
@@ -341,7 +341,7 @@ def render_local(
     """
     check_zones([f"n{number}" for number in range(1, len(ports) + 1)], zones or {}, leader_zone)
     lines = [
-        "# Created by `raftpay up`. All other keys have their defaults: cluster.example.toml lists and explains them.",
+        "# Created by `raftpay up`. All other keys have their defaults: docs/reference/cluster-file.md lists them.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
         *([f"leader_zone = {json.dumps(leader_zone)}"] if leader_zone else []),

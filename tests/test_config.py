@@ -2,7 +2,6 @@
 
 import dataclasses
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -10,16 +9,11 @@ import pytest
 from raftpay.addresses import split_address
 from raftpay.config import (
     BackupConfig,
-    ClocksConfig,
-    ClusterConfig,
     CommitConfig,
-    HistoryConfig,
     JournalConfig,
     LimitsConfig,
     RaftConfig,
-    ScrubConfig,
     SnapshotConfig,
-    StandbyConfig,
     TlsConfig,
     load,
     parse,
@@ -28,17 +22,8 @@ from raftpay.config import (
 from raftpay.errors import ConfigError
 
 EXAMPLE = Path(__file__).resolve().parent.parent / "cluster.example.toml"
+REFERENCE = EXAMPLE.parent / "docs/reference/cluster-file.md"
 FILE = Path("/etc/raftpay/cluster.toml")
-SECTIONS = {
-    "raft": RaftConfig,
-    "limits": LimitsConfig,
-    "commit": CommitConfig,
-    "journal": JournalConfig,
-    "snapshot": SnapshotConfig,
-    "clocks": ClocksConfig,
-    "scrub": ScrubConfig,
-    "history": HistoryConfig,
-}
 GOOD = render_local(cluster_id="pay-1", ports=[(7101, 7201), (7102, 7202), (7103, 7203)])
 
 
@@ -116,51 +101,58 @@ def test_the_example_loads_and_is_a_cluster_of_three() -> None:
     assert config == dataclasses.replace(config, raft=RaftConfig(), limits=LimitsConfig())
 
 
-@pytest.mark.parametrize("section", SECTIONS)
-def test_the_example_shows_every_key_with_its_default_and_why(section: str) -> None:
-    text = EXAMPLE.read_text()
-    lines = text.splitlines()
-
-    shown = tomllib.loads(text)[section]
-
-    assert shown == {field.name: field.default for field in dataclasses.fields(SECTIONS[section])}
-    for key in shown:
-        (place,) = [number for number, line in enumerate(lines) if line.startswith(f"{key} =")]
-        comment = []
-        while lines[place - 1].startswith("#"):
-            place -= 1
-            comment.insert(0, lines[place])
-        unit = {"s": "Seconds", "bytes": "Bytes"}.get(re.sub(r".*?_(s|bytes)(_max)?$", r"\1", key), "")
-        assert comment, f"{key} has no comment"
-        assert comment[0].startswith(f"# {unit}"), f"{key} does not begin with its unit"
-
-
-def test_the_example_has_a_section_for_every_part_of_the_configuration() -> None:
-    parts = {field.name for field in dataclasses.fields(ClusterConfig)} - {
-        "path",
-        "cluster_id",
-        "leader_zone",
-        "step_aside",
-        "replace_after_s",
-        "sets_connections_max",
-    }
-
-    assert set(tomllib.loads(with_tls(EXAMPLE.read_text()))) == parts | {"cluster"}
-
-
-def with_tls(example: str) -> str:
-    """The example with the keys that only a cluster on several machines has."""
-    return re.sub(r"^# (\[tls\]|\[backup\]|\[standby\]|[a-z_]+ = )", r"\1", example, flags=re.MULTILINE)
+def test_the_example_is_short():
+    assert len(EXAMPLE.read_text().splitlines()) <= 50
 
 
 def test_the_example_shows_what_a_cluster_on_several_machines_needs() -> None:
-    config = parse(with_tls(EXAMPLE.read_text()), FILE)
+    uncommented = re.sub(r"^# (\[[a-z]+\]|[a-z_]+ = )", r"\1", EXAMPLE.read_text(), flags=re.MULTILINE)
+
+    config = parse(uncommented, FILE)
 
     assert config.tls == TlsConfig(FILE.parent / "tls", "operator")
-    assert config.backup == BackupConfig("s3://pay-backup/example", FILE.parent / "backup.key", 35, 30.0)
-    assert config.standby == StandbyConfig("s3://pay-backup/example", FILE.parent / "backup.identity")
-    assert config.nodes["n1"].peer_listen == "0.0.0.0:7101"
-    assert config.nodes["n2"].peer_listen == ""
+    assert config.backup == BackupConfig("s3://pay-backup/example", FILE.parent / "backup.key", 35)
+
+
+def documented_defaults():
+    """Return the reference page's column of defaults, by section and key."""
+    sections = re.split(r"^## `\[(\w+).*\]`$", REFERENCE.read_text(), flags=re.MULTILINE)[1:]
+    return {
+        name: dict(re.findall(r"^\| `(\w+)` \| (.+?) \| \w.*\. \|$", text, re.MULTILINE))
+        for name, text in zip(sections[::2], sections[1::2], strict=True)
+    }
+
+
+def known_beside(text):
+    """Return the names that the refusal of an unknown key or section lists."""
+    return set(message_of(text).rpartition("known are ")[2].split(", "))
+
+
+def test_the_reference_has_every_section():
+    assert documented_defaults().keys() == known_beside(GOOD + "[unknown]\n")
+
+
+@pytest.mark.parametrize("section", documented_defaults())
+def test_the_reference_explains_every_key(section):
+    header = "[nodes.n1]\n" if section == "nodes" else f"[{section}]\n"
+    text = GOOD if header in GOOD else GOOD + header
+
+    assert documented_defaults()[section].keys() == known_beside(text.replace(header, f"{header}unknown = 1\n"))
+
+
+def test_the_defaults_of_the_reference_change_nothing():
+    bare = GOOD + '[tls]\n[backup]\ntarget = "file:///backup"\n'
+    explicit = bare
+    for section, defaults in documented_defaults().items():
+        header = "[nodes.n1]\n" if section == "nodes" else f"[{section}]\n"
+        lines = "".join(f"{key} = {text.split('`')[1]}\n" for key, text in defaults.items() if text.startswith("`"))
+        if header in explicit:
+            explicit = explicit.replace(header, header + lines)
+        elif lines:
+            explicit += header + lines
+
+    assert "log_bytes_max = " in explicit
+    assert parse(explicit, FILE) == parse(bare, FILE)
 
 
 @pytest.mark.parametrize("host", ["db1.example.com", "10.0.0.1", "[fd00::1]"])
@@ -168,13 +160,6 @@ def test_with_certificates_a_node_may_have_any_address(host: str) -> None:
     config = parse(GOOD.replace("127.0.0.1:7101", f"{host}:7101") + "[tls]\n", FILE)
 
     assert config.nodes["n1"].peer == f"{host}:7101"
-
-
-def test_the_example_explains_the_keys_of_a_node() -> None:
-    text = EXAMPLE.read_text()
-
-    for key in ("id", "peer", "client", "data"):
-        assert re.search(rf"^# .*\n{key} = ", text, re.MULTILINE), key
 
 
 def replaced(old: str, new: str) -> str:

@@ -279,7 +279,7 @@ def _render(
     zones: Mapping[str, str],
 ) -> str:
     lines = [
-        "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
+        "# Made by `raftpay init`, the same on every host. docs/reference/cluster-file.md explains all other keys.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
         *head,
@@ -501,4 +501,4 @@ def _render_document(document: Table) -> str:
     parts = [section(name, table) for name, table in document.items() if name != "nodes"]
     for name, table in document["nodes"].items():
         parts.append(section(f"nodes.{name}", {key: value for key, value in table.items() if value}))
-    return "# Written by `raftpay member replace`. cluster.example.toml explains all keys.\n" + "".join(parts)
+    return "# Written by `raftpay member replace`. See docs/reference/cluster-file.md.\n" + "".join(parts)
