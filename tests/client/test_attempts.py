@@ -375,3 +375,11 @@ async def test_a_new_query_waits_for_the_one_node_that_knows_it() -> None:
         new.script += [refuse("unavailable")] * 3 + [answer_with([None])]
 
         assert await client.lookup_transactions(["x"]) == [None]
+
+
+@pytest.mark.unhurried
+async def test_a_handover_whose_reply_is_lost_is_sent_again() -> None:
+    async with peers() as (node,), AsyncClient([node.address]) as client:
+        node.script.extend([hang_up_after, lambda arrival: arrival.answer_with(7)])
+
+        assert await client.hand_over("n2") == 7

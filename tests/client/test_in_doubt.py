@@ -279,13 +279,6 @@ async def test_an_uncertain_change_of_the_members_sends_its_caller_to_the_member
         assert "look at the members" in str(removed)
 
 
-async def test_a_handover_whose_reply_is_lost_is_sent_again() -> None:
-    async with node_and_client() as (node, client):
-        node.script.extend([hang_up_after, answer_with(7)])
-
-        assert await client.hand_over("n2") == 7
-
-
 def test_a_client_that_has_lost_count_is_in_doubt_about_everything() -> None:
     in_doubt = InDoubtIds(ids_max=2)
     in_doubt.add(["a", "b"])
