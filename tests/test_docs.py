@@ -51,60 +51,44 @@ FIRST_PAGES: Final = [
         for name in ("http", "python", "ledger", "outbox", "testing", "cards", "month-end", "recipes", "events")
     ),
 ]
-# Messages, alerts and deployment files of past releases name these, so they must keep leading somewhere.
-RELEASED_GUIDES: Final = [
-    "docs/deploy.md",
-    "docs/disaster.md",
-    "docs/guides/access.md",
-    "docs/guides/backup-targets.md",
-    "docs/guides/backup.md",
-    "docs/guides/changes.md",
-    "docs/guides/deploy.md",
-    "docs/guides/export.md",
-    "docs/guides/http.md",
-    "docs/guides/ledger.md",
-    "docs/guides/metrics.md",
-    "docs/guides/proxies.md",
-    "docs/guides/receivers.md",
-    "docs/guides/relay.md",
-    "docs/guides/spares.md",
-    "docs/guides/standby.md",
-    "docs/ledger.md",
-    "docs/reliability.md",
-]
+# Messages, alerts and deployment files of 0.5.0 and later name these, besides a heading for each health condition.
 RELEASED_LINKS: Final = [
     "docs/develop/events.md#the-rule",
     "docs/develop/http.md",
     "docs/develop/outbox.md",
+    "docs/develop/recipes.md",
     "docs/develop/relay.md",
     "docs/develop/sql.md#export-to-parquet",
+    "docs/internals/backups.md",
+    "docs/internals/overload.md",
+    "docs/internals/raft.md",
     "docs/internals/testing.md",
     "docs/operate/access.md",
-    "docs/operate/backups.md",
-    "docs/operate/deploy.md",
+    "docs/operate/backups.md#a-shared-folder",
+    "docs/operate/containers.md#grow-the-volumes",
+    "docs/operate/containers.md#the-plain-manifests",
+    "docs/operate/deploy.md#zones",
     "docs/operate/gateways.md",
     "docs/operate/members.md#spares",
     "docs/operate/monitor.md#alert-with-prometheus",
+    "docs/operate/secrets.md#if-a-relay-begins-anew",
+    "docs/operate/sizing.md",
     "docs/operate/standby.md",
+    "docs/recover/restore.md",
+    "docs/reference/cli.md",
+    "docs/reference/conditions.md",
+    "docs/reference/ledger-rules.md",
     "docs/reference/limits.md",
     "docs/reference/relay.md",
+    "docs/runbook.md#a-log-entry-cannot-be-applied",
+    "docs/runbook.md#a-node-is-compromised",
+    "docs/runbook.md#a-quota-is-full",
+    "docs/runbook.md#disks-are-full",
+    "docs/runbook.md#ledger_closed-ledger_unopened-and-writes_not_admitted",
+    "docs/runbook.md#no_quorum",
+    "docs/runbook.md#payments_refused",
+    "docs/runbook.md#the-log-has-forked",
 ]
-RELEASED_RUNBOOK_ANCHORS: Final = {
-    "backup-stalled",
-    "certificate",
-    "clock",
-    "damage",
-    "filling",
-    "lagging",
-    "leader-changes",
-    "no-leader",
-    "node-down",
-    "payments-have-stopped",
-    "refusals",
-    "slow-disk",
-    "slow-link",
-    "starved-cpu",
-}
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
 CALL: Final = re.compile(
@@ -205,24 +189,9 @@ def test_the_links_of_a_page_resolve(page: Path) -> None:
 
 def test_the_table_of_contents_lists_every_page() -> None:
     contents = ROOT / "docs/README.md"
-    pages = {page for page in PAGES if contents.parent in page.parents and name_of(page) not in RELEASED_GUIDES}
+    pages = {page for page in PAGES if contents.parent in page.parents}
 
     assert pages - linked_pages(contents) == {contents}
-
-
-@pytest.mark.parametrize("name", RELEASED_GUIDES)
-def test_a_guide_that_a_release_names_points_to_its_new_page(name: str) -> None:
-    assert linked_pages(ROOT / name)
-
-
-def test_no_page_links_to_a_guide_that_has_moved() -> None:
-    moved = {ROOT / name for name in RELEASED_GUIDES}
-
-    assert [name_of(page) for page in PAGES if linked_pages(page) & moved] == []
-
-
-def test_the_runbook_keeps_the_anchors_that_released_alerts_name() -> None:
-    assert RELEASED_RUNBOOK_ANCHORS - anchors(ROOT / "docs/runbook.md") == set()
 
 
 def test_the_pages_that_releases_name_stay_in_place() -> None:
