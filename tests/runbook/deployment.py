@@ -22,7 +22,8 @@ from raftpay_cli.root import root
 from tests import waiting
 from tests.manual import ROOT
 
-PAGES = [ROOT / f"docs/{name}.md" for name in ("runbook", "recover/restore", "operate/access", "operate/secrets")]
+PAGE_NAMES = ("runbook", "recover/restore", "recover/after-a-loss", "operate/access", "operate/secrets")
+PAGES = [ROOT / f"docs/{name}.md" for name in PAGE_NAMES]
 RAFTPAY = (sys.executable, "-m", "raftpay_cli")
 DEADLINE_S = 120
 # A busy machine must not cause elections, and directories must be quick to copy.

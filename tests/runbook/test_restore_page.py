@@ -1,4 +1,4 @@
-"""Rehearses docs/recover/restore.md. tests/systemd runs its `ssh` commands."""
+"""Rehearses the pages of docs/recover. tests/systemd runs their `ssh` commands."""
 
 import json
 import re

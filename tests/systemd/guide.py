@@ -8,7 +8,7 @@ from tests.manual import ROOT, blocks
 # Not below /mnt/backup or /run, where the unit lets a node write anyway.
 BACKUP: Final = Path("/var/local/pay")
 NODES: Final = ("n1", "n3", "n4")
-PAGES: Final = (*ROOT.glob("docs/operate/*.md"), ROOT / "docs/recover/restore.md", ROOT / "docs/runbook.md")
+PAGES: Final = (*ROOT.glob("docs/operate/*.md"), *ROOT.glob("docs/recover/*.md"), ROOT / "docs/runbook.md")
 
 
 def commands(marker: str, *changes: tuple[str, str]) -> str:

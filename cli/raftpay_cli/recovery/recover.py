@@ -320,19 +320,19 @@ def _describe_loss(made: RecoveryPlan) -> str:
     if made.is_rolled_back:
         lost = (
             "Payments that are on none of these disks and in no backup stay missing. Their senders must repeat them "
-            "under the same ids, as docs/recover/restore.md describes."
+            "under the same ids, as in docs/recover/after-a-loss.md."
         )
     elif made.complete_until:
         lost = (
             f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. "
             "Later ones may be missing: `raftpay reconcile` brings them back from other old disks. Without those, "
-            "their senders must repeat them under the same ids, as docs/recover/restore.md describes."
+            "their senders must repeat them under the same ids, as in docs/recover/after-a-loss.md."
         )
     else:
         lost = (
             "These disks have no payment that is known to be committed. Any payment that was acknowledged may be "
             "missing: `raftpay reconcile` brings it back from other old disks. Without those, its sender must repeat "
-            "it under the same id, as docs/recover/restore.md describes."
+            "it under the same id, as in docs/recover/after-a-loss.md."
         )
     if not made.doubtful:
         return lost
