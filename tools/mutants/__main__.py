@@ -4,8 +4,17 @@
     python -m tools.mutants raftpay/backup raftpay/failover --draw 50
     python -m tools.mutants raftpay/raft/log.py --tests tests/raft
 
-Each mutant first meets the fast tests that are likeliest to kill it. The survivors then meet the whole fast tier in
-groups, and those of a draw the medium tier too. A second run gives the survivors only the tests that are new to them.
+Each mutant first meets the fast tests that are likeliest to kill it, for three seconds of processor time. The survivors
+then meet the whole fast tier in groups, and those of a draw the medium tier too. A group that fails is halved until one
+mutant is left. One survivor can hide another, which lowers the count.
+
+A kill takes a test that fails with the mutant, passes without it, and fails with it again. A test that ever fails
+without a mutant loses all its kills. A test also fails if it computes for three times as long as without a mutant plus
+a second, or sleeps for three times as long plus three. Waiting for a processor does not count. A medium test is first
+stopped after 5 s of computing or 15 s of sleep, and is then timed and tried again.
+
+A second run gives the survivors only the tests that are new to them. A change to a function or to a test's file
+withdraws its results.
 
 mutmut cannot do this job: it deletes no statements, and skips properties.
 """

@@ -115,7 +115,7 @@ ROWS = [
     Row("branch coverage", ("probes", "coverage"), "{percent} %: {reached:,} of {branches:,} branches"),
     Row("simulator", names(SIMULATOR), "{seeds:,} fresh seeds, {hours:.1f} simulated hours"),
     Row("faults of one disk", ("disk-faults",), "{cases:,} cases"),
-    Row("mutants", ("mutants",), "{caught} of {mutants} caught"),
+    Row("removed safeguards", ("mutants",), "{caught} of {mutants} caught"),
     Row("drawn mutants", ("drawn-mutants",), "{fast} of {drawn} killed by the fast tier, {medium} with the medium one"),
     Row(
         "real processes",
