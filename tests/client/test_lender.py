@@ -2,14 +2,15 @@
 
 import contextlib
 import os
+import resource
 
 import pytest
 
-from raftpay import Client
+from raftpay import Client, Rejected
 from raftpay.client import MemberInfo, MemberList
 from raftpay.client.blocking import lender, loan, runner
 from raftpay.client.connections.batchers import LOOKUP_BATCHERS_MAX
-from tests.client.background import LIMIT_S, background, transfer
+from tests.client.background import LIMIT_S, background, loan_of, transfer
 from tests.client.peer import hang_up_before, refuse
 from tests.waiting import wait_until
 
@@ -99,3 +100,52 @@ def test_lookups_that_alternate_with_calls_on_the_loop_cause_no_loans(nodes):
         look_up(client, 1)
 
         assert not is_lending(client)
+
+
+@pytest.fixture
+def use_descriptors():
+    """Limits the open files to 1,024, and gives a function that opens files until a share of those is in use."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(1024, limits[1]), limits[1]))
+    opened = []
+
+    def use(share):
+        while not opened or opened[-1] < share * min(1024, limits[1]):
+            opened.append(os.open(os.devnull, os.O_RDONLY))
+        return opened
+
+    yield use
+    for descriptor in opened:
+        os.close(descriptor)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.parametrize(("share", "is_lent"), [(0.4, True), (0.6, False)])
+def test_nothing_is_lent_once_half_of_the_descriptors_are_in_use(nodes, use_descriptors, share, is_lent):
+    opened = use_descriptors(share)
+    for _ in range(20):
+        os.close(opened.pop(0))  # That low numbers are free does not show that many are.
+
+    with Client([nodes[0].address]) as client:
+        look_up(client, 2)
+
+        assert (loan_of(client) is not None) is is_lent
+
+
+def test_a_client_that_finds_few_descriptors_left_ends_the_loans_of_idle_clients(nodes, use_descriptors):
+    with direct_reader(nodes) as idle, Client([nodes[0].address]) as other:
+        use_descriptors(0.85)
+
+        look_up(other, 1)
+
+        wait_until(lambda: not idle._runners[os.getpid()].lender._unreturned)
+        look_up(idle, 2 * lender.LOOKUPS_IN_A_ROW_MIN)
+        assert not is_lending(idle)
+
+
+def test_a_direct_lookup_names_a_read_that_is_a_subclass_of_str(nodes):
+    class Text(str):
+        __slots__ = ()
+
+    with direct_reader(nodes) as client, pytest.raises(Rejected, match="read"):
+        client.lookup_accounts(["a"], read=Text("local"))

@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from raftpay.client.connections.attempts import send_with_retries, with_time_left
+from raftpay.client.connections.attempts import DirectAttempt, send_with_retries, with_time_left
 from raftpay.client.connections.connection import Connection, ReplyOrError
 from raftpay.client.connections.deadlines import DeadlineTimer
 from raftpay.client.connections.pool import ConnectionPool
@@ -92,20 +92,38 @@ class FollowerReads:
             return None
         address = connection.address
         answer: asyncio.Future[_QueryOutcome] = self._loop.create_future()
+        method = retry_state.choose_method(connection.welcome)
+        method = with_time_left(method, connection.welcome, ends_s - self._loop.time())
+        coalesces = is_grouped or bool(self._waiting[address])
+        try:
+            connection.request(method, params, partial(resolve, answer), coalesces=coalesces)
+            retry_state.record_sent()
+        except ConnectionError:
+            answer.set_result(None)
+        return await self._await_answer(retry_state, address, answer, ends_s, silent_s=0.0)
+
+    async def adopt(self, retry_state: RetryState, attempt: DirectAttempt, ends_s: float) -> RpcResponse | None:
+        """Like `ask`, for a query that a blocking caller has already sent to a follower."""
+        retry_state.record_sent()
+        return await self._await_answer(retry_state, attempt.address, attempt.adopt(), ends_s, silent_s=attempt.spent_s)
+
+    async def _await_answer(
+        self,
+        retry_state: RetryState,
+        address: str,
+        answer: asyncio.Future[_QueryOutcome],
+        ends_s: float,
+        *,
+        silent_s: float,
+    ) -> RpcResponse | None:
+        """Wait for the answer to a query that was sent `silent_s` ago, for as long as its follower keeps up."""
         waiting = self._waiting[address]
         waiting[answer] = ends_s
         self._deadlines.add(ends_s)
         if address not in self._watchdogs:
-            self._watchdogs[address] = self._loop.create_task(self._watch(address))
+            self._watchdogs[address] = self._loop.create_task(self._watch(address, silent_s))
         try:
-            method = retry_state.choose_method(connection.welcome)
-            method = with_time_left(method, connection.welcome, ends_s - self._loop.time())
-            coalesces = is_grouped or len(waiting) > 1
-            connection.request(method, params, partial(resolve, answer), coalesces=coalesces)
-            retry_state.record_sent()
             reply = await answer
-        except ConnectionError:
-            reply = None
         finally:
             del waiting[answer]
         if isinstance(reply, TimeoutError):
@@ -156,7 +174,7 @@ class FollowerReads:
                     next_s = min(next_s, ends_s)
         return next_s
 
-    async def _watch(self, address: str) -> None:
+    async def _watch(self, address: str, silent_s: float) -> None:
         """Probe a follower whose queries go unanswered. If the probe fails, give them up, so they go to the leader.
 
         A node answers a connection's queries in order, so the probe also fails if an earlier read hangs on the disk.
@@ -164,7 +182,8 @@ class FollowerReads:
         waiting = self._waiting[address]
         while waiting:
             self._recently_answered.discard(address)
-            await asyncio.sleep(QUIET_S)
+            await asyncio.sleep(QUIET_S - silent_s)
+            silent_s = 0.0
             is_quiet = bool(waiting) and address not in self._recently_answered
             if is_quiet and not await self._try_probe(address):
                 for answer in waiting:
@@ -209,12 +228,16 @@ class NodeDiscovery:
     def is_running(self) -> bool:
         return self._asking is not None and not self._asking.done()
 
+    @property
+    def is_due(self) -> bool:
+        return self._next_refresh_s is None or self._loop.time() >= self._next_refresh_s
+
     def refresh(self, *, for_followers: bool = False) -> None:
         """Start refreshing the member list in the background, unless that was done within REFRESH_EVERY_S."""
         self._wants_followers |= for_followers
         if not self._zone and not for_followers:
             return
-        if self._next_refresh_s is None or self._loop.time() >= self._next_refresh_s:
+        if self.is_due:
             self._next_refresh_s = self._loop.time() + REFRESH_EVERY_S
             self._asking = self._loop.create_task(self._discover())
 
