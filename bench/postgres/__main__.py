@@ -8,7 +8,8 @@ The contestants take short turns, so that a drifting machine treats them alike:
   …-large, …-before     raftpay with the history of --large (reads only), and with the code of --before
 
 `workers` is balances and transfers from 1 to 64 such processes. `steady` is their latency at --steady-rate, in one
-long turn. Keep that rate well below every contestant's capacity. The other shapes are for the other contestants.
+long turn. Keep that rate well below every contestant's capacity. `pages` is an account's last 20 payments from 16 such
+processes. The other shapes are for the other contestants.
 
 `payer` is one caller's transfers, alone and beside 64 readers of the last 20. `cards` is batches of holds and of their
 captures, against batches of ordinary transfers. `empty` is a route that does nothing. Only on request: `quiet_account`
@@ -48,6 +49,7 @@ from bench.postgres.requests import REQUESTS
 WORKER_SHAPES: Final = {
     **{f"balance_{count}": [("balance", count)] for count in (1, 64)},
     **{f"transfer_{count}": [("transfer", count)] for count in (1, 16, 64)},
+    "last_20_16": [("last_20", 16)],
     "steady": [("transfer", 32)],
 }
 SHAPES: Final = {
@@ -61,7 +63,8 @@ SHAPES: Final = {
 GROUPS: Final = {
     **{name: [name] for name, request in REQUESTS.items() if request.is_read and name != "empty"},
     **{name: [name, COLD + name] for name in HISTORY},
-    "workers": [shape for shape in WORKER_SHAPES if shape != "steady"],
+    "workers": [shape for shape in WORKER_SHAPES if shape not in ("last_20_16", "steady")],
+    "pages": ["last_20_16"],
     "steady": ["steady"],
     "payer": ["payer", "payer_beside_readers"],
     "transfer": ["empty", "transfer"],
@@ -179,7 +182,7 @@ def run(given: argparse.Namespace) -> None:
                 if takes_part(name, contestant, shape)
             ]
             seconds, rate = (given.steady_seconds, given.steady_rate) if group == "steady" else (given.seconds, 0)
-            has_reads = group == "payer" or (group in REQUESTS and REQUESTS[group].is_read)
+            has_reads = group in ("payer", "pages") or (group in REQUESTS and REQUESTS[group].is_read)
             for number in range(1 if group == "steady" else given.rounds):
                 for deployment in deployments if has_reads else ():
                     deployment.read_index()

@@ -186,10 +186,10 @@ class ByWorkers:
         self.servers = {"servers": server_pids}
 
     def can_send(self, request: str) -> bool:
-        return request in ("transfer", "balance")
+        return request in ("transfer", "balance", "last_20")
 
     def evict(self) -> None:
-        """Do nothing, because workers read no history."""
+        """Do nothing, because workers take no cold turns."""
 
     @contextlib.contextmanager
     def sending(self, order: Order) -> Iterator[Sending]:

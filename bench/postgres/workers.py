@@ -21,7 +21,7 @@ from typing import Final
 
 import psycopg
 
-from raftpay import Client, Transfer, new_id
+from raftpay import AccountQuery, Client, Transfer, new_id
 from raftpay.config import load
 
 WORKERS: Final = 64
@@ -29,6 +29,10 @@ QUANTILES: Final = (0.5, 0.99, 0.999, 1.0)
 # Each kind of request is made this often first. psycopg prepares a statement at its sixth use, a raftpay client finds
 # the leader with its first write, and a forked worker copies the pages that it touches.
 WARM_UP_CALLS: Final = 30
+_COLUMNS: Final = "id, debit_account, credit_account, amount, currency, reference, transaction_id, time"
+_LAST_20: Final = f"""(SELECT {_COLUMNS} FROM transfers WHERE debit_account = %(account)s ORDER BY time DESC LIMIT 20)
+    UNION ALL (SELECT {_COLUMNS} FROM transfers WHERE credit_account = %(account)s ORDER BY time DESC LIMIT 20)
+    ORDER BY time DESC LIMIT 20"""
 
 # Makes a request about two different accounts, and returns whether it has succeeded.
 Ask = Callable[[int, int], object]
@@ -41,7 +45,18 @@ def connect_raftpay(config_path: Path) -> dict[str, Ask]:
     return {
         "transfer": lambda debit, credit: client.create_transfer(Transfer(new_id(), f"w:{debit}", f"w:{credit}", 1)),
         "balance": lambda account, _: client.lookup_accounts([f"w:{account}"])[0],
+        "last_20": lambda account, _: read_last_20(client, f"w:{account}"),
     }
+
+
+def read_last_20(client: Client, account: str) -> bool:
+    """A page may end early, so follow its cursor."""
+    missing, cursor = 20, ""
+    while True:
+        page = client.account_transfers(AccountQuery(account, limit=missing, newest_first=True, cursor=cursor))
+        missing, cursor = missing - len(page.items), page.cursor
+        if not missing or not cursor:
+            return True
 
 
 def connect_postgres() -> dict[str, Ask]:
@@ -50,6 +65,7 @@ def connect_postgres() -> dict[str, Ask]:
     return {
         "transfer": lambda debit, credit: run(transfer, (new_id(), debit, credit)).fetchone() == ("created",),
         "balance": lambda account, _: run("SELECT * FROM accounts WHERE id = %s", (account,)).fetchone(),
+        "last_20": lambda account, _: run(_LAST_20, {"account": account}).fetchall() is not None,
     }
 
 
@@ -86,8 +102,9 @@ def work(connect: Callable[[], dict[str, Ask]], accounts: int, pipe: Connection,
         end.close()
     calls = {name: partial(ask_at_random, ask, accounts) for name, ask in connect().items()}
     for _ in range(WARM_UP_CALLS):
-        for call in calls.values():
-            call()
+        # Pages warm up in their own turn, because they open connections to the followers.
+        calls["transfer"]()
+        calls["balance"]()
     pipe.send(None)
     with contextlib.suppress(EOFError, BrokenPipeError):
         while True:
