@@ -22,20 +22,32 @@ from raftpay.history.memory import give_back_memory, is_large
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk, RealDisk
 
-_PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 # More threads would gain nothing because of the GIL, and each needs the memory for a whole segment.
-_THREADS: Final = min(3, _PROCESSORS)
+_THREADS: Final = min(3, PROCESSORS)
 # The most segments in the queue. It is small because, after a crash, the node must process them before it serves.
 _WAITING_MAX: Final = 8
 # While a thread has a large segment in memory, no other reads the next.
 _reading_lock: Final = threading.Lock()
 
 
-def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest, *, is_row_major: bool) -> None:
-    """Write a segment's lookup file and index file. Raises CorruptionError if its rows do not match its digest."""
+def derive(
+    disk: Disk,
+    chain_reader: ChainReader,
+    hasher: KeyHasher,
+    manifest: Manifest,
+    *,
+    is_row_major: bool,
+    takes_turns: bool = True,
+) -> None:
+    """Write a segment's lookup file and index file. Raises CorruptionError if its rows do not match its digest.
+
+    Without `takes_turns`, the caller must limit how many large segments are in memory at once.
+    """
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
     with ExitStack() as alone:
-        alone.enter_context(_reading_lock)
+        if takes_turns:
+            alone.enter_context(_reading_lock)
         segment = chain_reader.segment(manifest)
         if is_large(segment):
             alone.callback(give_back_memory)

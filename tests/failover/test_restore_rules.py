@@ -4,13 +4,14 @@ from contextlib import closing, nullcontext
 
 import pytest
 
-from raftpay.backup.rebuild import RebuiltLedger
+from raftpay.backup.rebuild import RebuiltLedger, copy_state
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.failover.restore import fill_disks, restore_into, scratch_folder
 from raftpay.ledger import Account, CreateAccounts
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.directory import lock_if_unused, read_identity
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import (
     has_synchronous_origin,
     may_be_standby,
@@ -19,8 +20,9 @@ from raftpay.storage.marker_files import (
     read_origin_nodes,
 )
 from raftpay_lab.sim.world.disk import SimDisk
+from tests.backup.saving import fill_segment, save
 from tests.failover.disks import MEMBERS, new_cluster, opened
-from tests.lone_node import CLUSTER, OLD, URL
+from tests.lone_node import CLUSTER, OLD, PARTS, URL
 from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
@@ -158,3 +160,23 @@ def test_a_node_can_start_in_its_directory_as_soon_as_the_restore_has_ended(node
 
     with lock_if_unused(config.node("n1").data) as is_unused:
         assert is_unused
+
+
+def test_only_the_first_node_gets_the_verified_history_files_without_a_copy(node, tmp_path):
+    node.pay()
+    fill_segment(node, "u")
+    disks = {}
+    for name in ("scratch", "n1", "n2"):
+        (tmp_path / name).mkdir()
+        disks[name] = RealDisk(tmp_path / name)
+    scratch = disks.pop("scratch")
+    copy_state(node.disk, scratch, CLUSTER, save(node).snapshot)
+    with closing(StoredReplica.open(scratch, node.options, PARTS)) as replica:
+        fill_disks(disks, node.raft.members, rebuilt(replica), is_standby=False)
+
+    files = list(tmp_path.glob("scratch/archive/*-transfers.parquet"))
+    assert files
+    for file in files:
+        assert file.samefile(tmp_path / "n1/archive" / file.name)
+        assert not file.samefile(tmp_path / "n2/archive" / file.name)
+        assert file.read_bytes() == (tmp_path / "n2/archive" / file.name).read_bytes()

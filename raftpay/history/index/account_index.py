@@ -18,7 +18,7 @@ from raftpay.history.index.keys import IndexEntries
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.history.index.run_set import Content, RunSet
-from raftpay.history.index.runs import IndexRun, RunHeader, publish_run
+from raftpay.history.index.runs import IndexRun, RunHeader, check_space, publish_run
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 
@@ -99,7 +99,7 @@ class AccountSegmentIndex(RunSet):
 
     def _add(self, span: range) -> Steps:
         head, entries = yield from self._content(span)
-        self._check_space(head)
+        check_space(self._disk, head)
         yield from publish_run(self._disk, self._name(span), head, entries)
         self._waiting[head.first] = head
         self._append()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.errors import CorruptionError, StorageError
 from raftpay.history.files import try_open_derived
 from raftpay.history.index.keys import IndexEntries
 from raftpay.history.index.pages import PAGE_BYTES, PageDamagedError
@@ -19,6 +19,7 @@ from raftpay.history.index.runs import (
     IndexRun,
     RunHeader,
     RunLayout,
+    check_space,
     merged_entries,
     merged_header,
     publish_run,
@@ -225,7 +226,7 @@ class RunSet(ABC):
         """Merge index files into one. The old ones are removed last, so that a crash leaves every segment indexed."""
         heads = {run.name: run.head for run in group}
         head = merged_header(list(heads.values()))
-        self._check_space(head)
+        check_space(self._disk, head)
         try:
             yield from publish_run(self._disk, self._name(_span(group)), head, merged_entries(self._disk, heads))
         except PageDamagedError as error:
@@ -237,12 +238,6 @@ class RunSet(ABC):
         self._replace(group, head)
         self._remove(heads)
 
-    def _check_space(self, head: RunHeader) -> None:
-        """Raise DiskFullError unless twice the new file's size is free, so that the Raft log still has space."""
-        size_bytes = RunLayout(head).pages * PAGE_BYTES
-        if self._disk.free_bytes() < 2 * size_bytes:
-            raise DiskFullError(f"no room to write {size_bytes} bytes of the index. Free some space")
-
     def _replace(self, old: Sequence[IndexRun], head: RunHeader) -> None:
         self._use(
             sorted([*(run for run in self.runs if run not in old), self._run(head)], key=lambda it: it.head.first)
@@ -251,7 +246,7 @@ class RunSet(ABC):
             run.close()
 
     def _rebuild(self, run: IndexRun) -> Steps:
-        self._check_space(run.head)
+        check_space(self._disk, run.head)
         heads: dict[str, RunHeader] = {}
         yield from self._build(run.segments, run.name, heads)
         self._replace((run,), heads[run.name])

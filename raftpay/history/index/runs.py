@@ -29,7 +29,7 @@ from crc32c import crc32c
 from numpy.typing import NDArray
 
 from raftpay import native
-from raftpay.errors import CorruptionError, StorageError
+from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.history.chain import DERIVED_FOLDER, Manifest
 from raftpay.history.columns import SegmentColumns
 from raftpay.history.index import bloom_filter
@@ -289,6 +289,8 @@ class IndexRun:
 # Background work yields after it has read, merged or verified about this many pages.
 STEP_PAGES: Final = 512
 _FLUSHED_PAGES_MIN: Final = 32
+# A merge of more files takes longer steps, because its reads would otherwise be too small for a disk.
+_INPUTS_PER_STEP_MAX: Final = 16
 _NO_ENTRIES: Final = IndexEntries(np.empty(0, np.uint64), np.empty(0, np.uint32))
 
 # A function that writes pages, given the number of the first page and a matrix with one page's content per row.
@@ -324,13 +326,14 @@ def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
 def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntries]:
     """Yield all entries of the index files `runs` (oldest first) in sorted order. Raises PageDamagedError."""
     base = next(iter(runs.values())).base
+    pages = STEP_PAGES // min(len(runs), _INPUTS_PER_STEP_MAX)
     with ExitStack() as opened:
         sources = []
         for name, head in runs.items():
             if not disk.exists(name):
                 raise PageDamagedError(name, 0)
             sources.append(_MergeInput(opened.enter_context(closing(disk.open(name))), head, base))
-        while sources := [source for source in sources if source.refill(STEP_PAGES // len(runs))]:
+        while sources := [source for source in sources if source.refill(pages)]:
             # Find the input whose buffer ends with the smallest fingerprint. No unread entry sorts before that one, so
             # everything up to it can be emitted. Among equal fingerprints, older runs go first.
             limit, owner = min((source.held.hashes[-1], place) for place, source in enumerate(sources))
@@ -374,6 +377,13 @@ class _MergeInput:
         taken = self.held[:count]
         self.held = self.held[count:]
         return taken
+
+
+def check_space(disk: Disk, head: RunHeader) -> None:
+    """Raise DiskFullError unless twice the new file's size is free, so that the Raft log still has space."""
+    size_bytes = RunLayout(head).pages * PAGE_BYTES
+    if disk.free_bytes() < 2 * size_bytes:
+        raise DiskFullError(f"no room to write {size_bytes} bytes of the index. Free some space")
 
 
 def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:

@@ -292,6 +292,11 @@ def metadata_of(footer: Fields) -> dict[str, str]:
     return {pair[1].decode(): pair[2].decode() for pair in footer[5]}
 
 
+def unpacked_bytes(footer: Fields) -> int:
+    """Return the size of a file's pages before compression. Texts take about as much once they are decoded."""
+    return sum(int(group[2]) for group in footer[4])
+
+
 def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> TableColumns:
     """Decode a Parquet file's columns. Raises one of DECODE_ERRORS unless it has exactly the given `rows`."""
     if [column[4].decode() for column in footer[2][1:]] != ["row", *table.texts, *table.numbers]:
