@@ -55,7 +55,7 @@ SECTIONS: Final = {
     "Cluster": {
         "up": "Run a local cluster of three or five nodes.",
         "down": "Stop a local cluster.",
-        "init": "Create the files for a site on several machines.",
+        "init": "Create the files for a deployment on several machines.",
         "node": "Run, probe or rebuild one node.",
         "found": "Bootstrap a new cluster (once).",
         "serve": "Serve the HTTP API and the dashboard.",

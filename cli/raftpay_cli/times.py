@@ -14,7 +14,9 @@ from raftpay.times import TimeRange, parse_time, with_offset
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.settings import CliSettings
 
-_FROM_HELP: Final = "The first day or instant, inclusive: 2026-01-01, 2026-01-01T09:00+01:00. UTC if no zone is given."
+_FROM_HELP: Final = (
+    "The first day or instant, inclusive: 2026-01-01, 2026-01-01T09:00+01:00. UTC if no offset is given."
+)
 _TO_HELP: Final = "The last day, inclusive; or an instant, exclusive. Written like --from."
 
 
@@ -26,7 +28,7 @@ def period_options(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def zone_option(function: Callable[..., int]) -> Callable[..., int]:
-    help_text = "The zone of dates and times that name none: UTC, or that of the ledger's days (see `period show`)."
+    help_text = "The default time zone: UTC, or that of the ledger's days (see `period show`)."
     choice = click.Choice(["utc", "ledger"], case_sensitive=False)
     return click.option("--zone", type=choice, default="utc", show_default=True, help=help_text)(function)
 
@@ -49,7 +51,7 @@ def printed_notice(lock: PeriodLock, finality: Finality) -> str:
 
 
 def by_option(function: Callable[..., int]) -> Callable[..., int]:
-    help_text = "Go by the time of booking, or by value date. Value dates have no time or zone."
+    help_text = "Go by the time of booking, or by value date. A value date is a whole day."
     choice = click.Choice(["booking", "value"])
     return click.option("--by", type=choice, default="booking", show_default=True, help=help_text)(function)
 

@@ -86,7 +86,7 @@ def _parse_expiry(_context: click.Context, _parameter: click.Parameter, text: st
 
 @access.command()
 @click.argument("name")
-@click.option("--role", type=click.Choice([role.value for role in Role]), required=True, help="What it may do.")
+@click.option("--role", type=click.Choice([role.value for role in Role]), required=True, help="The role to grant.")
 @click.option("--accounts", metavar="PREFIX", help="Only accounts whose ids begin with this.  [default: all]")
 @click.option(
     "--without",

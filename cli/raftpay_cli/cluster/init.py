@@ -1,4 +1,4 @@
-"""The command `raftpay init`, which creates the files of a site on several machines."""
+"""The command `raftpay init`, which creates the files of a deployment on several machines."""
 
 import os
 import shlex
@@ -72,13 +72,9 @@ class InitOptions(KubernetesOptions):
 @click.option("--standby-of", type=_FILE, help="In place of --cluster: make a standby for the cluster of this file.")
 @click.option("--identity", type=_FILE, help="With --standby-of: the key file that reads an encrypted backup.")
 @click.option(
-    "--node",
-    "nodes",
-    multiple=True,
-    metavar="NAME=HOST",
-    help="A node, and where it is reached. Required for a new site.",
+    "--node", "nodes", multiple=True, metavar="NAME=HOST", help="A node and its host. Required for a new deployment."
 )
-@click.option("--spare", "spares", multiple=True, metavar="NAME=HOST", help="A further node that replaces a dead one.")
+@click.option("--spare", "spares", multiple=True, metavar="NAME=HOST", help="A further node, to replace a dead voter.")
 @zone_options
 @click.option(
     "--folder", type=click.Path(path_type=Path, file_okay=False), help="A new folder.  [default: ./ID, or ./ID-standby]"
@@ -108,7 +104,7 @@ class InitOptions(KubernetesOptions):
     "--gateway", "gateways", multiple=True, metavar="NAME[=HOST]", help="A gateway on a node's host, or on another."
 )
 @click.option("--gateway-port", type=click.IntRange(1, 65_000), default=GATEWAY_PORT, show_default=True)
-@click.option("--relay", "relays", multiple=True, metavar="NAME[=HOST]", help="A relay, likewise. Needs --webhook.")
+@click.option("--relay", "relays", multiple=True, metavar="NAME[=HOST]", help="A relay and its host. Needs --webhook.")
 @click.option("--webhook", default="", metavar="URL", help="Where the relays send the ledger's events.")
 @click.option("--allow-http", is_flag=True, help="Allow a --webhook without TLS, on a network that you trust.")
 @click.option("--token", "tokens", multiple=True, metavar="NAME=ROLE", help="A token that `raftpay found` will grant.")
@@ -123,7 +119,7 @@ def init(
     separate_secrets: bool,
     **options: Any,  # Any: InitOptions has the type of each option.
 ) -> int:
-    """Create the files of a new site: cluster.toml, certificates, keys, tokens, and a folder for each host.
+    """Create the files of a new deployment: cluster.toml, certificates, keys, tokens, and a folder for each host.
 
     HOST is a name, an IPv4 or an IPv6 address. A node given by name listens on IPv4: for IPv6, change `peer_listen` and
     `client_listen` to [::]. Copy each folder to its host, run its install.sh there, then run `raftpay found`.
@@ -144,7 +140,7 @@ def init(
         update_folder(settings, update, options["storage"], separates_secrets=separate_secrets)
         return ExitCode.OK
     if separate_secrets:
-        raise click.UsageError("--separate-secrets changes a site that exists: use it with --update FOLDER")
+        raise click.UsageError("--separate-secrets changes an existing deployment: use it with --update FOLDER")
     if not options["nodes"]:
         raise click.UsageError("Missing option '--node'.")
     return _make_new_site(settings, InitOptions(**options))
@@ -219,7 +215,7 @@ def _kubernetes_site(given: InitOptions, cluster_id: str) -> KubernetesSite:
         raise click.UsageError("--compose and --kubernetes exclude each other: give one of them")
     if given.standby_of is not None:
         raise click.UsageError(
-            "--kubernetes makes no standby, because the names of pods do not resolve at another site"
+            "--kubernetes makes no standby, because the names of pods do not resolve outside their Kubernetes"
         )
 
     def zones_of(values: tuple[str, ...]) -> dict[str, str]:
@@ -327,7 +323,7 @@ def _check_relay(file: Path) -> None:
 
 
 def _say_kubernetes_steps(directory: Path, namespace: str) -> None:
-    say("Start the site, and bootstrap it once:")
+    say("Start the deployment, and bootstrap it once:")
     say(f"  cd {shlex.quote(str(directory))}")
     say(f"  kubectl create namespace {namespace}")
     say("  kubectl apply -k .")
@@ -336,7 +332,7 @@ def _say_kubernetes_steps(directory: Path, namespace: str) -> None:
 
 def _say_compose_steps(directory: Path, config: ClusterConfig, urls: list[str]) -> None:
     say(f"Build the image in a clone: docker build --file deploy/Containerfile --tag raftpay:{__version__} .")
-    say("Start the site, and bootstrap it once:")
+    say("Start the deployment, and bootstrap it once:")
     if (folder := backup_folder(config)) and not os.path.isdir(folder):
         say(f"  mkdir -p {shlex.quote(folder)}    # it must be writable for your user")
     say(f"  cd {shlex.quote(str(directory))}")

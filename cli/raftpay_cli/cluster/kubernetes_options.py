@@ -13,7 +13,7 @@ _OPTIONS = (
         "--kubernetes", is_flag=True, help="Write a kustomization, and raftpay.sh to operate it. Nodes take no HOST."
     ),
     click.option("--image", metavar="NAME:TAG", help="For Kubernetes: raftpay's image in your registry."),
-    click.option("--namespace", metavar="NAME", help="For Kubernetes: a namespace with no other site.  [default: ID]"),
+    click.option("--namespace", metavar="NAME", help="For Kubernetes: a namespace of its own.  [default: ID]"),
     click.option("--storage", metavar="SIZE", help=f"For Kubernetes: each node's volume.  [default: {STORAGE}]"),
     click.option("--storage-class", metavar="NAME", help="For Kubernetes: its class.  [default: the default class]"),
     click.option(
@@ -31,7 +31,7 @@ _OPTIONS = (
     click.option(
         "--update",
         type=click.Path(path_type=Path, file_okay=False, exists=True),
-        help="For Kubernetes: write the manifests and raftpay.sh of this site again. --storage changes their size.",
+        help="For Kubernetes: rewrite the manifests and raftpay.sh in this folder. --storage resizes the volumes.",
     ),
     click.option(
         "--separate-secrets", is_flag=True, help="With --update: leave the Secrets to `raftpay.sh secrets` from now on."

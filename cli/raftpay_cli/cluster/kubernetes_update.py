@@ -1,4 +1,4 @@
-"""`raftpay init --update`, which writes the generated files of a site on Kubernetes again."""
+"""`raftpay init --update`, which writes the generated files of a deployment on Kubernetes again."""
 
 from pathlib import Path
 

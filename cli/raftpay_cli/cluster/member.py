@@ -46,12 +46,12 @@ def list_members(settings: CliSettings) -> int:
 
 @member.command()
 @click.argument("name")
-@click.option("--peer", metavar="HOST:PORT", help="Where the other nodes reach it.  [default: from the file]")
+@click.option("--peer", metavar="HOST:PORT", help="The node's address for its peers.  [default: from the file]")
 @click.option(
-    "--client", "client_address", metavar="HOST:PORT", help="Where clients reach it.  [default: from the file]"
+    "--client", "client_address", metavar="HOST:PORT", help="The node's address for clients.  [default: from the file]"
 )
-@click.option("--spare", is_flag=True, help="It votes only in place of a voter that is gone.")
-@click.option("--zone", default="", metavar="ZONE", help="Where it stands, for nodes whose file lacks its section.")
+@click.option("--spare", is_flag=True, help="Add a spare, which votes only in place of a lost voter.")
+@click.option("--zone", default="", metavar="ZONE", help="The node's zone, for peers whose file lacks its section.")
 @pass_settings
 def add(
     settings: CliSettings, *, name: str, peer: str | None, client_address: str | None, spare: bool, zone: str

@@ -24,13 +24,13 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 @click.command(cls=CliCommand)
 @click.option("--listen", default="127.0.0.1:7300", show_default=True, metavar="HOST:PORT", help="Where to serve.")
 @click.option(
-    "--workers", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes; one uses a core."
+    "--workers", type=click.IntRange(1, 256), default=1, show_default=True, help="Worker processes; one for each core."
 )
 @click.option("--tls-cert", type=_FILE, help="The certificate chain for HTTPS, in PEM. Required off loopback.")
-@click.option("--tls-key", type=_FILE, help="Its key.")
+@click.option("--tls-key", type=_FILE, help="The private key of --tls-cert.")
 @click.option("--path-prefix", default="", metavar="/PATH", help="Also serve under this path, as a proxy sends it.")
 @click.option(
-    "--trusted-proxy", multiple=True, metavar="IP[/BITS]", help="Believe this proxy's X-Forwarded-For. Repeatable."
+    "--trusted-proxy", multiple=True, metavar="IP[/BITS]", help="Trust this proxy's X-Forwarded-For. Repeatable."
 )
 @click.option(
     "--idle-timeout",

@@ -54,12 +54,12 @@ EXIT_CODES: Final = {
     help="Ports of a new cluster: peers on PORT+1 …, clients on PORT+101 ….  [default: free ones]",
 )
 @click.option("--found", is_flag=True, help="Start a new ledger even if DIR/cluster.toml existed before.")
-@click.option("--detach", is_flag=True, help="Leave it running in the background; `raftpay down` stops it.")
+@click.option("--detach", is_flag=True, help="Run the cluster in the background; `raftpay down` stops it.")
 @click.option(
     "--http-port",
     type=click.IntRange(1, 65_535),
     metavar="PORT",
-    help="Of the HTTP API and the dashboard.  [default: as last time, or a free one]",
+    help="The port of the HTTP API and the dashboard.  [default: as last time, or a free one]",
 )
 @click.option("--webhook", metavar="URL", help="Send the events there, signed with the secret in DIR/webhook.secret.")
 @lineage_option

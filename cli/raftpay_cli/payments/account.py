@@ -153,7 +153,7 @@ def unfreeze(settings: CliSettings, account_id: str) -> int:
 @click.argument("account_id", metavar="ID")
 @click.argument("amount")
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
-@click.option("--force", is_flag=True, help="Even below what it has drawn. New debits are then declined.")
+@click.option("--force", is_flag=True, help="Allow a limit below the present overdraft. New debits are then declined.")
 @pass_settings
 def limit(settings: CliSettings, account_id: str, amount: str, minor: bool, force: bool) -> int:
     """Set how far below zero the account ID may go, such as 500.00."""
@@ -169,7 +169,7 @@ def limit(settings: CliSettings, account_id: str, amount: str, minor: bool, forc
 
 @account.command()
 @click.argument("account_id", metavar="ID")
-@metadata_option("Set this pair. Repeatable.")
+@metadata_option("Set this key to this value. Repeatable.")
 @click.option("--remove", "removed", multiple=True, metavar="KEY", help="Remove this key. Repeatable.")
 @pass_settings
 def update(settings: CliSettings, account_id: str, metadata: dict[str, str], removed: tuple[str, ...]) -> int:

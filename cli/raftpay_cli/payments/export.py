@@ -31,7 +31,7 @@ _PROGRESS_EVERY_S: Final = 5.0
 @click.option(
     "--until",
     metavar="TIME",
-    help="The last day, inclusive; or an instant, exclusive. UTC if no zone is given. [default: all that is committed]",
+    help="The last day, inclusive; or an instant, exclusive. UTC by default. [default: all that is committed]",
 )
 @click.option(
     "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the most recent]"

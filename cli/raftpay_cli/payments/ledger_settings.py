@@ -33,7 +33,7 @@ def unit() -> None:
 @unit.command("set")
 @click.argument("code", callback=typed_currency)
 @click.argument("decimals", type=click.IntRange(0, money.EXPONENT_MAX))
-@click.option("--in-use", is_flag=True, help="Record them although CODE already has accounts.")
+@click.option("--in-use", is_flag=True, help="Record the decimals although CODE already has accounts.")
 @pass_settings
 def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> int:
     """Record that the unit CODE has DECIMALS decimal places. This can never be changed.
@@ -90,7 +90,7 @@ def show_period(settings: CliSettings) -> int:
 
 @period.command("close")
 @click.argument("day")
-@click.option("--confirm", metavar="DAY", help="The same day again. Without it nothing is closed.")
+@click.option("--confirm", metavar="DAY", help="Repeat DAY to confirm. Otherwise nothing is closed.")
 @click.option("--mid-month", is_flag=True, help="Needed unless DAY is the last of its month.")
 @pass_settings
 def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool) -> int:

@@ -34,7 +34,7 @@ _LAYOUT_OPTIONS: Final = (
         "--map",
         multiple=True,
         metavar="OURS=THEIRS",
-        help="The file's name or number for one of our columns, like amount=Betrag; repeatable.",
+        help="Read a field from the column with this name or number, like amount=Betrag; repeatable.",
     ),
     click.option(
         "--set",
@@ -50,8 +50,8 @@ _LAYOUT_OPTIONS: Final = (
         type=click.Choice(["skip", "read"]),
         help="Leave out a workbook's hidden and filtered rows, or read them and its hidden columns.",
     ),
-    click.option("--ignore", multiple=True, metavar="COLUMN", help="A column that makes no difference; repeatable."),
-    click.option("--complete", is_flag=True, help="The file is whole, although its last line has no line break."),
+    click.option("--ignore", multiple=True, metavar="COLUMN", help="Ignore this column; repeatable."),
+    click.option("--complete", is_flag=True, help="Accept the file although its last line has no line break."),
     click.option(
         "--profile",
         type=click.Path(path_type=Path),
@@ -71,7 +71,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
             type=click.IntRange(1, WORKERS_MAX),
             default=1,
             show_default=True,
-            help="Processes that send. With one, lines take effect in the order of the file; more are faster.",
+            help="Sending processes. With one, lines take effect in the order of the file; more are faster.",
         ),
         click.option("--batch", type=int, default=BATCH_DEFAULT, show_default=True, help="Lines per request."),
         click.option(
@@ -119,13 +119,13 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
     "--run",
     metavar="NAME",
     default="",
-    help="All lines are new payments, although the file or its name is known. NAME identifies them, like 2026-12.",
+    help="Pay all lines as new payments, even if the file is known. NAME identifies this run, like 2026-12.",
 )
 @click.option(
     "--rest",
     metavar="CODE",
     default="",
-    help="The file was corrected, extended or merged: pay what is left. The list of differences has the CODE.",
+    help="Pay only the unpaid lines of a changed file. `pay` prints the CODE with its list of differences.",
 )
 @click.option("--retry-refused", is_flag=True, help="Retry payments that the ledger has refused.")
 @pass_settings

@@ -51,12 +51,12 @@ _TABLE_GROUPS_MAX = 1000
     "--depth",
     type=click.IntRange(0, ID_LENGTH_MAX),
     default=0,
-    help="A line for each group of the first so many parts of the id, split at colons. Default: one total.",
+    help="Group the ids by this many parts: 2 puts eu:shop:17 under eu:shop. Default: one total.",
 )
-@click.option("--at", metavar="DATE", help="A past instant, or the end of a day. UTC if no zone is given.")
+@click.option("--at", metavar="DATE", help="A past instant, or the end of a day. UTC if no offset is given.")
 @zone_option
 @by_option
-@click.option("--position", default="", help="From the --json of an earlier answer: read the same state of the ledger.")
+@click.option("--position", default="", help="Read the ledger at the position in an earlier answer's --json.")
 @click.option(
     "--format",
     "form",

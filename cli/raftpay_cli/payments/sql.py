@@ -86,7 +86,7 @@ def sql(
     in postings, which is positive if the account was credited and negative if it was debited.
     WHERE NOT is_internal leaves out raftpay's own rows, such as those in which `raftpay pay` records its files.
 
-    Times are UTC unless you give a zone: time >= '2026-01-31T09:00+01:00', time > now() - INTERVAL 1 HOUR.
+    Times are UTC unless you give an offset: time >= '2026-01-31T09:00+01:00', time > now() - INTERVAL 1 HOUR.
 
     \b
     raftpay sql "DESCRIBE transfers"

@@ -180,7 +180,7 @@ def _history_kind(transfer: TransferRecord) -> str:
 
 
 @click.command(cls=CliCommand)
-@click.option("--reference", metavar="TEXT", help="Only those with exactly this reference.")
+@click.option("--reference", metavar="TEXT", help="Only transfers with exactly this reference.")
 @metadata_option(SEARCH_HELP)
 @period_options
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")

@@ -95,7 +95,7 @@ def _backup_options(function: Callable[..., int]) -> Callable[..., int]:
 @click.option(
     "--rolled-back",
     is_flag=True,
-    help="The disks may be older copies, or have forked. Start from the backup if it has more than all of them.",
+    help="Use this if the disks may be older copies, or have forked. The backup is used if it has more.",
 )
 @to_index_option
 @_backup_options

@@ -54,7 +54,7 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
     from raftpay.backup.keys import BackupKeys  # noqa: PLC0415
 
     if settings.given_addresses:
-        raise click.UsageError("this needs all nodes of the site: give its file with --config, and no --address")
+        raise click.UsageError("this needs all nodes of the cluster: give its file with --config, and no --address")
     if identity is not None and BackupKeys.load(identity).identity is None:
         raise ConfigError(f"{identity} only writes backups: expected backup.identity, which reads them")
     site = SiteRejoin(settings.cluster(), settings.certificate(), max(settings.deadline_s, _REJOIN_DEADLINE_S_MIN))
@@ -92,7 +92,7 @@ DEADLINE_S_MIN: Final = 60.0
 
 @click.group(cls=CliGroup)
 def standby() -> None:
-    """Manage a standby: a second cluster that follows the first one's backup, and can replace it."""
+    """Manage a standby: a second cluster that follows the primary's backup, and can replace the primary."""
 
 
 standby.add_command(rejoin)
@@ -108,12 +108,12 @@ def show_status(settings: CliSettings) -> int:
 
 
 @standby.command()
-@click.option("--yes", is_flag=True, help="Close the first cluster's ledger without asking.")
+@click.option("--yes", is_flag=True, help="Close the primary's ledger without asking.")
 @pass_settings
 def switch(settings: CliSettings, yes: bool) -> int:
     """Let the standby replace the cluster that it follows, without losing anything.
 
-    The first cluster closes its ledger permanently, and the standby opens it once it has the last entry, so writes stop
+    The primary closes its ledger permanently, and the standby opens it once it has the last entry, so writes stop
     for about a second. Both clusters must reach the backup target. The switch is refused if the standby lags too far
     behind.
     """
@@ -124,16 +124,15 @@ def switch(settings: CliSettings, yes: bool) -> int:
 @click.option(
     "--accept-loss",
     is_flag=True,
-    help="What was not backed up will be missing. Required unless the backup is synchronous.",
+    help="Accept the loss of payments that are not backed up. Required unless the backup is synchronous.",
 )
 @pass_settings
 def promote(settings: CliSettings, accept_loss: bool) -> int:
     """Let the standby replace a cluster that is gone or cut off.
 
-    The standby opens with everything that was backed up, and the first cluster is closed permanently. If the first
-    cluster has `lease_s` in its file, it stops before the standby opens. Without a lease, the first cluster goes on
-    taking payments while it cannot reach the backup target, so make sure that it is down. If its backup is synchronous,
-    nothing is lost.
+    The standby opens with everything that was backed up, and the primary is closed permanently. If the primary has
+    `lease_s` in its file, it stops before the standby opens. Without a lease, the primary goes on taking payments while
+    it cannot reach the backup target, so make sure that it is down. With a synchronous backup, nothing is lost.
     """
     if not accept_loss and not _ask_if_synchronous(settings):
         raise click.UsageError(
@@ -151,7 +150,7 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
     default=SILENCE_S_DEFAULT,
     show_default=True,
     metavar="SECONDS",
-    help=f"How long the first cluster must back up nothing. Two leases at least, and {SILENCE_S_MIN:g} s unless "
+    help=f"How long the primary must back up nothing. Two leases at least, and {SILENCE_S_MIN:g} s unless "
     "its backup is synchronous.",
 )
 @click.option(
@@ -162,15 +161,15 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
 )
 @pass_settings
 def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
-    """Let the standby promote itself, once, when the first cluster has gone silent.
+    """Let the standby promote itself, once, when the primary has gone silent.
 
-    A promotion closes the first cluster permanently, and may lose the payments made during its last lease. The first
-    cluster needs `lease_s` in its file. Run `raftpay maintenance` before you stop the first cluster. Arming again
-    replaces the options.
+    A promotion closes the primary permanently, and may lose the payments made during its last lease. The primary
+    needs `lease_s` in its file. Run `raftpay maintenance` before you stop the primary. Arming again replaces the
+    options.
     """
     if silence_s < SILENCE_S_MIN and not _ask_if_synchronous(settings):
         raise click.BadParameter(
-            f"found {silence_s:g}, expected at least {SILENCE_S_MIN:g}, because the first cluster's backup is not "
+            f"found {silence_s:g}, expected at least {SILENCE_S_MIN:g}, because the primary's backup is not "
             "known to be synchronous",
             param_hint="'--silence'",
         )
@@ -206,7 +205,7 @@ def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool)
     found = _following(_leader(settings))
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
     if silence_s:
-        say("Run `raftpay maintenance` before you stop the first cluster, or this standby takes over.")
+        say("Run `raftpay maintenance` before you stop the primary, or this standby takes over.")
     return ExitCode.OK
 
 
@@ -235,7 +234,7 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
     emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_epoch_facts(epoch))])
     if epoch.lineage == before.epoch.lineage:
         say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
-        say("To make the other site its standby, run `raftpay standby rejoin` with that site's file.")
+        say("To make the other cluster its standby, run `raftpay standby rejoin` with that cluster's file.")
     else:
         say(
             f"This cluster has taken over. Payments made after {format_time(epoch.time)} may be missing, and nothing "
@@ -310,4 +309,4 @@ def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
         yield "gateways write", "at once, before reconciliation" if arming.admits else "after `raftpay admit`"
         yield "held back by", arming.held_back or "nothing"
     if found.has_other_cas:
-        yield "warning", "it trusts other CAs than the first cluster: see `raftpay doctor`"
+        yield "warning", "it trusts other CAs than the primary: see `raftpay doctor`"

@@ -74,9 +74,9 @@ def drill() -> None:
 def _time_options(usual: AutomationTimes) -> Callable[[Callable[..., int]], Callable[..., int]]:
     def add(function: Callable[..., int]) -> Callable[..., int]:
         for flag, name, least, meaning in (
-            ("--replace-after", "replace_after_s", 2, "Until the spare replaces a voter."),
-            ("--lease", "lease_s", 2, "The first site's lease_s."),
-            ("--silence", "silence_s", SILENCE_S_MIN, "Until the standby promotes itself."),
+            ("--replace-after", "replace_after_s", 2, "Silence before the spare replaces a voter."),
+            ("--lease", "lease_s", 2, "The primary's lease_s."),
+            ("--silence", "silence_s", SILENCE_S_MIN, "Silence before the standby promotes itself."),
         ):
             option = partial(click.option, flag, name, metavar="SECONDS", show_default=True, help=meaning)
             function = option(type=Duration(least, 3600), default=getattr(usual, name))(function)
@@ -157,7 +157,7 @@ def _kinds(
     help="The faults.  [default: all that this machine permits]",
 )
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
-@click.option("--seed", type=int, metavar="S", help="Determines whom the faults hit, and how.  [default: a new one]")
+@click.option("--seed", type=int, metavar="S", help="Determines the faults and their targets.  [default: a new one]")
 @out_option
 @operator_option
 @pass_settings
@@ -181,9 +181,9 @@ def faults(
     epilog="\b\nKinds of sickness:\n" + "\n".join(f"{kind:<5} {how}" for kind, (how, _) in SICKNESSES.items())
 )
 @click.option("--kinds", callback=partial(_kinds, SICKNESSES), metavar="KIND,…", help="The sicknesses.  [default: all]")
-@click.option("--on", "role", type=click.Choice(ROLES), help="Whom they strike.  [default: one after the other]")
+@click.option("--on", "role", type=click.Choice(ROLES), help="The node to slow down.  [default: one after the other]")
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
-@click.option("--calm", type=Duration(5, 900), default=15.0, metavar="N", help="Seconds before each.  [default: 15]")
+@click.option("--calm", type=Duration(5, 900), default=15.0, metavar="N", help="Time before each case.  [default: 15]")
 @click.option(
     "--seconds",
     "sick_s",
@@ -265,7 +265,7 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<8} {meaning}" for kind, meaning in ZONE_FAULTS.items())
 )
 @click.option(
-    "--on", "sites", type=click.Choice(ZONES), multiple=True, help="The site to lose. Repeatable.  [default: each]"
+    "--on", "sites", type=click.Choice(ZONES), multiple=True, help="The zone to lose. Repeatable.  [default: each]"
 )
 @click.option("--kinds", callback=partial(_kinds, ZONE_FAULTS), metavar="KIND,…", help="The faults.  [default: all]")
 @click.option(
@@ -274,13 +274,13 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     help="The backup store during a fault.  [default: one, then the other]",
 )
 @click.option(
-    "--seconds", "fault_s", type=Duration(2, 900), default=3.0, metavar="N", help="How long each lasts.  [default: 3]"
+    "--seconds", "fault_s", type=Duration(2, 900), default=3.0, metavar="N", help="Length of a fault.  [default: 3]"
 )
 @click.option(
-    "--near-ms", type=click.IntRange(0, 200), default=2, metavar="MS", help="Round trip to the near site.  [default: 2]"
+    "--near-ms", type=click.IntRange(0, 200), default=2, metavar="MS", help="Round trip to the near zone.  [default: 2]"
 )
 @click.option(
-    "--far-ms", type=click.IntRange(0, 200), default=30, metavar="MS", help="Round trip to the far site.  [default: 30]"
+    "--far-ms", type=click.IntRange(0, 200), default=30, metavar="MS", help="Round trip to the far zone.  [default: 30]"
 )
 @click.option(
     "--turns",
@@ -311,11 +311,11 @@ def zones(
     bucket: str,
     out: Path | None,
 ) -> int:
-    """Lose each of three distant sites in turn.
+    """Lose each of three distant zones in turn.
 
-    A test cluster has the recommended placement: two nodes at the main site, one nearby and two far away, and an
+    A test cluster has the recommended placement: two nodes in the main zone, one nearby and two far away, and an
     asynchronous backup. The drill first measures what the distance costs. Then a Python caller and an HTTP caller pay
-    while each fault strikes each site, with and without the backup store. The main and the near site have a gateway
+    while each fault strikes each zone, with and without the backup store. The main and the near zone have a gateway
     and a relay. The HTTP caller also asks the second gateway if the first has not replied within 0.25 s.
 
     The report has the RPO and each caller's RTO for every case. The drill fails if a payment or a webhook is lost or
@@ -335,7 +335,7 @@ def zones(
         bucket=_checked_bucket(bucket),
     )
     scope = (
-        f"Of three sites, with round trips of {near_ms} and {far_ms} ms, these are lost in turn: "
+        f"Of three zones, with round trips of {near_ms} and {far_ms} ms, these are lost in turn: "
         f"{', '.join(options.zones)} ({', '.join(options.faults)})"
     )
     drill_log = DrillLog("zones", scope, nodes=len(NODE_ZONES))
@@ -481,9 +481,9 @@ def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
 @click.option(
     "--unattended",
     is_flag=True,
-    help="With a spare and an armed standby: two voters are destroyed, then their site, and nobody types a command.",
+    help="With a spare and an armed standby: two voters are destroyed, then their zone, and nobody types a command.",
 )
-@click.option("--synchronous", is_flag=True, help="With --unattended: two sites are lost in turn, and no payment is.")
+@click.option("--synchronous", is_flag=True, help="With --unattended: two zones are lost in turn, and no payment is.")
 @click.option("--bucket", default="", metavar="URL", help="With --synchronous: back up to this empty s3:// prefix.")
 @_time_options(_QUICK)
 @out_option
@@ -502,7 +502,7 @@ def system(
 ) -> int:
     """Let disasters strike a whole payment system.
 
-    Two sites with TLS, gateways, relays and an export are made for the drill. An application pays over HTTP, and keeps
+    The drill makes two clusters with TLS, gateways, relays and an export. An application pays over HTTP, and keeps
     balances from webhooks. The disasters that you name strike in that order, or else three that the seed picks. After
     each, the drill recovers with the runbook's commands. It passes if application, receiver, export and ledger then
     agree to the cent, nothing is doubled, every loss was listed, and `raftpay status` has noticed.

@@ -131,7 +131,7 @@ def heal(settings: CliSettings, data: Path | None) -> int:
 
 @local.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
-@click.option("--force", is_flag=True, help="Do it even if the ledger may be lost.")
+@click.option("--force", is_flag=True, help="Wipe even if the ledger may be lost.")
 @data_option
 @pass_settings
 def wipe(settings: CliSettings, nodes: tuple[str, ...], force: bool, data: Path | None) -> int:
@@ -157,5 +157,5 @@ _add("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power."
 _add("stop", "Stop NODE cleanly with SIGTERM: it hands over leadership first.")
 _add("start", "Start NODE again after it was killed, stopped or died; it catches up by itself.")
 _add("pause", "Pause NODE with SIGSTOP, like a machine that hangs.")
-_add("resume", "Let a paused NODE continue, with SIGCONT.")
+_add("resume", "Resume NODE with SIGCONT. The word leader means the leader that was paused.")
 _add("cure", "End what `raftpay local slow` did to NODE.")

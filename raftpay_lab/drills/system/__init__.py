@@ -13,12 +13,12 @@ from typing import Final
 CUTOFF: Final = "cutoff"
 DISASTERS: Final = {
     "switch": "payments move to the standby, and back",
-    "site": "a site is lost, with payments that are in no backup",
+    "site": "the primary's zone is lost, with payments that are in no backup",
     "mistake": "the ledger is restored to before a wrong payment",
     "quorum": "two of three disks are lost, and the last one was behind",
     "copy": "a test copy gets production's relay and export",
     "relay": "the host of the sending relay is lost, then the other's",
-    "return": "a lost site comes back after its standby has taken over",
+    "return": "a lost primary comes back after its standby has taken over",
     CUTOFF: "the primary is cut off and keeps running, and holds go on at the standby",
 }
 EVENTS: Final = {

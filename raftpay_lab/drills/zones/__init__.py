@@ -15,8 +15,8 @@ NEAR: Final = "near"
 FAR: Final = "far"
 ZONES: Final = (MAIN, NEAR, FAR)
 ZONE_FAULTS: Final = {
-    "kill": "the site's nodes, gateway and relay are killed",
+    "kill": "the zone's nodes, gateway and relay are killed",
     "silence": "they are frozen, so they close no connection",
-    "cut-in": "the site's nodes get no message from the other nodes",
-    "cut-out": "the other nodes get no message from the site's nodes",
+    "cut-in": "the zone's nodes get no message from the other nodes",
+    "cut-out": "the other nodes get no message from the zone's nodes",
 }
