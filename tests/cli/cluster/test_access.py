@@ -66,7 +66,7 @@ async def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_
         assert [post.exit_code for post in posts] == [ExitCode.OK] * 2
         assert "operator would lock itself out" in oneself.stderr
         # A lost token must not look like a cluster that is down: somebody would restart it.
-        assert "That does not mean that they are down" in status.stdout
+        assert "but the nodes may be running" in status.stdout
         for result in (status, check, ready):
             assert " refuses: " in result.output
         assert (live.exit_code, ready.exit_code) == (ExitCode.OK, ExitCode.NODE_FAILED), ready.output
