@@ -12,12 +12,12 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.retention import _steps
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
-from raftpay.ledger import Account, Transfer
+from raftpay.ledger import Account, Transaction, Transfer
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.io.snapshots import write_snapshot
 from raftpay.raft.log import NO_OP
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
-from raftpay.server.writes.requests import check_create_accounts, check_create_transfers
+from raftpay.server.writes.requests import check_create_accounts, check_create_transactions, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal_format import cluster_hash
@@ -76,7 +76,8 @@ def back_up(
     accounts = check_create_accounts(msgspec.msgpack.encode([Account("alice", "EUR"), Account("bob", "EUR")]))
     payloads = [command(1_000, accounts)]
     for number, transfers in enumerate(batches, 1):
-        payloads.append(command(STEP_NS * number, check_create_transfers(msgspec.msgpack.encode(transfers))))
+        check = check_create_transactions if isinstance(transfers[0], Transaction) else check_create_transfers
+        payloads.append(command(STEP_NS * number, check(msgspec.msgpack.encode(transfers))))
     digests: dict[int, str] = {}
     with (
         closing(DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")) as directory,

@@ -14,7 +14,7 @@ from raftpay.backup.repository import BackupRepository, SavedState, SnapshotObje
 from raftpay.backup.retention import expire
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import CorruptionError, Rejected
-from raftpay.ledger import Transfer, TransferFlag
+from raftpay.ledger import Transaction, Transfer, TransferFlag
 from raftpay.storage.journal import Entry
 from tests.backup.ledgers import FIRST, SIZES, STEP_NS, CountingStore, back_up, batch
 from tests.replica.data_directory import CLUSTER
@@ -90,8 +90,29 @@ def test_the_ledger_before_a_transfer_is_rebuilt_with_history_that_is_fetched_on
 
 
 def test_an_unknown_transfer_is_no_point_in_time(store: CountingStore, tmp_path: Path) -> None:
-    with pytest.raises(Rejected, match=f"they reach to {LAST}"):
+    with pytest.raises(Rejected, match=f"no transfer or transaction 't01' up to entry {LAST}") as raised:
         before(store, "t01", tmp_path)
+    assert "Restore without" not in str(raised.value)
+
+
+@pytest.mark.parametrize("number", [3, 23, 24], ids=["sealed", "in the snapshot", "in the log"])
+def test_the_ledger_before_a_transaction_is_found_by_the_transaction_s_id(tmp_path: Path, number: int) -> None:
+    batches = [batch(each) for each in range(25)]
+    batches[number] = [Transaction("wire", [Transfer("", "alice", "bob", 9), Transfer("", "alice", "bob", 1)])]
+    (target := tmp_path / "backup").mkdir()
+    digests = back_up(tmp_path / "n1", BackupRepository(FolderStore(target)), batches, snapshot_every=13)
+
+    assert before(FolderStore(target), "wire", tmp_path) == (FIRST + number - 1, digests[FIRST + number - 1])
+
+
+def test_a_mistake_in_a_gap_of_the_log_gets_no_advice_to_restore_everything(
+    made: tuple[Path, dict[int, str]], tmp_path: Path
+) -> None:
+    target = Path(shutil.copytree(made[0], tmp_path / "backup"))
+    next(target.glob(f"log-*/*/*/*/{25:020d}-*")).unlink()
+
+    with pytest.raises(Rejected, match=r"nearest earlier point is --to-index 20$"):
+        before(FolderStore(target), "t019-9", tmp_path)
 
 
 def test_a_point_before_the_retention_period_is_refused(made: tuple[Path, dict[int, str]], tmp_path: Path) -> None:

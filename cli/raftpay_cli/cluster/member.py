@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.admin.check import ANSWER_TIMEOUT_S
-from raftpay.client import MemberInfo, MemberList
+from raftpay.client import Client, MemberInfo, MemberList
 from raftpay.config import NodeConfig
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.health.setup_notes import margin_notes
@@ -70,7 +70,6 @@ def add(
         peer = in_file.peer if peer is None else peer
         client_address = in_file.client if client_address is None else client_address
         spare = spare or in_file.spare
-        _warn_of_contradictions(in_file, peer=peer, client=client_address, zone=zone)
     if peer is None or client_address is None:
         if settings.given_addresses:
             raise click.UsageError("with --address no cluster file is read: give both --peer and --client")
@@ -79,6 +78,8 @@ def add(
             "`joins = true`, or give both --peer and --client"
         )
     with open_client(settings) as client:
+        if in_file is not None:
+            _warn_of_contradictions(client, in_file, peer=peer, address=client_address, zone=zone)
         # Pass on the zone from our file, because the other hosts' files may not list this node. Skip that if the
         # cluster is too old to record zones.
         if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
@@ -91,14 +92,15 @@ def add(
     return ExitCode.OK
 
 
-def _warn_of_contradictions(node: NodeConfig, *, peer: str, client: str, zone: str) -> None:
-    options = [("--peer", peer, node.peer), ("--client", client, node.client), ("--zone", zone, node.zone)]
+def _warn_of_contradictions(client: Client, node: NodeConfig, *, peer: str, address: str, zone: str) -> None:
+    options = [("--peer", peer, node.peer), ("--client", address, node.client), ("--zone", zone, node.zone)]
     differences = [
         f"{option} is {given}, but [nodes.{node.name}] has {in_file}"
         for option, given, in_file in options
         if given and in_file and given != in_file
     ]
-    if differences:
+    # A node that is a member already is not added, and the advice would remove it.
+    if differences and all(one.name != node.name for one in client.members().members):
         warn(
             f"{'; '.join(differences)}. The options win. If this adds {node.name} wrongly, run "
             f"`raftpay member remove {node.name}`, and then `raftpay member add {node.name}`."

@@ -38,7 +38,11 @@ _INFORMATION_LENGTH_MAX: Final = 105
 _KEPT_AT_A_TIME: Final = 1000
 _NAMES: Final = msgspec.msgpack.Decoder(list[PaymentIdentifiers])
 _SEND_AGAIN: Final = "It may have been paid. Send this message again, unchanged: nothing is paid twice"
-_IN_A_NEW_MESSAGE: Final = "If it is still owed, fix the cause and send this payment alone with a new MsgId and new ids"
+# A recovery may have lost the payment that was sent in place of a refused one. `raftpay reconcile` brings that back.
+_IN_A_NEW_MESSAGE: Final = (
+    "If it is still owed, and was never sent under other ids, fix the cause and send this payment alone with a new "
+    "MsgId and new ids"
+)
 
 
 def rejection_reason(number: int) -> RejectionReason:
