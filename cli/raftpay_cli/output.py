@@ -40,6 +40,7 @@ STYLES: Final = {
     "candidate": "yellow",
     "frozen": "yellow",
     "paused": "yellow",
+    "not compared": "yellow",
     "down": "bold red",
     "closed": "red",
     "voided": "red",

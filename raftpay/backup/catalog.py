@@ -305,13 +305,13 @@ def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[in
 
 def merge_into_runs(blocks: Iterable[LogBlock]) -> list[LogBlock]:
     """Return one nameless block for each unbroken run of entries in these sorted blocks."""
-    runs: list[list[int]] = []
+    runs: list[LogBlock] = []
     for block in blocks:
-        if runs and block.first <= runs[-1][1] + 1:
-            runs[-1][1] = max(runs[-1][1], block.last)
-        else:
-            runs.append([block.first, block.last])
-    return [LogBlock(first, last, time_ns=0, name="") for first, last in runs]
+        if not runs or block.first > runs[-1].last + 1:
+            runs.append(LogBlock(block.first, block.last, time_ns=0, name="", before=block.before))
+        elif block.last > runs[-1].last:
+            runs[-1] = LogBlock(runs[-1].first, block.last, time_ns=0, name="", before=runs[-1].before)
+    return runs
 
 
 def last_fork(blocks: Iterable[LogBlock]) -> int:

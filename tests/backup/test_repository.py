@@ -420,7 +420,7 @@ def test_a_target_has_one_key(tmp_path: Path, target: Path, keys: BackupKeys) ->
 def command(tmp_path: Path, target: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     """Runs one that reads the backups."""
     monkeypatch.setattr("raftpay_cli.recovery.restore._SIZES", SIZES)
-    monkeypatch.setattr("raftpay_cli.recovery.backup.WindowSizes", lambda: SIZES)
+    monkeypatch.setattr("raftpay.backup.inspection.WindowSizes", lambda: SIZES)
     config = tmp_path / "cluster.toml"
     config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
     source = ["--config", str(config), "--from", target.as_uri(), "--identity", str(tmp_path / "backup.identity")]

@@ -14,6 +14,7 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.upload import put_snapshot
 from raftpay.errors import CorruptionError, StorageError
+from raftpay.raft.log import NO_OP
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import SnapshotStore
@@ -100,6 +101,7 @@ def test_verifying_notices_what_only_an_old_snapshot_lacks(tmp_path: Path, place
     backups = BackupRepository(FolderStore(tmp_path))
     ship(backups, 2, b"a")
     ship(backups, 3, b"b")
+    backups.put_entries(CLUSTER, 7, [Entry(3, 1, NO_OP)])
     backups.read_all(backups.history(CLUSTER))
 
     (tmp_path / FOLDER / list(backups.store.list(FOLDER))[place]).unlink()

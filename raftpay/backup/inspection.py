@@ -1,0 +1,108 @@
+"""Checks a backup for `raftpay backup status`, `list` and `verify`.
+
+Each check goes through what a restore needs, not through what the target happens to have. It raises CorruptionError or
+Rejected if something is missing or damaged. Any other StorageError means that it could not tell.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from raftpay.backup.catalog import BackupHistory, RestoreRecipe, SnapshotObject
+from raftpay.backup.keys import NoIdentityError, OtherKeyError
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupRepository, object_name
+from raftpay.backup.upload import incomplete_files, stored_pieces
+from raftpay.errors import CorruptionError, DiskFullError, Rejected, StorageError
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, decode_list, snapshot_name
+
+_DAY_NS: Final = 86_400 * 10**9
+
+
+class Finding(NamedTuple):
+    """The result of checking the backup of one ledger."""
+
+    history: BackupHistory
+    # Why the check has failed, or "".
+    problem: str = ""
+    # What the check could not look at, or "". With a `problem`, the backup may be sound all the same.
+    unchecked: str = ""
+
+    @property
+    def is_damaged(self) -> bool:
+        return bool(self.problem) and not self.unchecked
+
+
+def inspect(
+    backups: BackupRepository, history: BackupHistory, check: Callable[[BackupHistory], str | None]
+) -> Finding | None:
+    """Run a check, which returns what it has left out. Returns None if the whole backup expires meanwhile.
+
+    Expiry removes saved states before their snapshots and log. So a failure does not count if the oldest of the
+    history's states has gone since, and the check is repeated on what is left.
+    """
+    while history.states or history.damage:
+        try:
+            return Finding(history, unchecked=check(history) or "")
+        except DiskFullError:
+            raise
+        except (StorageError, Rejected) as error:
+            is_damage = isinstance(error, CorruptionError | Rejected) and not isinstance(error, OtherKeyError)
+            if not is_damage or not history.states:
+                return Finding(history, str(error), "its backup could not be read")
+            finding = Finding(history, str(error))
+        present = {one.bootstrap_id: one for one in backups.histories(history.cluster_id, is_whole=False)}
+        current = present.get(history.bootstrap_id)
+        if current is None or _is_expiring(current, present.get(current.successor)):
+            return None
+        if backups.oldest_start(current) <= min(state.start for state in history.states):
+            return finding
+        history = backups.with_all_states(current)
+    return None
+
+
+def _is_expiring(history: BackupHistory, successor: BackupHistory | None) -> bool:
+    """Return whether this looks like a replaced ledger that expires as a whole, and keeps one state until the end."""
+    return successor is not None and len(history.states) == 1 and history.last_ns < successor.last_ns - _DAY_NS
+
+
+def check_present(backups: BackupRepository, history: BackupHistory) -> str | None:
+    """Check that the target has each object that a restore of the last entry needs, and its oldest snapshot."""
+    recipe = _last_recipe(history)
+    for state in backups.state_list(history).oldest(1)[:1]:
+        # The state is looked for last, because an expiry removes it first.
+        is_missing = state.snapshot is not None and not backups.store.has(_snapshot_object(history, state.snapshot))
+        if is_missing and backups.store.has(state.name):
+            raise CorruptionError(f"the oldest snapshot, of entry {state.start:,}, is missing from the backup")
+    if recipe.snapshot is None:
+        return None
+    snapshot_object = _snapshot_object(history, recipe.snapshot)
+    backups.objects.check_piece(snapshot_object, listed=())
+    try:
+        files = list(backups.snapshot_header(history, recipe.snapshot, reads_all=False).files)
+    except NoIdentityError:
+        return "the files that its encrypted snapshot names were not looked for. Add --identity for that"
+    for file in [file for file in files if file.name.endswith(LIST_SUFFIX)]:
+        files += decode_list(file.name, b"".join(backups.file(recipe, file.name, file.digest.hex())))
+    needed = {backups.object_of(recipe, file.name, file.digest.hex()): file for file in files}
+    needed[snapshot_object] = StateFile(snapshot_object, 0, b"")  # Its pieces were checked above.
+    if missing := incomplete_files(backups.objects, needed, stored_pieces(backups, needed), is_thorough=False):
+        raise CorruptionError(f"the backup lacks {len(missing):,} of its snapshot's files, first {missing[0]}")
+    return None
+
+
+def _snapshot_object(history: BackupHistory, snapshot: SnapshotObject) -> str:
+    name = snapshot_name(snapshot.index, snapshot.term)
+    return object_name(history.cluster_id, history.bootstrap_id, name, snapshot.digest)
+
+
+def check_restorable(backups: BackupRepository, history: BackupHistory) -> None:
+    """Rebuild the ledger up to the last entry, as a test."""
+    with rebuild_ledger(backups, _last_recipe(history), None, WindowSizes()):
+        pass
+
+
+def _last_recipe(history: BackupHistory) -> RestoreRecipe:
+    if history.cut_off and history.states:
+        raise Rejected(f"{history.cut_off}. Take a backup now: raftpay backup now")
+    return history.recipe(history.end)
