@@ -35,6 +35,8 @@ class NodeCheck:
     problem: str | None = None
     # True if the node is still fetching history, which the digest says nothing about.
     lacks_history: bool = False
+    # False if the node belongs to no cluster yet, as on an empty directory.
+    has_data: bool = True
     # Why the node's ledger is behind its own journal, if it is.
     notes: list[str] = field(default_factory=list)
 
@@ -93,9 +95,13 @@ def check_ledgers(
             raise NotCommitted(f"no node can be checked: {problems}")
         # A check that passes after a refill means that the refill is over. After a lazy restore, all nodes may fetch.
         refilling = [] if all(one.lacks_history for one in reached) else [one for one in reached if one.lacks_history]
-        if not refilling and (common := set.intersection(*(set(node.digests) for node in reached))):
+        has_ledger = any(node.has_data for node in reached)
+        if has_ledger and not refilling and (common := set.intersection(*(set(node.digests) for node in reached))):
             index = max(common)
             return ClusterCheck(list(nodes.values()), index, {node.name: node.digests[index] for node in reached})
+        if not has_ledger and time.monotonic() >= deadline:
+            names = ", ".join(node.name for node in reached)
+            raise NotCommitted(f"nothing was compared: there is no ledger on {names}. See `raftpay status`")
         if refilling and time.monotonic() >= deadline:
             name = refilling[0].name
             raise NotCommitted(f"{name} is still fetching history: wait for `raftpay node ready --name {name}`")
@@ -131,5 +137,6 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
         if not isinstance(seen, str):
             digest, node.totals, status = seen
             node.lacks_history = node.lacks_history if status is None else status.history is not None
+            node.has_data = node.has_data if status is None else status.members_index > 0
             node.notes = [] if status is None else journal_notes([status])
             node.digests[digest.index] = digest.digest

@@ -8,8 +8,9 @@ client certificate, as in `raftpay.Client`, or None without TLS.
 import socket
 import ssl
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -64,21 +65,81 @@ def _silence(address: str) -> str:
     return f"it does not answer, and {problem}. Check the name servers" if problem else _SILENT
 
 
-def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Return why the node at this address fails a liveness check, or "" if the node answers at all.
+def _identify(address: str, timeout_s: float, certificate: Path | None) -> NodeStatus | str | None:
+    """Return the status of the node at this address, or why it gives none, or None if nothing answers at all.
 
-    Any answer counts, even a rejection of the connection or of our certificate. Such a problem affects all nodes alike,
-    so a failed check would restart the whole cluster. If our certificate is unusable, the request is sent as plain
-    text, which a node with TLS answers with an alert.
+    If our certificate is unusable, the request is sent as plain text, which a node with TLS answers with an alert.
     """
     try:
         try:
             answer = call(address, Operations.status, Request(), timeout_s=timeout_s, certificate=certificate)
         except ConfigError:
             answer = call(address, Operations.status, Request(), timeout_s=timeout_s)
-    except ProtocolError:
-        return ""
-    return _silence(address) if answer is None else ""
+        if answer is None:
+            return None
+        if answer.error is not None:
+            return f"{address} refuses: {answer.error.message}"
+        return decode_value(Operations.status.reply_decoder, answer.result)
+    except ProtocolError as error:
+        return str(error)
+
+
+@dataclass(slots=True)
+class NamedNode:
+    """The node that a check was asked about. It may be at any of `addresses`, and no other node can stand in for it."""
+
+    name: str
+    # None if the cluster file cannot be read.
+    cluster_id: str | None
+    addresses: Sequence[str]
+    # Why the last liveness check could not tell which node had answered, or "".
+    doubt: str = ""
+
+    def liveness_problem(self, *, timeout_s: float, certificate: Path | None) -> str:
+        """Return why the node fails a liveness check, or "".
+
+        An answer without a name counts, such as a rejection of our certificate. Such a problem affects all nodes alike,
+        so a failed check would restart the whole cluster.
+        """
+        answers = self._ask(timeout_s, certificate)
+        if self._try_find(answers) is not None:
+            return ""
+        self.doubt = next((answer for answer in answers.values() if isinstance(answer, str)), "")
+        return "" if self.doubt else self._absence(answers)
+
+    def readiness_problem(self, *, timeout_s: float, certificate: Path | None) -> str:
+        """Return why the node is not ready, or "". Raises ConfigError if our certificate is unusable."""
+        if certificate is not None:
+            client_tls(certificate)
+        answers = self._ask(timeout_s, certificate)
+        address = self._try_find(answers)
+        if address is None:
+            return self._absence(answers)
+        return readiness_problem(address, timeout_s=timeout_s, certificate=certificate)
+
+    def _ask(self, timeout_s: float, certificate: Path | None) -> dict[str, NodeStatus | str | None]:
+        addresses = {address: address for address in self.addresses}
+        return ask_all(addresses, lambda address: _identify(address, timeout_s, certificate))
+
+    def _try_find(self, answers: Mapping[str, NodeStatus | str | None]) -> str | None:
+        """Return the node's address. A standby has the same names as its primary, so the first ledger counts."""
+        bootstrap_id = 0
+        for address, status in answers.items():
+            if isinstance(status, NodeStatus) and self.cluster_id in (None, status.cluster_id):
+                bootstrap_id = bootstrap_id or status.founding_id
+                if status.name == self.name and status.founding_id in (0, bootstrap_id):
+                    return address
+        return None
+
+    def _absence(self, answers: Mapping[str, NodeStatus | str | None]) -> str:
+        reasons = []
+        for address, answer in answers.items():
+            if isinstance(answer, NodeStatus):
+                reasons.append(f"another node answers at {address}: {answer.name} of {answer.cluster_id}")
+            elif answer is not None:
+                reasons.append(answer)
+        silent = [address for address, answer in answers.items() if answer is None]
+        return "; ".join([*reasons, *map(_silence, silent[:1])])
 
 
 def catch_up_problem(
@@ -123,18 +184,16 @@ def readiness_problem(address: str, *, timeout_s: float, certificate: Path | Non
             leader = probe(status.leader_address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
-    if leader is None or leader.role != "leader":
+    if leader is None or leader.role != "leader" or leader.cluster_id != status.cluster_id:
         where = f" ({status.leader} at {status.leader_address})" if status.leader_address else ""
         return f"no leader{where} confirms that it takes payments. Run `raftpay status`"
     return leader.refusal and f"the leader {leader.name} takes no payments: {leader.refusal}. See `raftpay status`"
 
 
-def wait_for(
-    problem_of: Callable[..., str], address: str, *, deadline_s: float, certificate: Path | None = None
-) -> str:
-    """Call `problem_of` until it reports no problem or the deadline passes. Returns the last problem, or ""."""
+def wait_for(problem_of: Callable[..., str], *subject: str, deadline_s: float, certificate: Path | None = None) -> str:
+    """Call `problem_of(*subject)` until it reports no problem or the deadline passes. Returns the last problem."""
     deadline = time.monotonic() + deadline_s
-    while problem := problem_of(address, timeout_s=min(TIMEOUT_S, deadline_s), certificate=certificate):
+    while problem := problem_of(*subject, timeout_s=min(TIMEOUT_S, deadline_s), certificate=certificate):
         if time.monotonic() + _PAUSE_S > deadline:
             break
         time.sleep(_PAUSE_S)

@@ -19,7 +19,7 @@ from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, decode_list, snaps
 _DAY_NS: Final = 86_400 * 10**9
 
 
-class Finding(NamedTuple):
+class BackupFinding(NamedTuple):
     """The result of checking the backup of one ledger."""
 
     history: BackupHistory
@@ -35,7 +35,7 @@ class Finding(NamedTuple):
 
 def inspect(
     backups: BackupRepository, history: BackupHistory, check: Callable[[BackupHistory], str | None]
-) -> Finding | None:
+) -> BackupFinding | None:
     """Run a check, which returns what it has left out. Returns None if the whole backup expires meanwhile.
 
     Expiry removes saved states before their snapshots and log. So a failure does not count if the oldest of the
@@ -43,14 +43,14 @@ def inspect(
     """
     while history.states or history.damage:
         try:
-            return Finding(history, unchecked=check(history) or "")
+            return BackupFinding(history, unchecked=check(history) or "")
         except DiskFullError:
             raise
         except (StorageError, Rejected) as error:
             is_damage = isinstance(error, CorruptionError | Rejected) and not isinstance(error, OtherKeyError)
             if not is_damage or not history.states:
-                return Finding(history, str(error), "its backup could not be read")
-            finding = Finding(history, str(error))
+                return BackupFinding(history, str(error), "its backup could not be read")
+            finding = BackupFinding(history, str(error))
         present = {one.bootstrap_id: one for one in backups.histories(history.cluster_id, is_whole=False)}
         current = present.get(history.bootstrap_id)
         if current is None or _is_expiring(current, present.get(current.successor)):

@@ -181,20 +181,26 @@ def has_entry(survivor: Survivor, index: int, term: int) -> bool:
 
 def open_log(path: Path, opened: ExitStack) -> RaftLog:
     """Lock a data directory and open its log until `opened` is closed. Writes go to an overlay, not to the disk."""
-    cluster_id, node = read_identity(path)
+    _, node = read_identity(path)
     if not opened.enter_context(lock_if_unused(path)):
         raise DataDirectoryError(f"{path} is in use. Stop {node} first: its ledger may still change")
-    disk = OverlayDisk(path)
     try:
-        check_not_diverged(disk)
-        check_has_journal(disk, cluster_id)
-        journal = Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))
-        opened.callback(journal.close)
-        snapshot = align_journal(journal, SnapshotStore.open(disk, cluster_id))
-        return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
+        return read_log(path, opened)
     except CorruptionError as error:
         # The usual advice to rebuild the node is removed, because there may be no peers left to rebuild it from.
         raise CorruptionError(f"{path}: {error.found}. {_UNREADABLE_ADVICE}") from error
+
+
+def read_log(path: Path, opened: ExitStack) -> RaftLog:
+    """Do as `open_log` without the lock. Raises StorageError, also if a running node writes at the wrong moment."""
+    cluster_id, _ = read_identity(path)
+    disk = OverlayDisk(path)
+    check_not_diverged(disk)
+    check_has_journal(disk, cluster_id)
+    journal = Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))
+    opened.callback(journal.close)
+    snapshot = align_journal(journal, SnapshotStore.open(disk, cluster_id))
+    return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
 
 
 def _describe(path: Path, log: RaftLog) -> Survivor:

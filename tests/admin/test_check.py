@@ -12,6 +12,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.admin.spoken_nodes import SpokenNode, listening
 from tests.cli.cluster.statuses import status
+from tests.tables import case, table
 
 NOWHERE = "127.0.0.1:1"
 
@@ -89,6 +90,32 @@ def test_a_single_node_is_summed_but_its_ledger_is_not_called_the_same_as_others
 
     assert "one node answered, so there was nothing to compare it with" in checked.stdout
     assert checked.exit_code == ExitCode.NOT_COMMITTED
+
+
+def test_nodes_without_a_ledger_are_not_compared() -> None:
+    nodes = [SpokenNode([(1, "empty")]) for _ in range(3)]
+    for node in nodes:
+        node.status = status("n", members_index=0)
+
+    with listening(*nodes) as addresses, pytest.raises(NotCommitted, match="no ledger on n1, n2, n3"):
+        check_ledgers(addresses, deadline_s=0.1)
+
+
+@table(
+    "answering, code, is_complete",
+    {
+        "all answer": case(3, ExitCode.OK, is_complete=True),
+        "one is left out": case(2, ExitCode.OK, is_complete=False),
+        "one is alone": case(1, ExitCode.NOT_COMMITTED, is_complete=False),
+    },
+)
+def test_the_json_agrees_with_the_exit_code_and_says_whether_all_was_compared(answering, code, is_complete) -> None:
+    with listening(*(SpokenNode([(7, "aa")]) for _ in range(answering))) as addresses:
+        asked = [*addresses.values(), NOWHERE][:3]
+        checked = CliRunner().invoke(root, [*(f"--address={address}" for address in asked), "check", "--json"])
+
+    value = json.loads(checked.stdout)
+    assert (checked.exit_code, value["is_good"], value["is_complete"]) == (code, code == ExitCode.OK, is_complete)
 
 
 def test_without_any_answer_there_is_no_verdict() -> None:

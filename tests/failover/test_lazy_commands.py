@@ -67,6 +67,8 @@ def check_pays_without_history(new: LocalCluster, advice: str) -> None:
             client.lookup_transfers([payment(0).id], deadline_s=0.5)
     assert wait_until(lambda: advice in run(new, "status", None))
     assert ("history_incomplete" in conditions(new), keys_left(new)) == (True, 3)
+    run(new, "node live --name n1")
+    assert "digests equal" in run(new, "check")
 
 
 def check_completes(new: LocalCluster) -> None:
@@ -118,7 +120,8 @@ def test_a_lazy_standby_of_an_encrypted_bucket_is_promoted_and_outlasts_an_outag
         check_pays_without_history(new, "is missing from the backup")
         backups = open_backups(bucket, tmp_path / "identity")
         assert wait_until(lambda: len(backups.histories(is_whole=False)) == 2)
-        run(new, f"backup verify --from {bucket} --identity {tmp_path}/identity")
+        for verb in ("status", "list", "verify --all"):
+            run(new, f"backup {verb} --from {bucket} --identity {tmp_path}/identity")
         run(old, f"standby rejoin --lazy --identity {tmp_path}/identity")
         route.is_cut = True
         for source in sources:

@@ -248,7 +248,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     standby.kill_all()
     wait_backed_up(nodes)
     nodes.kill_all()
-    PRESENT.run(folder, ["must", f"backup verify --all --from {target}"])
+    PRESENT.run(folder, ["must", *(f"backup {verb} --from {target}" for verb in ("verify --all", "list"))])
     assert PRESENT.run(restore(make_nodes, target).directory, read) == [stored]
 
 

@@ -172,9 +172,7 @@ def test_what_a_running_node_has_in_memory_must_be_what_its_disk_gives(stopped: 
 
     try:
         (archive,) = check(path).archives
-        assert archive.replay is not None
-        assert archive.replay.common is not None
-        _, digest = archive.replay.common
+        _, digest = archive.digests[LAST]
         same, other = (
             check_deeply({"n1": path}, told=lambda _: None, running=StateDigests(LAST, {"n1": one}), sizes=SIZES)
             for one in (digest, "f" * len(digest))

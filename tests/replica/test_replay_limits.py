@@ -53,7 +53,7 @@ def test_a_replay_ends_at_the_chosen_entry_or_at_the_last_one_that_is_released(
         if index == 5:
             node.take_snapshot()
 
-    result = replayed(node, common_index=6, **options)
+    result = replayed(node, digest_indexes=[6], **options)
 
     assert result.problems == []
     assert result.is_held_back == is_held_back
@@ -61,7 +61,7 @@ def test_a_replay_ends_at_the_chosen_entry_or_at_the_last_one_that_is_released(
     assert result.last_index == last
     assert result.last_term == last
     assert result.ledger.state_digest() == digests[last]
-    assert result.common == ((6, digests[6]) if last > 5 else None)
+    assert result.digests == ({6: (6, digests[6])} if last > 5 else {})
 
 
 def omit_file_from_snapshot(node):

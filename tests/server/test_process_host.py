@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from raftpay.addresses import split_address
 from raftpay.admin.certificates import make_node_certificate
 from raftpay.admin.cluster_files import make_cluster
-from raftpay.admin.probe import liveness_problem, wait_for
+from raftpay.admin.probe import NamedNode, wait_for
 from raftpay.config import ClusterConfig, load
 from raftpay.local.ports import free_ports
 from raftpay_cli.root import root
@@ -44,7 +44,8 @@ def started(config: ClusterConfig, name: str, *, log: int, files_max: int = 0) -
 
 
 def wait_alive(config: ClusterConfig, name: str = "n1") -> None:
-    assert wait_for(liveness_problem, config.node(name).client, deadline_s=60, certificate=config.certificate) == ""
+    node = NamedNode(name, config.cluster_id, [config.node(name).client])
+    assert wait_for(node.liveness_problem, deadline_s=60, certificate=config.certificate) == ""
 
 
 def read_until(process: "subprocess.Popen[bytes]", text: str) -> str:
@@ -146,10 +147,11 @@ def test_probes_of_a_running_node_outlast_a_bad_secret(tmp_path: Path) -> None:
         (tls / "node-n2.key").write_text("")
         process.send_signal(signal.SIGHUP)
         read_until(process, "certificates are not used")
-        assert ask("live") == (0, "")
+        code, said = ask("live")
+        assert (code, "not checked that it is n2" in said) == (0, True)
 
         config.path.write_text("[")
-        assert ask("live") == (0, "")
+        assert ask("live")[0] == 0
 
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)

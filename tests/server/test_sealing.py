@@ -147,7 +147,7 @@ async def test_the_disks_of_running_nodes_give_the_ledger_that_they_have(run_clu
         for archive in checked.archives:
             assert archive.replay is not None
             if archive.node == leader.name:
-                assert archive.replay.common is not None
+                assert running.index in archive.digests
 
 
 async def test_a_node_starts_again_with_what_is_sealed(run_cluster: RunCluster) -> None:

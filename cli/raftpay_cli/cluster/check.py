@@ -33,6 +33,7 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:
         "is_good": checked.is_good,
         "differences": checked.differences,
         "elsewhere": checked.elsewhere,
+        "uncompared": checked.uncompared,
         "common_index": checked.common.index,
         "nodes": [
             {
@@ -41,7 +42,7 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:
                 "segments": len(archive.findings),
                 "rows": archive.rows,
                 "digest": archive.findings[-1].manifest.digest.hex() if archive.findings else None,
-                "replay": _replay_json(archive.replay),
+                "replay": _replay_json(archive.replay, checked.common.index),
                 "problems": archive.problems,
             }
             for archive in checked.archives
@@ -49,7 +50,7 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:
     }
 
 
-def _replay_json(made: "ReplayResult | None") -> dict[str, int | bool] | None:
+def _replay_json(made: "ReplayResult | None", common_index: int) -> dict[str, int | bool] | None:
     if made is None:
         return None
     return {
@@ -57,7 +58,7 @@ def _replay_json(made: "ReplayResult | None") -> dict[str, int | bool] | None:
         "last_index": made.last_index,
         "committed_index": made.committed_index,
         "segments_compared": made.compared,
-        "has_common_entry": made.common is not None,
+        "has_common_entry": common_index in made.digests,
     }
 
 
@@ -86,9 +87,16 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     if checked.elsewhere:
         names = ", ".join(checked.elsewhere)
         yield Text(f"Not read, because their directories are not on this machine: {names}.", style="yellow")
-    if checked.is_good:
+    for name in (one.node for one in checked.archives if one.is_empty):
+        yield Text(f"{name} has no ledger, so nothing was checked there.", style="yellow")
+    if checked.uncompared:
+        names = ", ".join(checked.uncompared)
+        yield Text(f"Compared with no other ledger, for want of an entry that both can rebuild: {names}.", "yellow")
+    if checked.forks:
+        yield Text('Keep all these directories as they are, and see "The log has forked" in the runbook.', "bold red")
+    elif checked.is_good:
         yield Text("Sealed history is intact, and its balances follow from its rows.", style="green")
-    else:
+    elif checked.differences or any(one.problems and not one.is_partial for one in checked.archives):
         yield Text(
             "The history has changed: a disk has damaged it, or somebody has altered it. Keep the data directories as "
             "they are until you know which. A running node repairs damage on its disk when it scrubs. Unless "
@@ -107,9 +115,11 @@ def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     shown = table("node", *numbers, "", right=numbers)
     for node, made in replays:
         cells = (made.snapshot_index + 1, made.last_index, made.committed_index, made.compared)
-        books_at = "-" if made.common is None else f"{checked.common.index:,}"
+        index = checked.compared_at(node)
+        verdict = "not compared" if index is None else "ok"
+        books_at = "-" if index is None else f"{index:,}"
         shown.add_row(
-            node, *(f"{cell:,}" for cell in cells), books_at, styled_word("differs" if made.problems else "ok")
+            node, *(f"{cell:,}" for cell in cells), books_at, styled_word("differs" if made.problems else verdict)
         )
     yield shown
     yield ""
@@ -133,14 +143,15 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
 
     Every node sums its own accounts. Then the digests of the nodes' whole states are compared at the same applied
     index; the command waits up to --deadline for the nodes to reach one. Exits with 1 on any difference. Nodes that do
-    not answer are named and left out. If only one answers there is nothing to compare, and the exit code is 4.
+    not answer are named and left out. If only one answers, or none has a ledger, the exit code is 4.
 
     --deep also reads the data directories on this machine. It checks each sealed history segment against its digest and
     the previous segment. It recomputes all balances, checks the targets of posts, voids and reversals, and looks for
     repeated ids. It then rebuilds the ledger from snapshot and journal, and compares it with the sealed rows, the other
     directories and the running node. That takes as much memory as a node, and 40 bytes for each transfer in the
     temporary folder ($TMPDIR). The directories do not change, but a stopped node cannot start meanwhile. If no
-    directory is on this machine, the exit code is 4.
+    directory is on this machine, or one has no ledger, the exit code is 4. A directory is named if its ledger could be
+    compared with no other, and `is_complete` in the JSON is false if anything was left out.
 
     Give the directories of all nodes, because recent entries that are in only one journal cannot be compared. Entries
     that may be uncommitted are replayed too. So a node may show a false difference if it was stopped while fetching
@@ -162,16 +173,25 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
         use_units(partial(_units, settings, outcome))
         directories = view.data_directories(settings.data_directories()) if deep else {}
     history = _check_history(directories, outcome) if deep else None
+    code = _exit_code(outcome, history)
     value = {} if outcome is None else _check_json(outcome)
+    is_complete = code is not ExitCode.NOT_COMMITTED and not (outcome and outcome.unreachable)
     if history is not None:
         value["history"] = _history_json(history)
-        value["is_good"] = value.get("is_good", True) and history.is_good
+        is_complete = is_complete and not (history.elsewhere or history.uncompared)
+    value |= {"is_good": code is ExitCode.OK, "is_complete": is_complete}
     emit(value, is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
-    is_unread = history is not None and not history.archives
-    if (outcome is not None and not outcome.is_good) or not (history is None or history.is_good or is_unread):
+    return code
+
+
+def _exit_code(outcome: ClusterCheck | None, history: "DeepCheck | None") -> ExitCode:
+    if outcome is not None and not outcome.is_good:
+        return ExitCode.REFUSED
+    if history is not None and history.archives and not history.is_good:
         return ExitCode.REFUSED
     # If only one of several nodes answered, its ledger could not be compared with any other.
     is_alone = outcome is not None and len(outcome.nodes) > 1 == len(outcome.digests)
+    is_unread = history is not None and (not history.archives or any(one.is_empty for one in history.archives))
     return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
 
 

@@ -93,6 +93,7 @@ def test_three_nodes_are_founded_grow_to_five_lose_their_majority_and_recover_in
     nodes.append(start("raftpay node run --name n4"))
     run(quoted(log_with("member add n4"), "member add n4")[0])
     run(f"raftpay node ready --name n4 {PATIENCE}")
+    assert "member remove" not in run("raftpay member add n4 --peer 127.0.0.1:1", ExitCode.REFUSED)
     warned = run(f"raftpay member add n5 --peer 127.0.0.1:{free_ports(1)[0]}")
     run("\n".join(quoted(warned, "member remove") + quoted(warned, "member add n5")))
     nodes.append(start("raftpay node run --name n5"))
