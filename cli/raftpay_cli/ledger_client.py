@@ -13,6 +13,7 @@ import msgspec
 from raftpay.admin.discovery import ledger_addresses, try_status
 from raftpay.app.views import names_of
 from raftpay.client import Client, Outcome, TransactionOutcome
+from raftpay.errors import ClientError
 from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, TransactionRecord, TransferRecord
 from raftpay.ledger.results import Result
 from raftpay.ledger.types import AccountFlag, TransferFlag
@@ -82,6 +83,17 @@ def payment_addresses(settings: CliSettings) -> list[str]:
     if status is not None and status.epoch.is_copy:
         say("This cluster is a test copy: its payments are not real.")
     return addresses
+
+
+def report_limit(settings: CliSettings, client: Client) -> str:
+    """If the caller sees only some accounts, say that the output leaves out the others, and return their prefix."""
+    prefix = ""
+    if settings.certificate() is not None:
+        with contextlib.suppress(ClientError):  # The output itself is there, and must not fail for want of this note.
+            prefix = client.status().caller_accounts
+    if prefix:
+        say(f"Your access is limited to the accounts that begin with {prefix!r}. All others are left out.")
+    return prefix
 
 
 def fetch_up_to(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:

@@ -244,6 +244,8 @@ class ExportResult:
     files: int = 0
     # The number of rows that this run has added to each table.
     rows: dict[str, int] = field(default_factory=lambda: dict.fromkeys(EXPORTED_TABLES, 0))
+    # The tables that had no file although an earlier run had exported here. Each finished run leaves one in each.
+    missing_tables: list[str] = field(default_factory=list)
 
 
 def open_target(target: str) -> ObjectStore:
@@ -283,6 +285,8 @@ def export(
     """
     run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal), step_accounts_max)
     step = _newest_step(store)
+    if step is not None and _newest(store, _DONE) is not None:
+        run.exported.missing_tables = _tables_without_files(store)
     if step is None or run.try_continue_from(step):
         check_put_new(store)
         for name in abandoned_parts(store, time.time_ns()):
@@ -404,10 +408,14 @@ class _Run:
 
     def add_empty_tables(self) -> None:
         """Write an empty file into each table that has none, because query engines reject a table without files."""
-        if tables := [table for table in EXPORTED_TABLES if not self._store.list(table, limit=1)]:
+        if tables := _tables_without_files(self._store):
             day = day_of((self.exported.until_ns or time.time_ns()) - 1)
             for table, data in zip(tables, empty_files(tables, self._layout), strict=True):
                 self.exported.files += self._store.put_new(f"{table}/day={day}/{_EMPTY}", data, if_unsure=True)
+
+
+def _tables_without_files(store: ObjectStore) -> list[str]:
+    return [table for table in EXPORTED_TABLES if not store.list(table, limit=1)]
 
 
 def _firsts(segment: SegmentColumns) -> tuple[int, int]:

@@ -143,6 +143,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     fork: which members' committed logs the node knows to differ, after a disk was rolled back; otherwise "".
     file_error: why the node cannot create a file in its data directory, as it must to store a vote; otherwise "".
     leader_zone: the zone that should lead, by the node's file; or "".
+    caller_accounts: the prefix of the accounts to which the caller is limited; "" for all, or before 0.11.0.
     """
 
     name: str
@@ -208,6 +209,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_refusing_connections: bool = False
     catch_up: CatchUpInfo | None = None
     certificate_lifetime_s: float | None = None
+    caller_accounts: str = ""
     data_directory: str
     pid: int
 

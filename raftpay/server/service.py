@@ -258,7 +258,8 @@ class Service:
 
     def _status(self, call: Call, _: Request) -> None:
         status = self.reporter.status(self.group_commit.refusal)
-        if with_current_rights(call.caller, self._ledger.access).accounts:
+        if accounts := with_current_rights(call.caller, self._ledger.access).accounts:
+            status = replace(status, caller_accounts=accounts)
             relays = [one for one in status.relays if one.owner == call.caller.name]
             status = replace(status, relays=relays, expiring_clients=[], expiring_tokens=[], pause=None, automatic=[])
         call.answer(status)

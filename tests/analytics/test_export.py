@@ -330,6 +330,16 @@ def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypat
         assert ("is_internal" in schema) == (version == 2)
 
 
+@pytest.mark.parametrize("name", EXPORTED_TABLES)
+def test_a_table_that_has_lost_its_files_is_named(path, whole, out, name):
+    shutil.copytree(whole, out)
+    assert exported(path, out).missing_tables == []
+
+    shutil.rmtree(out / name)
+
+    assert exported(path, out).missing_tables == [name]
+
+
 def test_an_empty_or_older_source_adds_nothing(whole, tmp_path, out):
     empty, before = node(tmp_path / "empty", last=1, bootstrap=0), files(whole)
 

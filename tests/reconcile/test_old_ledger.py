@@ -114,6 +114,15 @@ def test_a_minority_of_the_disks_does_not_prove_that_nothing_is_lost(tmp_path):
     assert (done.exit_code, "has everything" in done.output, "majority" in done.output) == (0, False, True)
 
 
+def test_a_bootstrap_id_that_the_directories_do_not_have_gets_a_warning(tmp_path):
+    old, new = failover(tmp_path)
+    own_id = survey_disks([old]).founding_id
+
+    warned = ["had no effect" in compare(old, new, f"--founding={id_:x}").stderr for id_ in (own_id, own_id ^ 1)]
+
+    assert warned == [False, True]
+
+
 def test_a_lost_refusal_counts_as_missing(tmp_path):
     done = compare(*failover(tmp_path, PAID), "--json")
 

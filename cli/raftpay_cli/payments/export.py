@@ -161,3 +161,8 @@ def _show(done: exporting.ExportResult, *, is_json: bool) -> None:
         ("new files", f"{done.files:,}"),
     ]
     emit(asdict(done), is_json=is_json, table=lambda: [key_value_table(lines)])
+    if done.missing_tables:
+        say(
+            f"Warning: these tables had no file: {', '.join(done.missing_tables)}. If files were moved or deleted, "
+            "their rows are not exported again. Put them back, or export to a new folder or prefix."
+        )

@@ -17,7 +17,7 @@ from raftpay.analytics.sql import MEMORY_BYTES, SqlResult, run_sql
 from raftpay.client.connections.live_ledger import staleness_warning
 from raftpay.errors import QueryError
 from raftpay.protocol import NodeStatus
-from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, emit_csv, format_option, format_time, json_text, say, table
 from raftpay_cli.settings import CliSettings
@@ -101,6 +101,8 @@ def sql(
         view = settings.view(timeout_s=TIMEOUT_S)
         data = data_directory(view, settings.data_directories(), node)
         leader = view.leader
+    elif node is not None:
+        warn("--node had no effect, because --data names the directory.")
     committed, released = (None, 0) if leader is None else (leader.commit_index, leader.applied_index)
     history = sealed_history(data) if sealed else known_history(data, committed, released_index=released)
     answer = run_sql(data.resolve(), history.manifests, query, history.recent, memory_bytes=memory_bytes)

@@ -17,7 +17,7 @@ from raftpay.relay.cursor_file import save_cursor, saved_cursor
 from raftpay_cli.amounts import format_money
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger_client import open_client, record_json
+from raftpay_cli.ledger_client import open_client, record_json, report_limit
 from raftpay_cli.output import format_time, json_text, say
 from raftpay_cli.payments.options import format_metadata
 from raftpay_cli.settings import CliSettings
@@ -86,7 +86,9 @@ def tail(
     with open_client(settings, follows_switch=True) as client:
         read = partial(_read, client, internal=not no_internal, rewind=rewind)
         try:
-            for page in _pages(read, cursor, follow=not no_follow):
+            for number, page in enumerate(_pages(read, cursor, follow=not no_follow)):
+                if number == 0:
+                    report_limit(settings, client)
                 for loss in _losses_between(page, cursor):
                     sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
                 lines = (

@@ -22,7 +22,7 @@ from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, P
 from raftpay_cli.amounts import format_amount, format_money
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger_client import fetch_up_to, open_client, record_json, report_not_found
+from raftpay_cli.ledger_client import fetch_up_to, open_client, record_json, report_limit, report_not_found
 from raftpay_cli.output import emit, emit_csv, format_option, format_time, format_time_s, say, table
 from raftpay_cli.payments.options import SEARCH_HELP, format_metadata, metadata_option
 from raftpay_cli.settings import CliSettings
@@ -39,9 +39,10 @@ def holds(settings: CliSettings, account_id: str | None, limit: int) -> int:
         if account_id is not None and client.lookup_accounts([account_id]) == [None]:
             return report_not_found("account", account_id, settings)
         found, has_more = fetch_up_to(client.iter_open_holds, HoldsQuery(account_id or ""), limit)
+        prefix = "" if account_id else report_limit(settings, client)
     # Remove duplicates, because a hold that changed while we were paging can appear on two pages.
     records = [*{one.id: one for one in found}.values()]
-    value = {"holds": [record_json(one) for one in records], "has_more": has_more}
+    value = {"holds": [record_json(one) for one in records], "has_more": has_more, "limited_to": prefix}
     emit(value, is_json=settings.is_json, table=lambda: [_holds_table(records) if records else "No hold is open."])
     if has_more:
         say(f"There are more than {limit}: raise --limit.")
@@ -212,7 +213,8 @@ def search(
     with open_client(settings, follows_switch=True) as client:
         records, has_more = fetch_up_to(client.iter_transfers, query, limit)
         steps = [] if settings.is_json else _with_whole_holds(client, records)
-    value = {"transfers": [record_json(record) for record in records], "has_more": has_more}
+        prefix = report_limit(settings, client)
+    value = {"transfers": [record_json(record) for record in records], "has_more": has_more, "limited_to": prefix}
     emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps) if records else "No transfer matches."])
     if has_more:
         say(f"There are more than {limit}: narrow it down with --from, --to, or raise --limit.")

@@ -87,10 +87,7 @@ def apply(
     if plan.count and not mode.dry_run:
         if not status.epoch.is_open and not client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
-        if settings.is_json and not mode.yes:
-            raise ConfigError("--json asks nothing: read the plan with --dry-run, then add --yes. Nothing was changed")
-        if not mode.yes and not is_confirmed(f"Bring back these {plan.count:,}?"):
-            say("Nothing was changed.")
+        if not mode.yes and not _is_plan_confirmed(settings, plan):
             return ExitCode.NOT_COMMITTED
         try:
             # Reuse the plan that the user saw only if the ledger has had no new event since. Otherwise plan again.
@@ -102,9 +99,7 @@ def apply(
                 keeps_going=mode.keep_going,
                 try_approve=newer.try_approve,
             )
-            overridden = newer.overridden()
-            for one in overridden:
-                warn(f"{one.name} was changed ({one.kind}) just as an older change came back. Repeat the newer change.")
+            overridden = _report_overridden(newer)
             rest = summarize_plan(make(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
             raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
@@ -126,16 +121,36 @@ def apply(
         "is_good": code is ExitCode.OK,
         "loss_state": state,
     }
-    lists = [*_listed("refused", refused)]
-    for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
-        shown = {tuple(item.ids) for item in before}
-        lists += _listed(title, [item for item in after if tuple(item.ids) not in shown])
-    emit(value, is_json=settings.is_json, table=lambda: [*lists, message])
+    emit(value, is_json=settings.is_json, table=lambda: [*_changes_to(plan, rest, refused), message])
     for line in (*_advice(rest, refused, mode, scope.gaps), *about_loss):
         say(line)
     if code is ExitCode.OK and not status.epoch.is_admitted:
         say("When nothing else is to come back, let the gateways take writes: `raftpay admit`.")
     return code
+
+
+def _is_plan_confirmed(settings: CliSettings, plan: PlanSummary) -> bool:
+    if settings.is_json:
+        raise ConfigError("--json asks nothing: read the plan with --dry-run, then add --yes. Nothing was changed")
+    if is_confirmed(f"Bring back these {plan.count:,}?"):
+        return True
+    say("Nothing was changed.")
+    return False
+
+
+def _report_overridden(newer: NewerDecisions) -> list[Affected]:
+    overridden = newer.overridden()
+    for one in overridden:
+        warn(f"{one.name} was changed ({one.kind}) just as an older change came back. Repeat the newer change.")
+    return overridden
+
+
+def _changes_to(plan: PlanSummary, rest: PlanSummary, refused: Sequence[PlanItem]) -> Iterator[Table | str]:
+    """List what has not come back although `plan` had promised it."""
+    yield from _listed("refused", refused)
+    for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
+        shown = {tuple(item.ids) for item in before}
+        yield from _listed(title, [item for item in after if tuple(item.ids) not in shown])
 
 
 def _record(
