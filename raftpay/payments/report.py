@@ -1,7 +1,8 @@
 """Writes the report of rejected lines: a CSV file with each line's number, id, result, ISO 20022 code and advice.
 
 Rejections are appended to REPORT.partial as they arrive, so they can be read even if the command is killed. Once the
-whole file is processed, they replace the previous report.
+whole file is processed, they replace the previous report. The partial file may also have lines of other runs, which
+were interrupted or run at the same time. So each run makes its report from a private copy of its own lines.
 
 The ledger has kept no reason for a line that an early release refused, and answers only `id_already_failed`. The reason
 is then copied from the previous report. Losing a report never affects what is paid.
@@ -11,6 +12,7 @@ import contextlib
 import csv
 import os
 import shutil
+import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TextIO
@@ -45,9 +47,8 @@ class RejectionReport:
             if found.is_symlink() or (found.exists() and not found.is_file()):
                 raise ConfigError(f"the report {found} is not a regular file: name another with --report")
             self._read_earlier(found)
-        self._file: TextIO | None = None
-        # The offset at which this run's lines start in the partial file. The lines before it are from interrupted runs.
-        self._start = 0
+        # The partial file and then the private copy, once there is a rejection.
+        self._files: list[TextIO] = []
         self.count = 0
         # The error that stopped the report from being written, or "". It is not raised, because a full disk must not
         # stop payments.
@@ -62,56 +63,57 @@ class RejectionReport:
 
     def add(self, rejections: Iterable[Rejection]) -> None:
         """Append rejections to the partial report, which is created when the first one arrives."""
-        rows = list(rejections)
+        rows = [row._replace(iso_reason=row.iso_reason or "") for row in rejections]
         if not rows or self.trouble:
             return
         try:
-            file = self._file or self._open()
-            csv_writer.CsvWriter(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
-            file.flush()
+            for file in self._open():
+                csv_writer.CsvWriter(file).writerows(rows)
+                file.flush()
         except OSError as error:
             self.trouble = f"{self.partial_path} cannot be written: {error.strerror}"
             return
         self.count += len(rows)
 
-    def _open(self) -> TextIO:
-        _cut_torn_line(self.partial_path)
-        self._file = self.partial_path.open("a", encoding="utf-8", newline="")
-        if self._file.tell() == 0:
-            csv_writer.CsvWriter(self._file).writerow(COLUMNS)
-            self._file.flush()
-        self._start = self._file.tell()
-        return self._file
+    def _open(self) -> list[TextIO]:
+        if not self._files:
+            _cut_torn_line(self.partial_path)
+            self._files.append(self.partial_path.open("a", encoding="utf-8", newline=""))
+            own = tempfile.TemporaryFile("w+", encoding="utf-8", newline="", dir=self.path.parent)  # noqa: SIM115 - see close
+            self._files.append(own)
+            for file in self._files:
+                if file.tell() == 0:
+                    csv_writer.CsvWriter(file).writerow(COLUMNS)
+        return self._files
 
     def finish(self) -> Path | None:
         """Replace the old report with the new one. Return its path, or None if no line was rejected."""
-        self.close()
-        if self.trouble:
-            return self.partial_path if self.count else None
         try:
-            return self._replace()
+            if not self.trouble:
+                return self._replace()
         except OSError as error:
             self.trouble = f"{self.path} cannot be written: {error.strerror}"
-            return self.partial_path if self.count else None
+        finally:
+            self.close()
+        return self.partial_path if self.count else None
 
     def _replace(self) -> Path | None:
         if self.count == 0:
             self.path.unlink(missing_ok=True)
             self.partial_path.unlink(missing_ok=True)
             return None
-        with self.partial_path.open("rb") as partial, replace_atomically(self.path) as new:
-            new.write((",".join(COLUMNS) + "\r\n").encode())
-            partial.seek(self._start)
-            shutil.copyfileobj(partial, new)
-        self.partial_path.unlink()
+        _, own = self._files
+        own.seek(0)
+        with replace_atomically(self.path) as new:
+            shutil.copyfileobj(own.buffer, new)
+        self.partial_path.unlink(missing_ok=True)
         return self.path
 
     def close(self) -> None:
-        if self._file is not None:
+        while self._files:
             # Ignore errors: closing flushes the buffer, which repeats any write error that was already noted.
             with contextlib.suppress(OSError):
-                self._file.close()
-            self._file = None
+                self._files.pop().close()
 
     def _read_earlier(self, path: Path) -> None:
         try:

@@ -50,6 +50,17 @@ def test_a_reason_found_by_a_broken_run_is_in_the_report_of_the_next(tmp_path: P
     assert "line_malformed" not in text
 
 
+def test_two_runs_at_once_each_finish_a_report_with_only_their_own_lines(tmp_path: Path) -> None:
+    first, second = RejectionReport(tmp_path / "r.csv"), RejectionReport(tmp_path / "r.csv")
+    first.add([WRONG])
+    second.add([WRONG])
+
+    for report in (first, second):
+        assert report.finish() == tmp_path / "r.csv"
+        assert rows(tmp_path / "r.csv").splitlines() == [",".join(COLUMNS), WRONG_ROW]
+    assert [path.name for path in tmp_path.iterdir()] == ["r.csv"]
+
+
 def test_a_reason_survives_two_broken_runs(tmp_path: Path) -> None:
     for _ in range(2):
         broken = RejectionReport(tmp_path / "r.csv")
