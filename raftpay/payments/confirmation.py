@@ -9,9 +9,11 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer
+from raftpay.payments.fingerprints import Sketch
 from raftpay.payments.lines import LineBatch
 from raftpay.payments.overlap import Overlap
-from raftpay.payments.register import FileRun, before_payments, moment
+from raftpay.payments.register import FileRegister, FileRun, before_payments, moment
+from raftpay.payments.submitter import is_same_payment
 from raftpay.payments.versions import FileVersion, VersionDifference
 
 _FILES_SHOWN_MAX: Final = 10
@@ -90,6 +92,8 @@ def _findings(
     details = difference.shown if earlier else overlap.shown_left
     for text in (*overlap.shown, *details):
         yield f"  {text}"
+    if earlier and not earlier[-1].through_at and not earlier[-1].replaced_at:
+        yield "The earlier version is unfinished, and another command may be paying it now."
 
 
 def _named(runs: Sequence[FileRun]) -> str:
@@ -103,10 +107,17 @@ _LINES_MAX: Final = 100
 _WIDTH_MAX: Final = 24
 
 
-async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient, name: str) -> None:
+def is_number(payment_id: str) -> bool:
+    return payment_id.removesuffix(".0").isdigit()
+
+
+async def check_leading_zeros(
+    batches: Iterable[LineBatch], unfinished: Sequence[FileRun], client: AsyncClient, register: FileRegister, name: str
+) -> None:
     """Raise ConfigError if a line was already paid under an id that differs only in leading zeros or a trailing ".0".
 
     Spreadsheets turn the id 000101 into 101 or 101.0. The ledger would take that for a new id and pay the line again.
+    The lines of the `unfinished` runs count as paid, since they may be sent at any moment.
     """
     sample = list[tuple[int, Transfer]]()
     step = 1
@@ -114,7 +125,7 @@ async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient,
     first = list[tuple[int, Transfer]]()
     for batch in batches:
         for line, payment in zip(batch.lines, batch.events, strict=True):
-            if payment.id.removesuffix(".0").isdigit() and isinstance(payment, Transfer):
+            if is_number(payment.id) and isinstance(payment, Transfer):
                 if count < _LINES_MAX:
                     first.append((line, payment))
                 elif count % step == 0:
@@ -132,23 +143,29 @@ async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient,
     ]
     if not others:
         return
+    payments = {other: payment for _, payment, other in others}
+    # For each other spelling under which the same payment exists, what to say about it.
+    findings = dict[str, str]()
+    for run in unfinished:
+        sketch = await register.sketch(run) or Sketch()
+        keys = iter(sketch.keys)
+        async for ids in register.ids(run):
+            for other, key in zip(ids, keys, strict=False):
+                if other in payments and key in Sketch().add([payments[other]]).keys:
+                    findings[other] = f"has the id {other} in {_named([run])}"
     with before_payments():
         found = await client.lookup_transfers([other for _, _, other in others])
-    repeats = [
-        (line, payment, paid)
-        for (line, payment, _), paid in zip(others, found, strict=True)
-        if paid is not None
-        and (paid.debit_account, paid.credit_account) == (payment.debit_account, payment.credit_account)
-        and paid.amount == payment.amount
-    ]
-    if repeats:
-        line, payment, paid = repeats[0]
+    for (_, payment, other), paid in zip(others, found, strict=True):
+        if paid and is_same_payment(paid, payment):
+            findings[other] = f"was made with the id {other} at {moment(paid.timestamp)}"
+    if repeats := [(line, payment, findings[other]) for line, payment, other in others if other in findings]:
+        line, payment, finding = repeats[0]
         lines = ", ".join(dict.fromkeys(str(number) for number, _, _ in repeats))
         tested = len(first) + len(sample)
         untested = f" Only {tested:,} of {count:,} such ids were looked up." if tested < count else ""
         raise ConfigError(
-            f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {paid.id} at "
-            f"{moment(paid.timestamp)}. A spreadsheet may have changed its zeros. Lines found to be paid in that way: "
+            f"{name}, line {line} has the id {payment.id}, and the same payment {finding}. "
+            "A spreadsheet may have changed its zeros. Lines found to be paid in that way: "
             f"{lines}.{untested} Nothing was sent. Use the file with its original ids. Only if all of these are new "
             "payments: --run NAME pays them, and every other line whose id is new, even if it was paid under another id"
         )

@@ -41,6 +41,7 @@ from raftpay.payments.register import (
     DAY_NS,
     FILES,
     ITEMS_PER_REQUEST,
+    PARTLY,
     RECENT_DAYS,
     FileRegister,
     FileRun,
@@ -126,8 +127,9 @@ class RecentFiles:
         # The files are keyed by `FileRun.family`, which all versions of a file share.
         self.files: dict[tuple[str, int], RecentFile] = {}
         self._today = register.today
-        first = (self._today - RECENT_DAYS + 1) * DAY_NS
-        self._unread_from = min(first, since or first)
+        # The ledger time at which the first of those days began.
+        self.first_ns = (self._today - RECENT_DAYS + 1) * DAY_NS
+        self._unread_from = min(self.first_ns, since or self.first_ns)
         # The highest turn number of each day. Every file without ids takes the next number when its payment begins.
         self._turns = defaultdict[int, int](int)
 
@@ -246,6 +248,8 @@ class Overlap:
     # Messages for the user. `shown` describes the paid and the edited lines, and `shown_left` the other unpaid lines.
     shown: list[str] = field(default_factory=list)
     shown_left: list[str] = field(default_factory=list)
+    # The ledger time from which a file counts as recent.
+    recent_from_ns: int = 0
 
     @property
     def unfinished(self) -> list[FileRun]:
@@ -254,8 +258,17 @@ class Overlap:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the user must confirm the file. There is no need if the ledger refused all the shared payments."""
-        return bool(self.paid or self.altered) or any(not (run.through_at or run.replaced_at) for run in self.related)
+        """Whether the user must confirm the file.
+
+        There is no need if the ledger has lately refused all the shared payments. If that was longer ago, they may be
+        last month's, and still owed.
+        """
+        if self.paid or self.altered:
+            return True
+        unreplaced = [run for run in self.related if not run.replaced_at]
+        return any(
+            not run.through_at or (run.has_refused and run.through_at < self.recent_from_ns) for run in unreplaced
+        )
 
 
 class _Related(NamedTuple):
@@ -311,6 +324,7 @@ class OverlapSearch:
         with closing(sqlite3.connect("", isolation_level=None)) as base:
             base.executescript(_TABLES)
             overlap = Overlap([await self._load(base, each) for each in related])
+            overlap.recent_from_ns = self._recent.first_ns
             for batch in self._checked if self._last else ():
                 base.executemany("DELETE FROM payment WHERE id = ?", [(event.id,) for event in batch.events])
             await self._match(base, overlap, differs=False)
@@ -328,7 +342,9 @@ class OverlapSearch:
         recent = self._recent
         submitter = PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
-            await recent.register.record([(last.replaced_record_id, "")])
+            their_keys = recent.files[last.family].sketch.keys
+            is_copied = 2 * sum(map(self._shared.__contains__, their_keys)) >= len(their_keys)
+            await recent.register.record([(last.replaced_record_id, "" if is_copied else PARTLY)])
             for run in await recent.versions(last):
                 sketch = await recent.register.sketch(run) if run.has_ids else None
                 keys = iter(sketch.keys if sketch else ())

@@ -95,6 +95,8 @@ class VersionDifference:
     gone: int = 0
     # Whether some line has the id of an earlier payment, but different content.
     has_altered_id: bool = False
+    # Whether some line has an id that an earlier version has recorded, but not yet sent. It may be about to.
+    has_unanswered_id: bool = False
     # The number of unpaid lines that have a new id but the content of an earlier payment.
     repeated: int = 0
     # Messages for the user: first about altered lines, then about lines that are gone, then about unpaid ones.
@@ -165,6 +167,7 @@ class EarlierPayments:
         self._unpaid: list[tuple[int, str]] = []
         # The last matched line's number in this file minus its number in the earlier version.
         self._shift = 0
+        self._is_last_unfinished = False
 
     async def read(
         self, client: AsyncClient, register: FileRegister, runs: Sequence[FileRun], *, deadline_s: float, is_final: bool
@@ -175,6 +178,7 @@ class EarlierPayments:
         Ids from a file's id column are used up later, by `replace`, because the new version may still contain them.
         """
         for run in runs:
+            self._is_last_unfinished = not run.through_at
             since = 0 if run.listed else runs[0].since
             spends_ids = is_final and not run.has_ids
             submitter = PaymentSubmitter(client, is_retry=spends_ids)
@@ -227,7 +231,8 @@ class EarlierPayments:
     def take(self, line: int, payment: Transfer) -> str | None:
         """Return the id of the earlier payment that matches this line, or None. A payment matches only one line."""
         content = content_of(payment)
-        self._database.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
+        if self._database.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,)).rowcount:
+            self._difference.has_unanswered_id |= self._is_last_unfinished
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
         row = self._database.execute(query, (payment.id,)).fetchone()
         if row and row[3] != content:

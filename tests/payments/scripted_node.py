@@ -29,13 +29,14 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.slices import run_slices
 from raftpay.payments.register import FILES
-from raftpay.protocol import EpochInfo, LedgerClock
+from raftpay.protocol import EpochInfo, LedgerClock, NodeStatus
+from raftpay.protocol.status import HistoryInfo
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
 
 WAIT_S = 20.0
 
 # What is in each request by which `pay` writes or reads its notes.
-_NOTES = (b":sketch:", FILES.encode(), b"file:", b"run:", b"done:", b"like:")
+_NOTES = (b":sketch:", FILES.encode(), b"file:", b"run:", b"done:", b"like:", b"through:")
 # And in those by which it looks for payments of release a4edf80.
 _DERIVED = re.compile(rb"-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-")
 _LOOKUP = msgspec.msgpack.Decoder(tuple[list[str], str])
@@ -77,6 +78,8 @@ class ScriptedNode:
         self.are_notes_scripted = False
         # How far the ledger's time is ahead of the clock.
         self.ahead_ns = 0
+        # As after a lazy restore. A search by reference, which a real node would let wait, is then refused.
+        self.lacks_history = False
         self.offset_minutes: int | None = None
         # How many of the next queries for the time are refused.
         self.clock_refusals = 0
@@ -176,7 +179,13 @@ class ScriptedNode:
                         writer.write(self._tell_time(message))
                         continue
                     if message.method == "status":
+                        writer.write(encode_response(message.message_id, self._status()))
+                        continue
+                    if message.method == "members":
                         writer.write(encode_error(message.message_id, "method_not_found", "no part of the script"))
+                        continue
+                    if message.method == "query_transfers" and self.lacks_history:
+                        writer.write(encode_error(message.message_id, "invalid", "a search would wait for history"))
                         continue
                     tasks.add(asyncio.create_task(self._meet(message, self._fate(message), writer)))
         except (ConnectionError, asyncio.CancelledError):
@@ -188,6 +197,13 @@ class ScriptedNode:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             self._note(connections=-1)
+
+    def _status(self) -> NodeStatus:
+        """Only `history` has a meaning. The other required fields are empty."""
+        required = (field for field in msgspec.structs.fields(NodeStatus) if field.required)
+        empty = {field.name: {str: "", bool: False}.get(field.type, 0) for field in required}
+        empty |= {"role": "leader", "leader": None, "leader_address": None, "peers": []}
+        return NodeStatus(**empty, history=HistoryInfo(segments=2, missing=1) if self.lacks_history else None)
 
     def _tell_time(self, request: RpcRequest) -> bytes:
         if self.clock_refusals:

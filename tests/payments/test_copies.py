@@ -6,12 +6,18 @@ from raftpay.ledger import Account, CreateAccounts
 from raftpay.payments.fingerprints import fingerprint_rows
 from raftpay.payments.formats import totals
 from raftpay.payments.formats.row_rule import Verdict
-from tests.payments.back_office import DAY_NS, HEADER, paid, pay
+from raftpay.payments.formats.wrong_totals import WrongTotalWatch
+from tests.payments.back_office import DAY_NS, HEADER, bills, paid, pay
 
 SKIP = "--skip-malformed"
 SOUND = "firm,ann,1.00,EUR,rent\nfirm,bob,2.00,EUR,fuel\n"
 MALFORMED = "firm,cho,open,EUR,tyres\n"
 JUNE = SOUND + MALFORMED
+
+
+def take_every_row_for_a_payment(monkeypatch):
+    monkeypatch.setattr(totals, "verdict_of", lambda _: Verdict.PAYMENT)
+    monkeypatch.setattr(WrongTotalWatch, "may_be_total", lambda *_: False)
 
 
 def pay_a_month_later(office, lines, *flags):
@@ -41,9 +47,8 @@ def test_a_copy_of_a_file_with_a_malformed_line_pays_nothing(office, copy):
 @pytest.mark.parametrize(
     ("lines", "flags"),
     [
-        pytest.param(JUNE.replace("rent", "July"), [], id="another reference"),
+        pytest.param(JUNE.replace("EUR,", "EUR,July "), [], id="other references"),
         pytest.param(JUNE, ["--set", "metadata.month=7"], id="other metadata"),
-        pytest.param(JUNE + MALFORMED, [], id="a further line"),
         pytest.param(JUNE, ["--run", "july"], id="a new run"),
     ],
 )
@@ -82,11 +87,143 @@ def test_a_line_that_only_a_resumed_run_took_for_a_payment_counts_as_paid(office
     lines = SOUND + "firm,bob,3.00,EUR,Total Fuels\n"
     pay(office, "june", lines, SKIP)
     assert paid(office) == [1, 2]
-    monkeypatch.setattr(totals, "verdict_of", lambda _: Verdict.PAYMENT)
+    take_every_row_for_a_payment(monkeypatch)
     office.pay()
 
     assert pay(office, "copy", f"\n{lines}{more}") == 2
     assert "Payments already made: 3" in office.said
+
+
+@pytest.mark.parametrize("flags", [[], [SKIP]])
+def test_a_recognised_copy_is_known_under_its_new_name_at_any_age(office, flags):
+    pay(office, "june", JUNE, SKIP)
+    assert pay_a_month_later(office, JUNE, *flags) == 2
+    assert "june.csv, started at" in office.said
+    office.node.ahead_ns += 100 * DAY_NS
+
+    assert office.pay(HEADER + JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_a_copy_under_a_known_name_stays_a_version_of_that_file(office):
+    pay(office, "june", JUNE, SKIP)
+    pay(office, "list", "firm,cho,9.00,EUR,oil\n")
+
+    assert [pay(office, "list", "\n" + JUNE, SKIP), office.pay(None, SKIP)] == [2, 2]
+    assert "is another version of list.csv" in office.said
+
+
+@pytest.mark.parametrize("lacks_history", [False, True])
+@pytest.mark.parametrize("unpaid", [MALFORMED, "firm,nobody,3.00,EUR,tyres\n"])
+@pytest.mark.parametrize("days", [7, 89])
+def test_a_corrected_copy_of_an_unsettled_file_pays_only_the_correction(office, days, unpaid, lacks_history):
+    pay(office, "june", SOUND + unpaid, SKIP)
+    office.node.ahead_ns = days * DAY_NS
+    office.node.lacks_history = lacks_history
+
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_the_few_paid_lines_of_a_mostly_malformed_file_are_found_in_its_correction(office):
+    pay(office, "june", SOUND + bills(3, 200).replace("EUR", "Euros"), SKIP)
+    office.node.ahead_ns = 7 * DAY_NS
+
+    assert pay(office, "corrected", SOUND + bills(3, 200)) == 2
+    assert "Payments already made: 2;" in office.said
+
+
+@pytest.mark.parametrize("ending", ["retried", "corrected", "91 days"])
+def test_a_file_that_is_settled_or_old_no_longer_stops_similar_ones(office, ending):
+    pay(office, "june", SOUND + "poor,cho,3.00,EUR,tyres\n")
+    if ending == "retried":
+        office.fund()
+        office.pay(None, "--retry-refused")
+    elif ending == "corrected":
+        pay(office, "corrected", SOUND + "firm,cho,3.00,EUR,tyres\n")
+        office.pay(None, *office.answer())
+    office.node.ahead_ns = (91 if ending == "91 days" else 30) * DAY_NS
+
+    assert pay(office, "july", SOUND + "firm,cho,4.00,EUR,tyres\n") == 0
+    assert office.has("ann", "bob") == [2, 4]
+
+
+def test_paying_one_refused_line_in_another_file_does_not_settle_the_rest(office):
+    lines = JUNE + "poor,ann,5.00,EUR,bill 5\n"
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
+    office.node.ahead_ns = 7 * DAY_NS
+
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    assert paid(office) == [1, 2, 5]
+
+
+def test_next_months_file_leaves_a_wholly_refused_one_alone(office):
+    rent = HEADER.replace("\n", ",metadata.month\n") + "poor,ann,5.00,EUR,rent,{}\n"
+    assert office.pay(rent.format("January")) == 1
+    january = office.path
+    office.fund()
+    office.node.ahead_ns = 31 * DAY_NS
+
+    office.path = january.with_name("february.csv")
+    assert office.pay(rent.format("February")) == 0
+    assert office.run(["pay", str(january), "--retry-refused"]) == 0
+    assert paid(office) == [5, 5]
+
+
+def test_the_same_rows_take_over_an_old_refused_file_only_when_told_to(office):
+    lines = "poor,ann,5.00,EUR,rent\n" + MALFORMED
+    pay(office, "january", lines, SKIP)
+    office.fund()
+
+    assert pay_a_month_later(office, lines, SKIP) == 2
+    assert office.pay(None, SKIP, *office.answer()) == 1
+    assert paid(office) == [5]
+
+
+def test_one_more_line_that_is_worded_like_a_total_does_not_make_a_copy(office):
+    wages = "firm,ann,20.00,EUR,Wage\nfirm,bob,15.00,EUR,Wage\n"
+    pay(office, "january", wages + ",,35.00,EUR,Total\n")
+
+    assert pay_a_month_later(office, wages + "firm,bob,3.00,EUR,Lump sum\n,,38.00,EUR,Total\n") == 0
+    assert office.has("ann", "bob") == [40, 33]
+
+
+@pytest.mark.parametrize("kind", ["without ids", "with ids", "a second version"])
+def test_a_doubtful_row_that_was_paid_is_not_reported_as_rejected(office, monkeypatch, kind):
+    rows = ["firm,ann,1,EUR,Oil\n", "firm,ann,6,EUR,Lump sum\n", "poor,bob,2,EUR,Rent\n"]
+    text = HEADER + "".join(rows)
+    if kind == "with ids":
+        text = "id," + HEADER + "".join(f"p{number},{row}" for number, row in enumerate(rows))
+    with monkeypatch.context() as as_an_earlier_release:
+        take_every_row_for_a_payment(as_an_earlier_release)
+        assert office.pay(text) == 1
+    if kind == "a second version":
+        assert office.pay(HEADER + "firm,cho,3,EUR,Wax\n" + "".join(rows)) == 2
+        assert office.pay(None, *office.answer()) == 1
+    office.fund()
+
+    assert office.pay(None, "--retry-refused") == 0
+    assert office.has("ann", "bob") == [7, 2]
+    assert not list(office.path.parent.glob("*.rejected.csv"))
+
+
+def test_a_doubtful_row_that_was_not_paid_stays_doubtful_in_a_resumed_run(office):
+    assert pay(office, "june", "firm,ann,1,EUR,Oil\nfirm,ann,6,EUR,Lump sum\n", SKIP) == 1
+
+    assert [office.pay(None, "--retry-refused"), office.pay(None, SKIP, "--retry-refused")] == [2, 1]
+    assert paid(office) == [1]
+
+
+def test_a_check_without_a_cluster_does_not_advise_running_the_file(office):
+    office.node.clock_refusals = 1
+
+    assert pay(office, "draft", JUNE, "--check") == 1
+    assert "may only seem malformed" in office.said
+    assert "run it once" not in office.said
 
 
 def test_the_digest_of_rows_is_the_one_that_ledgers_store():
@@ -95,3 +232,16 @@ def test_the_digest_of_rows_is_the_one_that_ledgers_store():
     fingerprint = fingerprint_rows(iter(rows), {"credit_account": 0, "amount": 1}, {"currency": "EUR"})
 
     assert fingerprint == ("a7be15c4ac0afa93294f005a141c0d0d", 302)
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+def test_a_subtotal_that_equals_a_paid_line_does_not_count_as_paid(office, has_ids):
+    rows = ["p1,Ann,firm,ann,5,EUR,\n", "p1,Total,firm,ann,5,EUR,\n", "p2,Ann,firm,ann,5,EUR,\n"]
+    text = "id,name," + HEADER + "".join(rows)
+    text = text if has_ids else text.replace("id,", "row,", 1)
+    flags = [SKIP, "--ignore-columns"]
+    assert office.pay(text, *flags) == 1
+
+    assert office.pay(text + "p3,Bob,firm,bob,1,EUR,\n", *flags) == 2
+    assert office.pay(None, *flags, *office.answer()) == 1
+    assert paid(office) == [1, 5, 5]

@@ -131,6 +131,7 @@ def test_the_adjustment_of_a_hold_is_no_substitute_for_a_lost_payment(lost):
 
 DATED = replace(OTHER, value_date=date(1970, 1, 2))
 RUN = register_record("run:f:1", "f 2 1 1 /f.csv")
+TURN = register_record("ids:d:numbered:1", "f:1")
 
 
 @table(
@@ -150,6 +151,7 @@ RUN = register_record("run:f:1", "f 2 1 1 /f.csv")
         ),
         "a hold was partly captured": ([HOLD, PART], [], [DECIDE, DECIDE]),
         "a run of a file": ([RUN, replace(OTHER, id="f:1:2")], [], [LOST, LOST]),
+        "another run has its turn": ([TURN], [replace(TURN, reference="g:1")], [AGAIN]),
         "a retry of a refused payment": ([replace(OTHER, id=next_id("a"))], [], [DECIDE]),
         "a record of a file with the id of a retry": ([register_record(next_id("a"))], [], [LOST]),
         "a retry beside a payment that has another reference now": (

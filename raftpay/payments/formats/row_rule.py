@@ -2,6 +2,7 @@
 
 It applies to a row with an amount that has a word for "total", or no text at all. Any other row with an amount is a
 payment. row_looks.py finds a row's `Names` and `Label`, and totals.py the facts that depend on the other rows.
+A row that the rule takes for a payment is still doubtful if it may be a wrong total (wrong_totals.py).
 """
 
 from enum import Enum, Flag, auto

@@ -10,7 +10,7 @@ from raftpay.payments import Layout, PayOptions
 from raftpay.payments.formats import source_of
 from raftpay.payments.intake import copy_of, form_of
 from tests.payments.back_office import HEADER
-from tests.payments.file_reader import rejections
+from tests.payments.file_reader import read, rejections
 from tests.payments.formats.awkward_tables import GIVEN, AwkwardTable, Kind
 from tests.payments.formats.table_reader import payments
 
@@ -69,7 +69,10 @@ def euros(rows):
     [
         ("amount / 1 / 1 / 2", [1, 1, 2]),
         ("reference,amount / May,1 / ,2", [1, 2]),
-        ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2", [1, 6, 2]),
+        ("reference,amount / Oil,9 / Wax,1 / Total Fuels Ltd,6 / Tyres,2", [9, 1, 6, 2]),
+        ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2 / Total,9", [1, 6, 2]),
+        ("credit_account,reference,amount / ann,Wage,9 / ann,Lump sum,3 / bob,Wage,1", [9, 3, 1]),
+        ("credit_account,reference,amount / ann,Wage,1 / bob,Total Fuels,3 / cho,Wage,1", [1, 3, 1]),
         ("reference,amount / Total Fuels Ltd,6 / Oil,1 / Total,7", [6, 1]),
         ("id,amount / sum:1,1 / sum:2,1", [1, 1]),
         ("id,reference,amount / p1,Oil,1 / p2,Total Energies,1", [1, 1]),
@@ -128,6 +131,36 @@ def test_a_row_that_may_be_a_payment_or_not_is_named_with_advice(rows, advice):
         euros(rows)
 
 
+@pytest.mark.parametrize(
+    ("rows", "lines"),
+    [
+        ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2", [3]),
+        ("reference,amount / Rent,500 / Parking,50 / Total payments,650 / Fee,2", [4]),
+        ("reference,amount / Rent,500 / Parking,50 / Week total,551 / Fee,2", [4]),
+        ("reference,amount / Rent,500 / Parking,50 / ,551 / Fee,2", [4]),
+        ("reference,amount / Rent,500 / Total payments,499 / Fee,2", [3]),
+        (
+            "reference,amount / Gas,400 / Oil,300 / Summe Juni,701 / Miete,50 / Strom,6 / Summe Juli,56 / Porto,1",
+            [4, 7],
+        ),
+        ("reference,amount / Rent,50 / Oil,5 / Total,55 / Total payments,56 / Fee,2 / Total,58", [5]),
+        ("reference,amount / Rent,500 / Credit,-400 / Total payments,101 / Fee,2", [3, 4]),
+        ("currency,reference,amount / JPY,Rent,9000 / EUR,Oil,5 / EUR,Total payments,6 / EUR,Fee,2", [4]),
+        ("credit_account,amount,reference / ann,100,May / dev,75,May / dev,176,Total", [4]),
+        ("credit_account,amount,reference / ann,100,May / dev,75,May / dev,17,Total / bank,2,Fee", [4]),
+        ("credit_account,amount,reference / ann,900,May / dev,7,May / dev,5,June / dev,13,Dev total / bank,2,Fee", [5]),
+        ("id,reference,amount / p1,Oil,1 / p2,Wax,2 / p3,Total payments,4 / p4,Fee,1", [4]),
+    ],
+)
+def test_a_row_that_may_be_a_wrong_total_is_named_and_not_paid(rows, lines):
+    settings = {name: value for name, value in GIVEN.items() if name not in rows}
+
+    named = rejections(read((rows.replace(" / ", "\n") + "\n").encode(), layout=Layout(set=settings)))
+
+    assert [rejection.line for rejection in named] == lines
+    assert "If it is a total, check those, and remove it; if it is a payment," in named[-1].reason
+
+
 def test_a_total_with_the_account_of_set_is_doubtful_below_a_row_without_it():
     with pytest.raises(ConfigError, match="it may be a total"):
         payments("debit_account,reference,amount\nfirm,Oil,1\n,Tyres,2\nfirm,Total,3\n", set=GIVEN)
@@ -136,7 +169,7 @@ def test_a_total_with_the_account_of_set_is_doubtful_below_a_row_without_it():
 def test_a_payment_that_only_its_amount_tells_from_a_total_is_pointed_out(office):
     settings = [f"--set={name}={value}" for name, value in GIVEN.items()]
 
-    assert office.pay("reference,amount\nOil,1\nTotal Fuels,6\nTyres,2\n", "--check", *settings) == 0
+    assert office.pay("reference,amount\nOil,9\nTotal Fuels,6\nTyres,2\n", "--check", *settings) == 0
     assert "although worded like a total: line 3" in office.said
 
 
