@@ -5,6 +5,7 @@ import pytest
 from tests.payments.clerk_story import ClerkStory
 from tests.payments.iso20022.message_story import MessageStory
 from tests.payments.pay_judge import judge
+from tests.payments.payroll_story import EVENTS, PayrollStory
 
 pytestmark = pytest.mark.medium
 
@@ -32,3 +33,11 @@ def test_a_clerk_who_merges_splits_and_corrects_files_pays_every_invoice_once() 
     told = " ".join(text for seed in range(10) for text in judge(seed, ClerkStory).told)
 
     assert "shares payments with" in told
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_each_months_wages_are_paid_once_whatever_happens_in_that_month() -> None:
+    told = {text for seed in range(4) for text in judge(seed, PayrollStory).told}
+
+    assert told >= set(EVENTS)

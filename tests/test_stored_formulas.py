@@ -1,0 +1,155 @@
+"""Values that are derived, kept, and derived again by a later release. A changed literal here is a broken promise."""
+
+import io
+from dataclasses import replace
+
+import pytest
+
+from raftpay.backup.keys import BackupKeys
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.config import parse, render_local
+from raftpay.failover.arming import ArmingState
+from raftpay.failover.host_restore import HostRestore
+from raftpay.payments import Layout, PayOptions
+from raftpay.payments.fingerprints import FileFingerprint
+from raftpay.payments.formats import source_of
+from raftpay.payments.intake import copy_of
+from raftpay.payments.iso20022.message import IsoMessage
+from raftpay.payments.register import FileRun, recorded_name
+from raftpay.protocol import LedgerClock
+from raftpay.relay.endpoints import Nats, Webhook
+from raftpay.relay.events import RelayEvent
+from raftpay.relay.webhook import WebhookSender
+from raftpay.server.operations import relay_positions
+from raftpay.server.writes.ownership_marks import _mark_id
+from tests.payments.iso20022.messages import Payment, pain001
+
+TABLE = "Wages\nKonto;Netto (EUR);Text\nann;1,50;May\nbob;2,00;May\nTotal;3,50;\n"
+LAYOUT = Layout(map={"credit_account": "Konto", "amount": 2}, set={"debit_account": "firm"}, decimal=",")
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        ("2026-12", "2026-12"),
+        ("2026/12", "2026_12~cda53a863427"),
+        ("The wages of December 2026, second try", "The wages of Dece~5b4fdcb84fe8"),
+        ("M\xe4rz\xa02026", "M\xe4rz_2026~212497d372cf"),
+        ("a\u200db\n", "a_b_~0f5dc6747558"),
+    ],
+)
+def test_a_run_name(given, stored):
+    assert recorded_name(given) == stored
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        pytest.param("Bonus \U0001fa77", "Bonus \U0001fa77", id="by a Python that knew the emoji"),
+        pytest.param("Bonus \U0001fa77", "Bonus _~7ef6646f4559", id="by one that did not"),
+        pytest.param("\U0001fa77 Bonus/2026", "_ Bonus_2026~f38150077c0b", id="with a hash for two reasons"),
+    ],
+)
+def test_a_run_name_matches_what_any_python_has_stored(given, stored):
+    run = FileRun("history", 1, "content", 2, has_ids=False, base=1, name=stored)
+
+    assert run.is_named(recorded_name(given))
+    assert not run.is_named(recorded_name(given.replace("\U0001fa77", "\U0001fa76")))
+
+
+def test_a_run_name_with_a_recent_character_is_stored_as_it_is():
+    assert recorded_name("Bonus \U0001fa77") == "Bonus \U0001fa77"
+
+
+def test_the_digests_of_a_table_and_the_name_of_a_pipe(tmp_path):
+    options = PayOptions(tmp_path / "wages.csv", layout=LAYOUT)
+    options.path.write_text(TABLE)
+
+    with copy_of(options) as copy:
+        source = source_of(replace(copy, is_pipe=True), options)
+
+        assert source.content == "8bf4762f73ea8b0d4a452380f90721cd"
+        assert source.rows_fingerprint().digest == "7a75dc467eaeb5951b8d1e8ef1f1ec0a"
+        assert source.name == "pipe-fa542ac0"
+
+
+def test_the_options_in_a_files_digest():
+    layout = Layout(map={"b": 1, "a": "A"}, set={"code": 7}, decimal=",", encoding="gbk", sheet="May", hidden="skip")
+
+    assert layout.meaning == '[{"a":"A","b":1},{"code":7},",","gbk","May","skip"]'
+
+
+def test_the_fingerprint_of_payments():
+    fingerprint = FileFingerprint()
+
+    fingerprint.see([2, 5], [b"first", b"second"])
+
+    assert fingerprint.digest == "578f30ab2fac3db96014a2a092e8d285"
+    assert list(fingerprint.jumps) == [1, 5]
+
+
+def test_the_content_of_an_iso_message():
+    message = IsoMessage(LedgerClock(1_800_000_000 * 10**9, 0))
+    data = pain001(Payment("E1"), Payment("E2", amount="2.50", text="rent"))
+
+    assert len(list(message.read(io.BytesIO(data if isinstance(data, bytes) else data.encode())))) == 2
+    assert message.content == "a4bffa42a82da8535c71d18b3641d352"
+
+
+def test_the_key_of_a_relays_position():
+    webhook = Webhook(url="https://me:secret@shop.example/hook", after="end", kinds=("b.*", "a.*"), secret_file="s")
+    nats = Nats(url="nats://bus.example:4222", after="end", subject="money")
+
+    assert webhook.target == "823695b6def9"
+    assert nats.target == "86afde531372"
+    assert relay_positions._key("relay-1", "shop", "0a1b") == "relay/relay-1/shop/0a1b"
+
+
+def test_the_webhook_id_of_a_batch(tmp_path):
+    (tmp_path / "secret").write_text("whsec_" + "A" * 44)
+    sender = WebhookSender(Webhook(url="http://127.0.0.1/hook", after="end", secret_file="secret", batch=9), tmp_path)
+    events = [RelayEvent(f"ab-{number}-2", "transfer.made", 1, b"{}") for number in (1, 2)]
+
+    _, headers = sender._signed(events, [event.body for event in events])
+
+    assert headers["webhook-id"] == "batch-70cb087f4ffdeb5abbce9aa09308d471"
+
+
+def test_the_seal_of_a_standbys_arming():
+    state = ArmingState(standby=7, origin=5, silence_s=30, admits=True, by="ann", evidence="silent")
+
+    assert (
+        state.sealed(BackupKeys(identity="the text of an identity")).seal
+        == "9fcf8a18a0157a04ec80695c085f8a80f9391d7eff640096feb5c4bb8635a116"
+    )
+
+
+@pytest.mark.parametrize(
+    ("folder_identity", "stored"),
+    [("", ["f36f4e81bdc62713", "bb2e18515f45ba53"]), ("2/17", ["adee68a72960e175", "a1b2b0b42d472602"])],
+)
+def test_the_place_in_the_marker_of_a_synchronous_backup(tmp_path, folder_identity, stored):
+    class Store(FolderStore):
+        def folder_identity(self, folder):
+            return folder_identity
+
+        def endpoint_host(self):
+            return "store.example"
+
+    record = SuccessorRecord(Store(tmp_path), "pay", 255)
+
+    assert [record.leader_place("s3://bucket/pay/"), record.successor_place("s3://bucket/pay/")] == stored
+
+
+def test_the_ids_of_ownership_marks():
+    assert _mark_id("shop:", "hold-1", 1_800_000_000 * 10**9) == "raftpay:mark:1637a831867cf45d1f823b03eba3ae93"
+    assert _mark_id(b"token hash") == "raftpay:mark:248d2bc28c6285b976913bdbaa8598f3"
+
+
+def test_the_incarnation_that_a_restore_ticket_gives_the_first_node(tmp_path, monkeypatch):
+    monkeypatch.setattr("secrets.randbits", lambda _: 0xABC)
+    text = render_local(cluster_id="pay", ports=[(7001, 8001), (7002, 8002), (7003, 8003)])
+    host = HostRestore(parse(text, tmp_path / "cluster.toml"), "n1", None, is_copy=False, point="--to-index 9")
+
+    assert host.members(origin_id=5, index=9)["n1"].incarnation == 30981219393279499
