@@ -24,7 +24,7 @@ def logged() -> Iterator[io.StringIO]:
     root.propagate = before[1]
 
 
-def test_a_line_has_time_level_room_message_and_fields(logged: io.StringIO) -> None:
+def test_a_line_has_time_level_package_message_and_fields(logged: io.StringIO) -> None:
     log_line(logging.getLogger("raftpay.node"), logging.INFO, "started", node="n1", term=3, data="/a b")
 
     line = logged.getvalue()
@@ -44,7 +44,7 @@ def test_a_value_is_quoted_where_it_would_be_misread(logged: io.StringIO, value:
     assert logged.getvalue().endswith(f" x value={shown}\n")
 
 
-def test_lines_of_other_rooms_come_in_the_same_form(logged: io.StringIO) -> None:
+def test_lines_of_other_packages_come_in_the_same_form(logged: io.StringIO) -> None:
     logging.getLogger("raftpay.raft").info("role=%s", "leader")
 
     assert logged.getvalue().endswith("Z INFO raft role=leader\n")
