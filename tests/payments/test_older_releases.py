@@ -7,6 +7,8 @@ from tests.payments.back_office import DAY_NS, HEADER, bills, paid, pay
 from tests.payments.scripted_node import Fate
 from tests.releases.table import Release, unpack
 
+SKIP = "--skip-malformed"
+
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", ["ca7468e", "7b0d09e"])
@@ -61,3 +63,21 @@ def test_ids_that_were_paid_with_their_quotes_and_without_are_both_known(office)
 
     assert [office.pay("id," + HEADER + lines), office.pay(None, "--retry-refused")] == [1, 1]
     assert office.has("ann", "bob", "cho") == [1, 1, 1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", ["d9bd1bd", "7e2534e"])
+@pytest.mark.parametrize("kind", ["a copy with many rows that now ask", "a correction"])
+def test_what_the_last_releases_paid_is_recognised_much_later(office, tmp_path, commit, kind):
+    lines = "".join(f"firm,{payee},1.00,EUR,Wage\nfirm,{payee},7.00,EUR,Lump sum\n" for payee in ["ann", "bob"] * 4)
+    lines += "firm,cho,open,EUR,Wage\n"
+    (tmp_path / "june.csv").write_text(HEADER + lines)
+    command = f"--address {office.node.address} pay june.csv --skip-malformed"
+    unpack(Release(commit), tmp_path / "old").run(tmp_path, ["commands", [command]])
+    assert office.has("ann", "bob") == [32, 32]
+    is_correction = kind == "a correction"
+    office.node.ahead_ns = (30 if is_correction else 100) * DAY_NS
+
+    assert pay(office, "later", lines.replace("open", "3") if is_correction else lines.replace(".00", " €"), SKIP) == 2
+    assert "shares payments with june.csv" in office.said
+    assert office.has("ann", "bob") == [32, 32]
