@@ -123,6 +123,8 @@ def test_a_heartbeat_vouches_only_for_what_is_committed_and_on_the_leaders_disk(
 def test_a_hello_can_only_lower_what_a_follower_counts_for(lab, hello, match_index):
     leader = lab.elect("n1")
     write(lab, 3)
+    for number in range(4):
+        lab.propose(b"in flight %d" % number)
 
     leader.on_hello(replace(lab.members["n2"].engine.hello("n1"), **hello))
 

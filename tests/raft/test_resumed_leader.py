@@ -53,6 +53,26 @@ def test_a_resumed_leader_applies_only_what_its_peers_have_committed(false_count
     assert lab.members["n1"].engine.membership.has_own_vote
 
 
+def test_a_leader_stops_leading_when_a_peer_has_more_entries_of_its_term():
+    """The peer has not heard that its last entry is committed, so its watermark shows no rollback."""
+    lab = Lab(Clock())
+    twin = Lab(Clock())
+    for cluster in (lab, twin):
+        cluster.elect("n1")
+        cluster.run_s(0.2)
+    lab.propose(b"payment")
+    lab.settle()
+    assert lab.acknowledged == [b"payment"]
+    lab.kill("n1")
+    twin.isolate("n1")
+    resumed = twin.members["n1"].engine
+
+    resumed.on_hello(lab.members["n2"].engine.hello("n1"))
+
+    assert twin.renewed == ["n1"]
+    assert twin.leader() is None
+
+
 def test_a_snapshot_leaves_no_false_entry_in_the_log_of_a_resumed_leader():
     lab = resume_leader(paid_count=100, false_count=100, snapshots=FREQUENT)
     resumed = lab.members["n1"]
