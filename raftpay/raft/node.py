@@ -29,6 +29,7 @@ from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport, ve
 from raftpay.raft.leadership.handover import Handover
 from raftpay.raft.leadership.lead_requests import LeadRequests
 from raftpay.raft.leadership.node_health import HealthMonitor, StepAsidePolicy
+from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Hello, LeadReply, LeadRequest, Message, Ping, Pong
 from raftpay.raft.options import RaftOptions
@@ -138,6 +139,7 @@ class RaftNode:
         self._incarnation = hard_state.incarnation
         self._handover = Handover(self._engine, self._driver.until, self.health)
         self.health.on_second.append(self._handover.view.end_second)
+        self.health.on_second.append(StalledLeaderWatch(self._engine, self._driver, self.health).end_second)
         self.lead_requests = LeadRequests(self._engine, self._transport.send)
 
     def _make_transfers(self, snapshots: SnapshotParts | None) -> FileTransfers:

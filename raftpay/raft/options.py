@@ -46,6 +46,8 @@ class RaftOptions:
     # If true, a leader that has been unhealthy for `step_aside_s` hands over (node_health.py).
     steps_aside: bool = True
     step_aside_s: float = 8.0
+    # Followers replace a leader that has committed late in most of this many seconds (stalled_leader.py).
+    stall_s: int = 10
     # The newest command version that this node can apply.
     command_version: int = 1
     # While an operator holds back an upgrade, the older command version that this node announces. Otherwise 0.

@@ -1,5 +1,7 @@
 """Every reason for which a leader hands over by itself, in the table `REASONS`. handover.py acts on them.
 
+A handover needs a leader that still commits. The followers replace one that does not (stalled_leader.py).
+
 Each function is one reason. It returns the peers that would do better, or [] if it does not apply, and changes nothing.
 """
 
@@ -160,7 +162,7 @@ REASONS: Final[dict[Reason, Policy]] = {
     replaced: Policy("a spare replaces this node", worst_successor=Flaw.NO_SPACE, log_level=INFO),
     lacks_history: Policy("this node lacks history", worst_successor=Flaw.NO_SPACE, every_s=3.0, log_level=INFO),
     unhealthy: Policy("this leader steps aside: {slowness}", worst_successor=Flaw.LACKS_HISTORY, every_s=2.0),
-    unreached: Policy("no client reaches this leader (check its client port)", worst_successor=Flaw.NONE),
+    unreached: Policy("no client reaches this leader (check its client port)", worst_successor=Flaw.UNWELL),
     # Wait a moment: if all clocks are set at once, the leader's own looks wrong until the next heartbeat.
     wrong_clock: Policy("this machine's clock is wrong", worst_successor=Flaw.LACKS_HISTORY, after_s=0.5, every_s=60.0),
     not_preferred: Policy(

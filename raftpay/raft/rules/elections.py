@@ -81,6 +81,8 @@ class Elections:
         self._refusal_count = 0
         # The leader that asked for this node's latest campaign, or None if it followed a timeout.
         self.asked_by: str | None = None
+        # The term whose leader commits nothing, so that its messages hold back no election (stalled_leader.py).
+        self.deserted_term: int | None = None
 
     def _restart_timer(self) -> None:
         """Restart the election timer with a new random timeout (Raft paper 5.2)."""
@@ -135,6 +137,8 @@ class Elections:
             state.follow(peer)
             self._campaign_reason = _TIMED_OUT
             self._events.note("follows", f"follows {peer}")
+        if term == self.deserted_term:
+            return True
         self._leader_contact_s = self._now()
         self._pre_vote = None
         self._refusal_count = 0
@@ -208,9 +212,12 @@ class Elections:
         """
         if self._state.role is LEADER or self.deadline_s >= self.listened_until_s():
             return []
-        # Clients must not be redirected to a leader that may be gone.
-        self._state.forget_leader()
-        self._reads.abandon(leader_hint=None)
+        if self._state.term == self.deserted_term:
+            self._campaign_reason = f"the leader {self._state.leader} hardly commits"
+        else:
+            # Clients must not be redirected to a leader that may be gone.
+            self._state.forget_leader()
+            self._reads.abandon(leader_hint=None)
         lets_others_go_first = has_backlog and self._refusal_count == 0
         if lets_others_go_first and self._now() < self.deadline_s + self._timeouts.election_timeout_max_s:
             return []

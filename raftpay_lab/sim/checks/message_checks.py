@@ -2,7 +2,7 @@
 
 `TimingChecker` checks two rules by a node's own clock. Breaking them costs availability, but loses no entries:
 1. A node that has heard from its leader within the minimum election timeout grants no pre-vote (Raft thesis 9.6),
-   unless the leader closed the connection. So no node deposes a leader that others still hear.
+   unless the leader closed the connection or has stalled. So no node deposes a leader that others still follow.
 2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). If its event loop was
    blocked, it may first read the replies that have arrived meanwhile.
 
@@ -65,7 +65,9 @@ class TimingChecker:
     def received(self, raft: RaftNode, message: Message) -> None:
         """Record when the node hears from its leader. Call this before the node handles the message."""
         if isinstance(message, Heartbeat | AppendEntries) and message.term >= raft.term:
-            self._leader_s = self._clock()
+            is_deserted = message.term == raft._engine.elections.deserted_term
+            if not is_deserted:
+                self._leader_s = self._clock()
 
     def answered(self, raft: RaftNode, peer: str, message: HeartbeatReply | AppendReply) -> None:
         """Record a peer's reply. Call this after the node has handled it, so that any stall meanwhile is included."""

@@ -9,7 +9,6 @@ These rules must hold:
 4. If the target is away and the cluster has a lease, payments stop. Reads then go on while the lease must last, and
    there is a calm period without elections all the same.
 5. If the leader leaves while one follower has much left to apply, a payment succeeds within SUCCESSION_S.
-6. A leader with slow links may first wait out its pause between two handovers, for at most BACKOFF_S_MAX.
 """
 
 import asyncio
@@ -23,11 +22,10 @@ from raftpay.client.core import SILENCE_S_MAX
 from raftpay.errors import ClientError
 from raftpay.ledger.types import Account, Transfer, TransferFlag
 from raftpay_lab.sim.checks.client_history import ClientHistory
-from raftpay_lab.sim.faults.lasting_faults import LastingFaultInjector, LastingFaults, LeaderExit, MinorityFault
+from raftpay_lab.sim.faults.lasting_faults import LastingFaultInjector, LastingFaults, LeaderExit
 from raftpay_lab.sim.scenarios.clients import ClientProcess
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.cluster import SimCluster
-from raftpay_lab.sim.world.node import leader_of
 
 RESUME_S: Final = 12.0
 RESUME_ROUND_TRIPS: Final = 25
@@ -35,8 +33,6 @@ RESUME_ROUND_TRIPS: Final = 25
 FALLING_BEHIND_S: Final = 8.0
 SUCCESSION_S: Final = 5.0
 SETTLE_S: Final = 30.0
-# The wait of a leader that was never healthy (node_health.py, rule 4), if it has stepped aside once before in this run.
-BACKOFF_S_MAX: Final = 120.0
 # A calm period is longer than any interval at which a leader tries to hand over.
 CALM_S: Final = 8.0
 PROMPT_S: Final = 0.9
@@ -148,8 +144,6 @@ class ProgressChecker:
         if faults.exit_beside_backlog is not None:
             self._demand_fit_successor(faults.exit_beside_backlog)
         self.injector.impose_on_nodes()
-        if faults.minority is MinorityFault.SLOW:
-            self._pass_time(self._now_s() + BACKOFF_S_MAX, lambda: not self._is_slow_leader_backing_off())
         self._demand_payment(RESUME_S)
         for number in range(_WAITING_REQUESTS if faults.withholds_history else 0):
             self._begin_old_payment(number)
@@ -166,12 +160,6 @@ class ProgressChecker:
                 series.prompt_s += PROMPT_ROUND_TRIPS * faults.target_latency_s
             self._demand_payment(RESUME_S + RESUME_ROUND_TRIPS * faults.target_latency_s)
         self._demand_calm(self._payments, self._reads)
-
-    def _is_slow_leader_backing_off(self) -> bool:
-        leader = leader_of(self.injector.minority)
-        if leader is None or leader.process is None:
-            return False
-        return not leader.process.raft.health.step_aside.may_step_aside(leader.process.loop.time())
 
     # ---- the demands
 

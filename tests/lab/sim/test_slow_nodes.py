@@ -105,7 +105,6 @@ def test_leadership_returns_to_a_preferred_node_only_once_that_is_well(monkeypat
 
 def test_flapping_is_found(monkeypatch) -> None:
     monkeypatch.setattr(node_health, "GAP_FACTOR", 0)
-    monkeypatch.setattr(node_health, "BACKOFF_FACTOR", 0)
     with running() as (simulation, leader):
         cure = starve(simulation, leader)
         simulation._pass_time(20, lambda: leader_of(simulation.members) not in (leader, None))

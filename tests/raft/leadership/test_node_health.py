@@ -6,11 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.raft.leadership.node_health import HealthSurvey, Slowness, StepAsidePolicy
-from raftpay.raft.messages import HealthStats, LinkStats
+from raftpay.raft.messages import HealthStats, LinkStats, Pong
 
 WELL = HealthStats(late_s=0.0005, busy=0.1, fsync_s=0.001)
 NEAR, SLOW, FAR = LinkStats(0.0002, 0.0002, 0.0004), LinkStats(0.05, 0.0002, 0.051), LinkStats(0.05, 0.05, 0.051)
 LOSSY, WAITING = LinkStats(0.0002, 0.0002, 0.2), LinkStats(0.02, 0.0002, 0.09)
+SLOWER = LinkStats(0.006, 0.0002, 0.006)
 HUNGRY = {"stalled": 0.8, "late_s": 0.06}
 
 
@@ -40,7 +41,8 @@ CASES = {
     "two of four links": (survey({"12": SLOW, "13": SLOW}, size=5), None, []),
     "one of two links": (survey({"12": SLOW}), None, []),
     "far": (survey({"12": FAR, "13": FAR}), None, []),
-    "the whole network": (survey({"12": SLOW, "13": SLOW, "23": SLOW}), Slowness.LINKS, []),
+    "the whole network": (survey({"12": SLOW, "13": SLOW, "23": SLOW}), None, []),
+    "far slower than a slower network": (survey({"12": SLOW, "13": SLOW, "23": SLOWER}), Slowness.LINKS, ["n2", "n3"]),
     "the whole machine": (survey(n1=HUNGRY, n2={"stalled": 0.4}, n3={"stalled": 0.3}), None, []),
     "all disks": (survey(n1={"fsync_s": 0.06}, n2={"fsync_s": 0.03}, n3={"fsync_s": 0.02}), None, []),
     "busy": (survey({"12": WAITING, "13": WAITING}, n1={"late_s": 0.04, "busy": 0.6, "stalled": 0.3}), None, []),
@@ -54,11 +56,22 @@ def test_a_node_is_judged_against_its_peers_and_its_past(seen: HealthSurvey, sic
     assert (seen.slowness("n1"), seen.better_than("n1")) == (sickness, better)
 
 
+@pytest.mark.parametrize(("age_s", "measured_s"), [(0.5, 0.5), (6.0, 6.0), (60.0, None), (-1.0, None)])
+def test_every_round_trip_is_measured_unless_its_ping_is_from_before_the_start(busy, age_s, measured_s):
+    busy.run(6)
+    sent_s = busy.lab.clock() - age_s
+
+    busy.health.receive("n2", Pong(sent_us=round(sent_s * 1e6)))
+    busy.run(1)
+
+    link = busy.health.own.links.get("n2")
+    assert (link and link.round_trip_s) == pytest.approx(measured_s)
+
+
 def asides(is_starved, seconds: int) -> list[int]:
     """When leadership moves among three nodes. is_starved: of the leader, by the second and its seconds in office."""
     nodes = {name: StepAsidePolicy(name, 8.0) for name in ("n1", "n2", "n3")}
     leader, moves = "n1", []
-    nodes[leader].begin_term(0)
     for now_s in range(1, seconds):
         figures = {name: dict(zip(("aside_s", "is_resting"), nodes[name].report(now_s), strict=True)) for name in nodes}
         for name, report in figures.items():
@@ -67,7 +80,7 @@ def asides(is_starved, seconds: int) -> list[int]:
         if successors := nodes[leader].choose_successors(survey(**figures), now_s):
             nodes[leader].record_step_aside(now_s)
             leader = successors[0]
-            nodes[leader].begin_term(now_s)
+            nodes[leader].begin_attempt()
             moves.append(now_s)
     return moves
 
@@ -81,7 +94,8 @@ def test_each_new_fault_is_healed_soon_but_not_right_after_another() -> None:
 
 
 def test_leadership_moves_ever_more_rarely_if_whoever_leads_is_starved() -> None:
-    assert asides(lambda *_: True, 3600) == [8, 128, 608, 1088, 3008]
+    """The first moves are 20 s apart. The later ones wait for the end of a node's rest."""
+    assert asides(lambda *_: True, 3600) == [8, 28, 48, 68, 88, 201, 221, 334, 738, 851, 1255, 2904, 3308]
 
 
 def test_a_node_rests_for_longer_each_time_that_it_steps_aside() -> None:

@@ -1,0 +1,109 @@
+"""When a follower deserts its leader. tests/lab/sim/test_fault_matrix.py has whole clusters."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay.raft.leadership.node_health import Timings
+from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
+from raftpay.raft.messages import HealthStats, LinkStats
+from tests.tables import table
+
+NEAR = LinkStats(round_trip_s=0.001, usual_s=0.001, answer_s=0.001)
+FAR = LinkStats(round_trip_s=0.4, usual_s=0.4, answer_s=0.4)
+
+
+class Follower:
+    """The watch of n2, with a real engine. n1 leads, and the test says what the two nodes have measured."""
+
+    def __init__(self, lab):
+        lab.elect("n1")
+        self.lab = lab
+        self.engine = lab.members["n2"].engine
+        self.driver = SimpleNamespace(syncing_s=0.0)
+        own = HealthStats(links={"n1": NEAR, "n3": NEAR})
+        self.health = SimpleNamespace(own=own, peers={}, fsyncs=Timings(), loop_delays=Timings())
+        self.watch = StalledLeaderWatch(self.engine, self.driver, self.health)
+
+    def pass_second(self, report):
+        """`report` is the leader's last ping, or None if there is none. Return whether the node deserts now."""
+        self.lab.clock.now_s += 1
+        self.health.peers = {} if report is None else {self.engine.leader: report}
+        self.watch.end_second()
+        return self.engine.elections.deserted_term is not None
+
+    def seconds_until_desertion(self):
+        return next(second for second in range(1, 4000) if self.pass_second(LATE))
+
+    def meet_next_leader(self):
+        self.engine.elections.try_follow("n3" if self.engine.leader == "n1" else "n1", self.engine.term + 1)
+
+
+LATE = HealthStats(is_late=True)
+REPORTS = {"L": LATE, ".": HealthStats(), "?": None}
+
+
+@table(
+    "seconds, is_deserted",
+    {
+        "late in six of ten seconds": ("....LLLLLL", True),
+        "late in five": (".....LLLLL", False),
+        "late in spells": ("LL.LL.L..L", True),
+        "heard, but without pings": ("....??????", True),
+        "well again": ("LLLLLLLLLL.....", False),
+        "the follower has run for only nine seconds": ("LLLLLLLLL", False),
+    },
+)
+def test_a_prompt_follower_deserts_a_leader_that_is_mostly_late(lab, seconds, is_deserted):
+    follower = Follower(lab)
+
+    decisions = [follower.pass_second(REPORTS[second]) for second in seconds]
+
+    assert decisions[-1] == is_deserted
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        pytest.param(lambda follower: setattr(follower.driver, "syncing_s", 0.4), id="an fsync hangs"),
+        pytest.param(lambda follower: follower.health.fsyncs.last.append(0.4), id="an fsync was slow"),
+        pytest.param(lambda follower: follower.health.loop_delays.last.append(0.4), id="its loop was blocked"),
+        pytest.param(lambda follower: follower.health.own.links.update(n3=FAR), id="the other follower is far"),
+        pytest.param(lambda follower: follower.health.own.links.pop("n3"), id="the other follower is gone"),
+        pytest.param(lambda follower: setattr(follower.engine.log.journal._allocator, "is_full", True), id="full disk"),
+    ],
+)
+def test_a_follower_that_would_do_no_better_deserts_nobody(lab, trouble):
+    follower = Follower(lab)
+    trouble(follower)
+
+    assert not any(follower.pass_second(LATE) for _ in range(30))
+
+
+def test_leaders_that_all_stall_are_deserted_ever_more_rarely_until_ten_minutes_have_gone_well(lab):
+    follower = Follower(lab)
+    waits_s = []
+    for _ in range(7):
+        waits_s.append(follower.seconds_until_desertion())
+        follower.meet_next_leader()
+    assert waits_s == [10, 20, 80, 320, 1280, 3600, 3600]
+
+    for _ in range(600):
+        follower.pass_second(HealthStats())
+
+    assert follower.seconds_until_desertion() == 6
+
+
+@pytest.mark.parametrize(("deserters", "is_replaced"), [(["n2"], False), (["n2", "n3"], True)])
+def test_deserters_store_entries_and_depose_the_leader_only_as_a_majority(lab, deserters, is_replaced):
+    term = lab.elect("n1").term
+    for name in deserters:
+        lab.members[name].engine.elections.deserted_term = term
+    lab.propose(b"payment")
+
+    lab.run_s(3)
+
+    assert (lab.leader() != "n1") == is_replaced
+    assert lab.members["n2"].engine.leader == lab.leader()
+    assert lab.acknowledged == [b"payment"]
+    lab.check_outcome()
