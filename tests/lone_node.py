@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from crc32c import crc32c
 
 from raftpay.backup.catalog import link_at
 from raftpay.backup.environment import BackupEnvironment
@@ -72,6 +73,15 @@ def unavailable():
 
 def not_found():
     raise S3ReplyError(404, "NoSuchKey")
+
+
+def in_other_bytes(data, *, has_wrong_rows=False):
+    """Return a sealed file of `PlainStore` as another node might have written it."""
+    about, first, texts, numbers, padding = msgspec.msgpack.decode(data[4:])
+    if has_wrong_rows:
+        texts = {name: [f"{text}?" for text in column] for name, column in texts.items()}
+    body = msgspec.msgpack.encode([about, first, texts, numbers, padding + b"more"])
+    return crc32c(body).to_bytes(4, "little") + body
 
 
 def copy_of(disk):

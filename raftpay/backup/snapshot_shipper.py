@@ -355,6 +355,9 @@ class SnapshotShipper:
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = 0
         self._schedule.make_state_due()  # It stays due if this attempt fails, although `log_bytes` was reset.
+        if self._replica.is_snapshot_foreign and raft.applied_index > start:
+            self._broken.begin()
+            return  # The node is about to replace this snapshot.
         with self._replica.snapshots.holding(snapshot):
             if self._state is None and not await self._worker.run(self._has_state):
                 self._broken.begin()

@@ -19,14 +19,23 @@ from raftpay.backup.repository import HISTORY, BackupRepository, SavedState, Sna
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.backup.table_objects import sizes_near
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, Rejected, StorageError
-from raftpay.history.chain import number_in
+from raftpay.history.chain import lookup_of, number_in
+from raftpay.history.chain_reader import try_read_lookup_header
+from raftpay.history.files import is_intact
 from raftpay.history.missing import is_partial
 from raftpay.storage.atomic_files import read_parts
 from raftpay.storage.directory import read_identity
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
-from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists, is_segment_file
+from raftpay.storage.snapshots import (
+    LIST_SUFFIX,
+    SnapshotInfo,
+    SnapshotStore,
+    StateFile,
+    expand_file_lists,
+    is_segment_file,
+)
 from raftpay.storage.table_files import is_replaceable
 
 BLOCK_BYTES_MAX: Final = 16 << 20
@@ -34,6 +43,11 @@ BLOCK_BYTES_MAX: Final = 16 << 20
 _TRIES_MAX: Final = 5
 # A listing of one snapshot's pieces asks for this many names at first.
 _PIECES_PAGE_NAMES: Final = 64
+
+_FOREIGN_SNAPSHOT: Final = (
+    "this node's snapshot came from another node, whose copy of {path} has the same rows in other bytes. Nothing is "
+    "damaged. Use another node, or try again when this one has all history and has applied another payment"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,10 +235,22 @@ def put_files(
         try:
             backups.objects.put_file(name, read_parts(disk, path), what=path)
         except CorruptionError as error:
+            if _is_own_copy(disk, files[name]):
+                raise StorageError(_FOREIGN_SNAPSHOT.format(path=path)) from error
             raise DamagedFileError(path, str(error)) from error
     if absent:
         path = next(iter(absent.values()))
         raise HistoryMissingError(number_in(path), f"the backup lacks {path}, which this node has not fetched yet")
+
+
+def _is_own_copy(disk: Disk, named: StateFile) -> bool:
+    """Return whether a sealed file is sound, and differs from the named one only because another node wrote that."""
+    if named.name.endswith(LIST_SUFFIX):
+        _, is_sound = next(expand_file_lists(disk, [named]))
+        return is_sound and not is_intact(disk, named)
+    header = try_read_lookup_header(disk, lookup_of(named.name)) if is_segment_file(named.name) else None
+    own_files = [] if header is None else header.files
+    return any(own.name == named.name and own != named and is_intact(disk, own) for own in own_files)
 
 
 def put_snapshot(

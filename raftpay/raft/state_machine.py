@@ -68,6 +68,10 @@ class StateMachine(EntryConsumer, Protocol):
         """
         ...
 
+    def adopt_other_copies(self, lacking: Sequence[str], adopted: set[str]) -> Steps:
+        """Put in place those fetched files with other bytes whose rows are right, and add their names."""
+        ...
+
     def is_fetching(self, name: str) -> bool:
         """Return whether this file belongs to a segment that the machine already knows, and is fetching by itself."""
         ...

@@ -78,9 +78,7 @@ class PeerSource:
             if not ended.done():
                 ended.set_result(peer)
 
-        # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
-        size_max = 4 * file.size_bytes + (1 << 20)
-        download = self.files.fetch(file.name, size_max, take, end, peers=[self.name])
+        download = self.files.fetch(file.name, file.size_bytes, take, end, peers=[self.name])
         try:
             if await ended is None:
                 raise StorageError("it lacks the segment, or does not answer")

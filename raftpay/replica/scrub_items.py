@@ -347,9 +347,9 @@ class SealedItem:
         copy = temporary_name(self.name)
         tried = list[str]()
         while True:
-            # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
-            size_max = 4 * self.file.size_bytes + (1 << 20)
-            peer = await self.parts.fetch(self.name, size_max, partial(write_chunk, disk, copy), tried=tried)
+            peer = await self.parts.fetch(
+                self.name, self.file.size_bytes, partial(write_chunk, disk, copy), tried=tried
+            )
             if peer is None:
                 if disk.exists(copy):
                     disk.remove(copy)

@@ -10,11 +10,12 @@ nodes may be in this state at once.
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, cast
 
 from raftpay.errors import CorruptionError, DivergedLedgerError
+from raftpay.history.parquet.store import ParquetStore, TableStore
 from raftpay.log import log_line
 from raftpay.raft.io.file_peer import FilePeer
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport
@@ -56,6 +57,7 @@ class StartRepair:
     is_stopping: Callable[[], bool]
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     wait_s: float = PEERS_WAIT_S
+    segments: TableStore = field(default_factory=ParquetStore)
 
     async def open_replica(self) -> StoredReplica:
         """Open the replica as `StoredReplica.open` does, but first repair what can be repaired."""
@@ -121,15 +123,15 @@ class StartRepair:
                     await peers.wait_for_news(_ASK_AGAIN_S)
         finally:
             await peers.stop()
+            self.segments.rest()
         return plan
 
     async def _ask_once(self, inventory: Inventory, peers: FilePeer, plan: AskPeers) -> bool:
         """Ask the connected peers for all that the plan wants, and return whether anything has come."""
         journal = inventory.journal
         count_before = len(inventory.fetched) + journal.filled_count
-        files = FileFetcher(inventory, peers, self.is_stopping)
-        for file in plan.files:
-            await files.try_fetch(file)
+        files = FileFetcher(inventory, peers, self.is_stopping, self.segments)
+        await files.fetch(plan.files)
         if plan.wants_entries:
             for peer in peers.reached:
                 await EntryFetcher(

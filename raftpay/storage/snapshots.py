@@ -59,6 +59,10 @@ class StateFile(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
 
 
+class OtherBytesError(CorruptionError):
+    """A fetched file of a segment has other bytes than a snapshot names. Its rows may be right all the same."""
+
+
 _decoder: Final = msgspec.msgpack.Decoder(list[StateFile])
 
 
@@ -75,25 +79,34 @@ def decode_list(name: str, data: bytes) -> list[StateFile]:
     return _decoder.decode(data[4:])
 
 
+def _read_list(disk: Disk, path: str, wanted: StateFile) -> list[StateFile] | None:
+    """Return the files that the list at `path` names, or None if it is corrupt or not the wanted list.
+
+    Another node's list of the same segments has another digest if their files have other bytes. A list is named after
+    its last segment, so that name identifies it.
+    """
+    try:
+        data = read_whole(disk, path)
+        files = decode_list(wanted.name, data)
+    except CorruptionError:
+        return None
+    has_same_segments = bool(files) and files[-1].name.startswith(wanted.name.removesuffix(LIST_SUFFIX))
+    return files if has_same_segments or hashlib.sha256(data).digest() == wanted.digest else None
+
+
 def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateFile, bool]]:
     """Yield (file, is_present) for each file. After a present `.list` file, also yield the files that it names.
 
-    A corrupt list counts as missing. A list with an unexpected digest counts as present only if all its files are. It
-    may name another node's copies of the same history, which no peer could supply.
+    A corrupt list counts as missing.
     """
     for file in files:
         is_here = disk.exists(file.name)
-        listed = list[tuple[StateFile, bool]]()
         if is_here and file.name.endswith(LIST_SUFFIX):
-            try:
-                data = read_whole(disk, file.name)
-                listed = [(item, disk.exists(item.name)) for item in decode_list(file.name, data)]
-                is_here = hashlib.sha256(data).digest() == file.digest or all(exists for _, exists in listed)
-            except CorruptionError:
-                is_here = False
-        yield file, is_here
-        if is_here:
-            yield from listed
+            listed = _read_list(disk, file.name, file)
+            yield file, listed is not None
+            yield from ((item, disk.exists(item.name)) for item in listed or ())
+        else:
+            yield file, is_here
 
 
 def is_segment_file(name: str) -> bool:
@@ -184,6 +197,11 @@ def snapshot_name(index: int, term: int) -> str:
 def part_name(digest: bytes) -> str:
     """Return the temporary name for fetching the file with this digest. It stays the same across restarts."""
     return f"{FOLDER}/{digest.hex()}{_PART_SUFFIX}"
+
+
+def other_copy_name(name: str) -> str:
+    """Return the temporary name of a segment's fetched file whose rows have yet to be checked."""
+    return f"{FOLDER}/{name.rpartition('/')[2]}{_PART_SUFFIX}"
 
 
 @dataclass(slots=True)
@@ -305,18 +323,24 @@ class SnapshotStore:
     def receive_file(self, part: str, wanted: StateFile) -> Steps:
         """Verify a fetched history file or table file, and rename it into place.
 
-        If it is corrupt or unreadable, it is removed so that it is fetched again, and CorruptionError is raised.
+        If it is corrupt or unreadable, it is removed so that it is fetched again, and CorruptionError is raised. A
+        segment's file with other bytes is set aside instead (history/other_copies.py), and raises OtherBytesError.
         """
         yield from self._sync_part(part)
-        file = self.disk.open(part)
+        problem = f"{wanted.name}: the fetched file differs from what the peer had announced"
         try:
-            if not (yield from _is_file(file, wanted)):
-                raise CorruptionError(f"{wanted.name}: the fetched file differs from what the peer had announced")
+            with closing(self.disk.open(part)) as file:
+                is_wanted = yield from _is_file(file, wanted)
+            if not is_wanted and wanted.name.endswith(LIST_SUFFIX):
+                is_wanted = _read_list(self.disk, part, wanted) is not None
+            if not is_wanted and not is_segment_file(wanted.name):
+                raise CorruptionError(problem)
         except CorruptionError:
             self.disk.remove(part)
             raise
-        finally:
-            file.close()
+        if not is_wanted:
+            put_in_place(self.disk, part, other_copy_name(wanted.name))
+            raise OtherBytesError(problem)
         self.disk.make_folder(wanted.name.rpartition("/")[0])
         put_in_place(self.disk, part, wanted.name)
         if is_table_file(wanted.name):

@@ -21,8 +21,9 @@ from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rej
 from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
+from raftpay.storage.atomic_files import run_steps
 from tests.backup.saving import history, name_of, rebuilt, save
-from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, unavailable
+from tests.lone_node import CLUSTER, OLD, OWN, RIVAL, SIZES, URL, command, in_other_bytes, unavailable
 from tests.tables import case, raises_like, table
 
 pytestmark = pytest.mark.usefixtures("without_fsync")
@@ -122,6 +123,23 @@ def test_every_object_of_a_cluster_is_counted_and_verified(node, monkeypatch):
         node.objects.update(own | {name: b"damaged"})
         with pytest.raises(CorruptionError):
             BackupRepository(node.backups.store).read_all(history(node))
+
+
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["other bytes", "damaged"])
+def test_a_sound_file_is_not_called_damaged_because_another_nodes_snapshot_names_other_bytes(node, is_damaged):
+    node.pay(SIZES.segment_entries + 1)
+    snapshot = node.take_snapshot()
+    name = node.archive.files[0].name
+    node.disk.put_files({"copy": in_other_bytes(node.disk.files()[name])})
+    run_steps(node.archive.replace(name, "copy"))
+    if is_damaged:
+        node.disk.flip_bit(name, 20)
+
+    with pytest.raises(StorageError) as raised:
+        put_snapshot(node.disk, node.backups, CLUSTER, OWN, snapshot)
+
+    assert isinstance(raised.value, CorruptionError) == is_damaged
+    assert ("Nothing is damaged" in str(raised.value)) != is_damaged
 
 
 def test_a_table_file_that_two_snapshots_have_each_uploaded_is_verified_for_both(node):

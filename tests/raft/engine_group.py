@@ -134,6 +134,9 @@ class ListMachine:
     def take_in_all(self, named, *, is_lazy) -> Steps:
         return iter(())
 
+    def adopt_other_copies(self, lacking, adopted) -> Steps:
+        return iter(())
+
     def is_fetching(self, name) -> bool:
         return False
 

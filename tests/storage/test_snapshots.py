@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -416,6 +417,21 @@ def test_a_fetched_file_that_is_no_snapshot_is_removed_and_so_fetched_anew() -> 
         finish(store.lacking(part, []))
 
     assert store.parts() == []
+
+
+@pytest.mark.parametrize(("last_segment", "is_accepted"), [("1-ab", True), ("2-cd", False)])
+def test_a_list_with_other_digests_is_accepted_if_it_ends_with_the_segment_of_its_name(last_segment, is_accepted):
+    store = SnapshotStore.open(SimDisk(), CLUSTER)
+    wanted = StateFile("archive/1-ab.list", 1, bytes(32))
+    segment = StateFile(f"archive/{last_segment}-transfers.parquet", 1, bytes(32))
+    part = part_name(wanted.digest)
+    finish(write_file(store.disk, part, [encode_list([segment])]))
+
+    with nullcontext() if is_accepted else pytest.raises(CorruptionError):
+        finish(store.receive_file(part, wanted))
+
+    expected = [(wanted, True), (segment, False)] if is_accepted else [(wanted, False)]
+    assert list(expand_file_lists(store.disk, [wanted])) == expected
 
 
 def test_a_damaged_list_counts_as_missing() -> None:

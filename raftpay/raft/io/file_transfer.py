@@ -19,6 +19,7 @@ from raftpay.raft.state_machine import Send, SnapshotOptions
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
+from raftpay.storage.snapshots import LIST_SUFFIX, is_segment_file
 
 # `RaftNode` passes these messages to `FileTransfers` instead of the engine.
 FILE_MESSAGES: Final = (FileFetch, FileChunk, FileDamaged)
@@ -92,6 +93,12 @@ class Download:
     following_count: int = 0
     following_bytes: int = 0
     following: tuple[bytes, ...] = ()
+
+    @property
+    def accepted_bytes_max(self) -> int:
+        """Return the size limit. Another node may encode sealed rows in more bytes, but not in four times as many."""
+        may_have_other_bytes = is_segment_file(self.name) or self.name.endswith(LIST_SUFFIX)
+        return 4 * self.size_max + (1 << 20) if may_have_other_bytes else self.size_max
 
     @property
     def is_fully_requested(self) -> bool:
@@ -189,8 +196,8 @@ class FileTransfers:
         """Fetch a file from the first of `peers` that delivers it completely.
 
         `take` gets each chunk and its offset, and starts again at 0 when the peer changes. `done` gets the peer that
-        delivered the file, or None if none did. Files longer than `size_max` are refused. `have_bytes` resumes an
-        earlier fetch from the same peers.
+        delivered the file, or None if none did. Files longer than `size_max` are refused, except that sealed
+        history may have other bytes on a peer. `have_bytes` resumes an earlier fetch from the same peers.
         """
         download = Download(
             name=name,
@@ -246,7 +253,7 @@ class FileTransfers:
             return
         end = chunk.offset + len(chunk.data)
         peer_lacks_file = chunk.total_bytes == 0
-        is_size_plausible = end <= chunk.total_bytes <= download.size_max
+        is_size_plausible = end <= chunk.total_bytes <= download.accepted_bytes_max
         if peer_lacks_file or not is_size_plausible:
             self._try_next_peer(download)
             return

@@ -24,6 +24,7 @@ from raftpay.raft.state_machine import RETRY_S, StateMachine
 from raftpay.storage.background import Steps, StepsDone
 from raftpay.storage.snapshots import (
     FOLDER,
+    OtherBytesError,
     SnapshotInfo,
     SnapshotResult,
     SnapshotStore,
@@ -101,7 +102,7 @@ class SnapshotFetcher:
     @property
     def left_bytes(self) -> int:
         """Return the bytes still to be fetched. The missing history files count only once the snapshot has arrived."""
-        downloading_bytes = sum(download.size_max - download.have_bytes for download in self.downloads)
+        downloading_bytes = sum(max(0, download.size_max - download.have_bytes) for download in self.downloads)
         return downloading_bytes + sum(file.size_bytes for file in self.lacking)
 
     @property
@@ -225,8 +226,9 @@ class SnapshotFetcher:
             if isinstance(error, DiskFullError):
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
-                # The corrupt file is already deleted, so `_read_snapshot` will find it missing and fetch it again.
-                logger.warning("fetched file rejected from=%s error=%s", peer, error.found)
+                # Unless `_read_snapshot` finds the right rows in other bytes, it fetches the file from another peer.
+                if not isinstance(error, OtherBytesError):
+                    logger.warning("fetched file rejected from=%s error=%s", peer, error.found)
                 self.damaged.setdefault(file.name, set()).add(peer)
                 self.files.send(peer, FileDamaged(name=file.name))
             elif error is not None:
@@ -296,6 +298,9 @@ class SnapshotFetcher:
         # The state machine fetches some files by itself: all segments if it is lazy, else those that it has begun.
         is_postponed = is_segment_file if is_lazy else self.machine.is_fetching
         lacking[:] = [file for file in lacking if not is_postponed(file.name)]
+        adopted: set[str] = set()
+        yield from self.machine.adopt_other_copies([file.name for file in lacking], adopted)
+        lacking[:] = [file for file in lacking if file.name not in adopted]
         if not lacking:
             # Register the history files first, because a restart relies on them once the snapshot is in place.
             yield from self.machine.take_in_all(named, is_lazy=is_lazy)
@@ -327,6 +332,7 @@ class SnapshotFetcher:
             is_installed = False
             self._note_disk_full(error)
         if is_installed:
+            self.damaged.clear()
             self.store.forget(self.store.adopt(info))
             self.full_until_s = None
         self.run(loaded.free(), lambda _: None)

@@ -1,12 +1,14 @@
 """Fetches files and snapshots for a node that cannot start. Each is verified before it is put in place."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.history.missing import is_partial, read_marker
+from raftpay.history.other_copies import adopt_other_copies
+from raftpay.history.parquet.store import TableStore
 from raftpay.log import log_line
 from raftpay.raft.io.file_peer import FilePeer
 from raftpay.raft.io.file_transfer import write_chunk
@@ -19,6 +21,7 @@ from raftpay.storage.snapshots import (
     expand_file_lists,
     first_to_fetch,
     is_segment_file,
+    other_copy_name,
     part_name,
     snapshot_name,
 )
@@ -31,26 +34,44 @@ _SNAPSHOT_PART: Final = part_name(b"")
 
 
 class FileFetcher:
-    """Asks the connected peers, and tells `inventory` what has come. Its methods may raise DiskFullError."""
+    """Asks the connected peers, and tells `inventory` what has come. `segments` decodes sealed files.
 
-    def __init__(self, inventory: Inventory, peers: FilePeer, is_stopping: Callable[[], bool]) -> None:
+    Its methods may raise DiskFullError.
+    """
+
+    def __init__(
+        self, inventory: Inventory, peers: FilePeer, is_stopping: Callable[[], bool], segments: TableStore
+    ) -> None:
         self._inventory = inventory
         self._store = inventory.store
         self._peers = peers
         self._is_stopping = is_stopping
+        self._segments = segments
 
-    async def try_fetch(self, file: StateFile) -> bool:
-        part = part_name(file.digest)
-        peers = () if self._is_stopping() else self._peers.reached
-        for peer in peers:
-            if await self._try_download(peer, file.name, file.size_bytes, part):
-                with suppress(CorruptionError):
-                    run_steps(self._store.receive_file(part, file))
+    async def fetch(self, files: Sequence[StateFile]) -> list[StateFile]:
+        """Fetch each file from the first peer that has it intact. Return the files that no peer has supplied."""
+        lacking = list(files)
+        for peer in self._peers.reached:
+            arrived = {file.name for file in lacking if await self._try_fetch(peer, file)}
+            others = [file.name for file in lacking if file.name not in arrived]
+            run_steps(adopt_other_copies(self._store.disk, self._segments, others, arrived))
+            for file in lacking:
+                if file.name in arrived:
                     self._inventory.note_fetched(file)
                     log_line(logger, logging.WARNING, REPAIRED, file=file.name, peer=peer)
-                    return True
-        self._store.forget([part])
-        return False
+            lacking = [file for file in lacking if file.name not in arrived]
+        self._store.forget(name for file in lacking for name in (part_name(file.digest), other_copy_name(file.name)))
+        return lacking
+
+    async def _try_fetch(self, peer: str, file: StateFile) -> bool:
+        part = part_name(file.digest)
+        if self._is_stopping() or not await self._try_download(peer, file.name, file.size_bytes, part):
+            return False
+        try:
+            run_steps(self._store.receive_file(part, file))
+        except CorruptionError:
+            return False
+        return True
 
     async def fetch_snapshot_with(self, index: int) -> None:
         """Fetch the peers' newest snapshot that covers entry `index`, if there is one whose files can be had."""
@@ -94,11 +115,13 @@ class FileFetcher:
             lacking = [file for file in lacking if file.name not in postponed]
             if not lacking:
                 return True
-            for file in first_to_fetch(lacking):
-                if file in fetched or not await self.try_fetch(file):
-                    self._inventory.note_unavailable(file)
-                    return False
-                fetched.add(file)
+            wanted = first_to_fetch(lacking)
+            # A file that is lacking again has not stayed on the disk.
+            unavailable = [file for file in wanted if file in fetched] or await self.fetch(wanted)
+            if unavailable:
+                self._inventory.note_unavailable(unavailable[0])
+                return False
+            fetched.update(wanted)
 
     async def _try_download(self, peer: str, name: str, size_max: int, part: str) -> bool:
         """Return whether the peer has delivered the file into `part`."""

@@ -1,10 +1,11 @@
 """Finds out what a data directory lacks for a start, and keeps track of what the peers have given it since."""
 
 from raftpay.errors import CorruptionError
-from raftpay.history.chain import DERIVED_FOLDER, is_catalog, lookup_of, number_in
+from raftpay.history.chain import lookup_of, number_in
 from raftpay.history.chain_reader import try_read_lookup_header
 from raftpay.history.files import is_intact
 from raftpay.history.missing import is_partial, read_marker
+from raftpay.history.other_copies import catalogs_from
 from raftpay.replica.repair.plan import JournalState, Survey
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
@@ -86,10 +87,7 @@ class Inventory:
         if not unnamed:
             return ()
         # A start trusts a catalog without looking for its segments, so the catalogs must go first.
-        derived = (f"{DERIVED_FOLDER}/{name}" for name in disk.list(DERIVED_FOLDER))
-        first_number = min(map(number_in, unnamed))
-        catalogs = [name for name in derived if is_catalog(name) and number_in(name) >= first_number]
-        return (*catalogs, *filter(disk.exists, unnamed))
+        return (*catalogs_from(disk, min(map(number_in, unnamed))), *filter(disk.exists, unnamed))
 
 
 def _does_open(disk: Disk, options: JournalOptions) -> bool:

@@ -14,15 +14,22 @@ class _File(msgspec.Struct, frozen=True, array_like=True):
     first: int
     texts: dict[str, list[str]]
     numbers: dict[str, bytes]
+    padding: bytes
 
 
 class PlainStore:
-    """A `TableStore` that encodes a segment's columns as msgpack with a crc."""
+    """A `TableStore` that encodes a segment's columns as msgpack with a crc.
+
+    Stores with different `padding_bytes` write the same rows in other bytes, as different compression libraries do.
+    """
+
+    def __init__(self, padding_bytes: int = 0) -> None:
+        self._padding = bytes(padding_bytes)
 
     def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
         numbers = {name: column.tobytes() for name, column in columns.numbers.items()}
         texts = {name: list(column) for name, column in columns.texts.items()}
-        body = msgspec.msgpack.encode(_File(about, columns.first, texts, numbers))
+        body = msgspec.msgpack.encode(_File(about, columns.first, texts, numbers, self._padding))
         return crc32c(body).to_bytes(4, "little") + body
 
     def about(self, name: str, data: bytes) -> dict[str, str]:

@@ -1,0 +1,68 @@
+"""Accepts a peer's copy of a segment's file that has the right rows, but other bytes than a snapshot names.
+
+Another release, or another version of Zstandard, may encode the same rows differently. Only the segment's digest can
+tell such a copy from a damaged one, and that digest covers all files of the segment. So `SnapshotStore.receive_file`
+sets each such copy aside, and `adopt_other_copies` judges them together.
+"""
+
+import logging
+from collections.abc import Iterable, Mapping
+
+from raftpay.errors import CorruptionError, FormatVersionError
+from raftpay.history.chain import DERIVED_FOLDER, is_catalog, lookup_of, manifest_from_metadata, number_in
+from raftpay.history.chain_reader import ChainReader
+from raftpay.history.parquet.store import TableStore
+from raftpay.storage.atomic_files import put_in_place, read_whole
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+from raftpay.storage.snapshots import is_segment_file, other_copy_name
+
+logger = logging.getLogger("raftpay.node")
+
+
+def adopt_other_copies(disk: Disk, store: TableStore, lacking: Iterable[str], adopted: set[str]) -> Steps:
+    """Put the copies of the `lacking` files in place if they have the right rows, and remove them otherwise.
+
+    Their names are added to `adopted`. A copy stays aside while another lacking file of its segment has none.
+    """
+    by_segment: dict[int, dict[str, str]] = {}
+    for name in filter(is_segment_file, lacking):
+        by_segment.setdefault(number_in(name), {})[name] = other_copy_name(name)
+    for number, copies in by_segment.items():
+        if not all(map(disk.exists, copies.values())):
+            continue
+        if _have_right_rows(disk, store, copies):
+            # These derived files have the size and the digest of the old bytes.
+            for outdated in (*catalogs_from(disk, number), lookup_of(min(copies))):
+                if disk.exists(outdated):
+                    disk.remove(outdated)
+                    disk.fsync_folder(DERIVED_FOLDER)
+            for name, copy in copies.items():
+                disk.make_folder(name.rpartition("/")[0])
+                put_in_place(disk, copy, name)
+            adopted.update(copies)
+        else:
+            for copy in copies.values():
+                disk.remove(copy)
+            logger.warning("fetched file rejected, its rows are wrong file=%s", min(copies))
+        yield
+
+
+def _have_right_rows(disk: Disk, store: TableStore, copies: Mapping[str, str]) -> bool:
+    """Return whether the copies, with the segment's other files on this disk, give the digest in their names."""
+    first, copy = min(copies.items())
+    try:
+        manifest = manifest_from_metadata(first, store.about(first, read_whole(disk, copy)))
+        paths = {name: copies.get(name, name) for name in manifest.file_names}
+        if not (copies.keys() <= paths.keys() and all(map(disk.exists, paths.values()))):
+            return False
+        ChainReader(disk, store).verified(manifest, {name: read_whole(disk, path) for name, path in paths.items()})
+    except (CorruptionError, FormatVersionError):
+        return False
+    return True
+
+
+def catalogs_from(disk: Disk, number: int) -> list[str]:
+    """Return the catalogs of this segment's group and of the later groups."""
+    derived = (f"{DERIVED_FOLDER}/{name}" for name in disk.list(DERIVED_FOLDER))
+    return [name for name in derived if is_catalog(name) and number_in(name) >= number]
