@@ -90,6 +90,8 @@ class SimSettings:
     # The commit options. Their limit on commands in flight varies, so a cut-off leader logs one stale entry or many.
     commit: CommitConfig
     limits: LimitsConfig = field(default_factory=lambda: LIMITS)
+    # The time after which a slow leader hands over, or None for the short one of slow_nodes.py.
+    step_aside_s: float | None = None
 
     @classmethod
     def draw(

@@ -55,6 +55,8 @@ class RunCounts(msgspec.Struct):
     wrong_books: int = 0
     # The number of times that a slow leader handed over its leadership.
     asides: int = 0
+    # The number of times that a follower deserted a leader that did not commit.
+    desertions: int = 0
     # The number of times that a spare replaced a dead voter.
     replacements: int = 0
     # The number of times that a node became a voter, or started as one, while it lacked history. The next two fields

@@ -205,6 +205,7 @@ def _counted(counts: RunCounts) -> list[tuple[str, str]]:
     return [
         ("elections", f"{counts.elections:,}"),
         ("handovers", f"{counts.asides:,} by sick leaders"),
+        ("desertions", f"{counts.desertions:,} of leaders that did not commit"),
         ("replacements", f"{counts.replacements:,} by spares"),
         ("starts", f"{counts.starts:,} of nodes, {counts.restarts:,} of them restarts"),
         (

@@ -14,6 +14,7 @@ from typing import Final
 
 from raftpay.storage.snapshots import is_segment_file
 from raftpay.storage.table_files import is_replaceable, is_table_file
+from raftpay_lab.sim.faults.conditions import LastingConditions
 from raftpay_lab.sim.faults.slow_nodes import apply_slowly
 from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario
 from raftpay_lab.sim.world.cluster import SimCluster
@@ -23,7 +24,6 @@ from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
 # The seconds that each request takes at a slow target.
 LATENCIES_S: Final = (0.1, 0.3, 1.0)
 SLOW_LINK_S: Final = (0.5, 1.5)
-_STUCK_EVERY_S: Final = 0.2
 
 
 class MinorityFault(Enum):
@@ -36,6 +36,7 @@ class MinorityFault(Enum):
     MUTE = "the majority hears nothing from them"
     HALF_CUT = "they reach only some of the majority"
     STUCK = "they store entries and vote, but cannot apply any, as if a file that they need were beyond repair"
+    HUNG = "they reach only some of the majority, and their fsyncs never end"
 
 
 class LeaderExit(Enum):
@@ -93,9 +94,7 @@ class LastingFaultInjector:
         self._world = cluster.world
         self._trace = cluster.world.invariants.trace
         self._endings: list[Callable[[], object]] = []
-        # For each stuck node, the function that lets it apply entries again.
-        self._resumes: dict[str, Callable[[], None]] = {}
-        self._is_lifted = False
+        self._conditions = LastingConditions(cluster)
         self.minority: list[SimNode] = []
 
     @property
@@ -151,8 +150,7 @@ class LastingFaultInjector:
     def lift(self) -> None:
         self._trace.note("the lasting faults end")
         self._world.history_supply.resume()
-        self._is_lifted = True
-        self._endings += self._resumes.values()
+        self._conditions.lift()
         while self._endings:
             self._endings.pop()()
 
@@ -170,44 +168,30 @@ class LastingFaultInjector:
         return chosen
 
     def _impose(self, fault: MinorityFault, member: SimNode) -> None:
-        network = self._world.network
+        conditions = self._conditions
         others = [other.name for other in self.majority]
-        outwards = [(member.name, other) for other in others]
-        inwards = [(other, member.name) for other in others]
         match fault:
-            case MinorityFault.FROZEN if member.process is not None:
-                member.process.loop.pause()
-                self._endings.append(member.process.loop.resume)
-            case MinorityFault.DEAD | MinorityFault.FROZEN:
-                member.is_off = True
-                member.end(why="its machine is off for good", is_power_lost=member.is_sound)
-                self._endings.append(self._cluster.switch_on)
+            case MinorityFault.DEAD:
+                conditions.switch_off(member)
+            case MinorityFault.FROZEN:
+                conditions.freeze(member)
             case MinorityFault.SLOW:
-                for way in (*outwards, *inwards):
-                    network.slow_ways[way] = SLOW_LINK_S
-                    self._endings.append(partial(network.slow_ways.pop, way, None))
+                for other in others:
+                    conditions.delay(member.name, other, SLOW_LINK_S)
             case MinorityFault.DEAF:
-                self._block(inwards)
+                for other in others:
+                    conditions.block(other, member.name)
             case MinorityFault.MUTE:
-                self._block(outwards)
+                for other in others:
+                    conditions.block(member.name, other)
             case MinorityFault.HALF_CUT:
-                cut = self._rng.sample(outwards, self._rng.randint(1, max(1, len(others) - 1)))
-                self._block([*cut, *(way[::-1] for way in cut)])
+                for other in self._rng.sample(others, self._rng.randint(1, max(1, len(others) - 1))):
+                    conditions.cut(member.name, other)
             case MinorityFault.STUCK:
-                self._keep_stuck(member)
-
-    def _keep_stuck(self, member: SimNode) -> None:
-        """Pause applying on the node, and again whenever it has restarted or some finished work has resumed it."""
-        if self._is_lifted:
-            return
-        if (process := member.process) is not None and process.is_open:
-            self._resumes[member.name] = partial(process.loop.deliver, process.raft.pause_applying())
-        self._world.schedule.after(_STUCK_EVERY_S, self._keep_stuck, member)
-
-    def _block(self, ways: list[tuple[str, str]]) -> None:
-        for way in ways:
-            self._world.network.block(*way)
-            self._endings.append(partial(self._world.network.unblock, *way))
+                conditions.stop_applying(member)
+            case MinorityFault.HUNG:
+                self._impose(MinorityFault.HALF_CUT, member)
+                conditions.hang_disk(member)
 
     def _withhold_history(self) -> None:
         """Let no segment arrive any more. If no node lacks one, replace a disk."""

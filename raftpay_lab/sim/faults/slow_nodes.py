@@ -17,6 +17,8 @@ from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 KIND: Final = "sick"
 # A slow leader hands over its leadership after this time. The product's default is too long for a simulated run.
 STEP_ASIDE_S: Final = 2.0
+# As with the product's defaults, the time after which followers desert a stalled leader is this much longer.
+STALL_MORE_S: Final = 2
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
 WORK_STEP_S: Final = 0.02
@@ -27,8 +29,12 @@ APART_S: Final = 4.5
 
 
 def starve(schedule: SimScheduler, loop: NodeLoop, rng: random.Random) -> Callable[[], None]:
-    """Throttle a process to a part of each period, as a CPU quota does. Return a function that ends the throttling."""
-    stalled_s = rng.uniform(0.5, 0.9) * QUOTA_PERIOD_S
+    return throttle(schedule, loop, stalled_share=rng.uniform(0.5, 0.9))
+
+
+def throttle(schedule: SimScheduler, loop: NodeLoop, stalled_share: float) -> Callable[[], None]:
+    """Stall a process for a share of each period, as a CPU quota does. Return a function that ends the throttling."""
+    stalled_s = stalled_share * QUOTA_PERIOD_S
     is_cured = False
 
     def stall() -> None:

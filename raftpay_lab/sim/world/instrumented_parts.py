@@ -146,6 +146,18 @@ class WatchedRaft(RaftNode):
     def watch_asides(self, on_step_aside: Callable[[], None]) -> None:
         self._handover.on_step_aside.append(on_step_aside)
 
+    def watch_desertions(self, on_desertion: Callable[[], None]) -> None:
+        """Call `on_desertion` once for each term whose leader this node deserts."""
+        terms: set[int] = set()
+
+        def look() -> None:
+            term = self._engine.elections.deserted_term
+            if term is not None and term not in terms:
+                terms.add(term)
+                on_desertion()
+
+        self.health.on_second.append(look)
+
     def keep_leading_without_history(self) -> None:
         """Never hand over to a node with complete history, as if none could be reached."""
         self._handover._cooldown_end_s[lacks_history] = float("inf")

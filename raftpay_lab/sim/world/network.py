@@ -20,7 +20,7 @@ from math import log
 from typing import Final
 
 from raftpay.raft.io.transport import HELLO_TIMEOUT_S, PeerEvents, refusal
-from raftpay.raft.messages import FileChunk, Hello, Message, decode, encode, priority_of
+from raftpay.raft.messages import AppendEntries, FileChunk, FileFetch, Hello, Message, decode, encode, priority_of
 from raftpay.raft.options import RaftOptions
 from raftpay.wire.frames import FramePriority, Outbox
 from raftpay.wire.sockets import UNACKNOWLEDGED_MS_MAX
@@ -84,6 +84,8 @@ PART_S: Final = 0.05
 # This many bytes of each message take no time to send. Otherwise heartbeats, which have their real size, would be far
 # too slow at the simulator's scaled-down bandwidth.
 FREE_BYTES: Final = 200
+# An entry that is longer than this has a payment, and is lost on a link that drops large packets.
+_SMALL_ENTRY_BYTES: Final = 8
 
 DOWN: Final = 0
 DIALLING: Final = 1
@@ -134,17 +136,26 @@ class _Host:
     # For each peer, the `epoch` of the one incoming connection from which this node accepts messages.
     speakers: dict[str, int] = field(default_factory=dict)
     is_started: bool = False
+    sent_bytes: int = 0
+
+
+def _is_large(message: Message) -> bool:
+    if isinstance(message, AppendEntries):
+        return any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in message.entries)
+    return isinstance(message, FileChunk)
 
 
 class SimLinks:
-    """Replaces `PeerTransport` in a simulated node. It reports no traffic statistics, because nothing reads them."""
-
-    sent_bytes = 0
+    """Replaces `PeerTransport` in a simulated node."""
 
     def __init__(self, network: "Network", host: _Host, on_send: Callable[[str, Message], None]) -> None:
         self._network = network
         self._host = host
         self._on_send = on_send
+
+    @property
+    def sent_bytes(self) -> int:
+        return self._host.sent_bytes
 
     async def start(self) -> None:
         self._host.is_started = True
@@ -187,6 +198,11 @@ class Network:
         # The shortest and the longest delay of a message. `slow_ways` overrides this for single directions.
         self.delays_s = DELAYS_S
         self.slow_ways: dict[tuple[str, str], tuple[float, float]] = {}
+        self.free_bytes = FREE_BYTES
+        # The directions in which a large message is lost. It blocks its connection until TCP gives up.
+        self.black_holes: set[tuple[str, str]] = set()
+        # The nodes whose requests for files get no answer.
+        self.starved_of_files: set[str] = set()
         # For each blocked pair of sender and receiver, the number of active faults that block it.
         self._blocked: dict[tuple[str, str], int] = {}
         # The last encoded message is cached, because a leader often sends the same message to several followers.
@@ -388,14 +404,18 @@ class Network:
     # ---- sending and delivering messages
 
     def send(self, link: _Link, message: Message) -> None:
-        if link.state != UP:
+        if link.state != UP or (type(message) is FileFetch and link.sender in self.starved_of_files):
             return
+        if self.black_holes and (link.sender, link.receiver) in self.black_holes and _is_large(message):
+            link.is_broken = True
         if link.is_broken or (self._blocked and self._is_deaf(link)):
             self._stick(link)
             if link.is_broken:
                 return
         if self._encoded[0] is not message:
             self._encoded = (message, encode(message))
+        if (host := self._hosts.get(link.sender)) is not None:
+            host.sent_bytes += len(self._encoded[1])
         if not self.wires:
             self._push(link, self._encoded[1])
             return
@@ -418,7 +438,7 @@ class Network:
         if payload is None:
             return
         wire = self.wires[link.sender, link.receiver]
-        lasts_s = max(0, len(payload) - FREE_BYTES) / (wire.narrow_bytes_s if self.is_narrow else wire.bytes_s)
+        lasts_s = max(0, len(payload) - self.free_bytes) / (wire.narrow_bytes_s if self.is_narrow else wire.bytes_s)
         # A sender that stalled during its loop iteration wrote the message later than `now_s`, so wait until then.
         waits_s = max(0.0, link.written_s - self._schedule.now_s)
         for number in range(1, int(lasts_s / PART_S) + 1):

@@ -31,7 +31,7 @@ from raftpay_lab.sim.checks.message_checks import CHECKED_MESSAGES, MessageCheck
 from raftpay_lab.sim.checks.scrub_checks import WatchedScrubbing
 from raftpay_lab.sim.faults import clocks
 from raftpay_lab.sim.faults.partial_history import HistorySupply, WatchedFetcher
-from raftpay_lab.sim.faults.slow_nodes import STEP_ASIDE_S, StepAsideChecker
+from raftpay_lab.sim.faults.slow_nodes import STALL_MORE_S, STEP_ASIDE_S, StepAsideChecker
 from raftpay_lab.sim.scenarios.backup_scenario import BackupSite
 from raftpay_lab.sim.settings import (
     CLUSTER,
@@ -139,6 +139,8 @@ class SimNode:
         self.last_words = ""
         self.starts = 0
         self.rng = random.Random(seed)
+        # Nodes often differ in the bytes of their sealed files.
+        self.segment_store = PlainStore(padding_bytes=seed % 2 * (seed % 7))
 
     # ---- starting and stopping the node's process
 
@@ -179,7 +181,9 @@ class SimNode:
             return SimLinks(world.network, world.network.attach(process.loop, options, events), lambda *_: None)
 
         options = self._raft_options(process)
-        repair = StartRepair(self.disk, world.settings.replica, options, lambda: False, links, PEERS_WAIT_S)
+        repair = StartRepair(
+            self.disk, world.settings.replica, options, lambda: False, links, PEERS_WAIT_S, self.segment_store
+        )
         try:
             await repair.repair(error)
         except CorruptionError as refusal:
@@ -228,7 +232,7 @@ class SimNode:
             journal=WatchedJournal.open,
             hard_state=partial(WatchedHardState.open, draw=lambda: self.rng.getrandbits(62) + 1),
             snapshots=WatchedStore.open,
-            archive=partial(WatchedArchive.open, store=PlainStore()),
+            archive=partial(WatchedArchive.open, store=self.segment_store),
             machine=partial(WatchedMachine, process=process, invariants=invariants),
         )
 
@@ -259,6 +263,7 @@ class SimNode:
     def _raft_options(self, process: SimProcess) -> RaftOptions:
         world = self.world
         known = {name: peer_address(name) for name in [*world.names, self.name]}
+        step_aside_s = world.settings.step_aside_s or STEP_ASIDE_S
         return RaftOptions(
             self.name,
             CLUSTER,
@@ -271,7 +276,8 @@ class SimNode:
             zones=world.layout.zones,
             command_version=process.release,
             clock_error_max_s=self.clock_error_max_s,
-            step_aside_s=STEP_ASIDE_S,
+            step_aside_s=step_aside_s,
+            stall_s=round(step_aside_s) + STALL_MORE_S,
         )
 
     def _join(self, process: SimProcess, stored: WatchedFiles) -> None:
@@ -312,6 +318,7 @@ class SimNode:
         process.replica = WatchedReplica(stored, options, self._running_parts(process, parts))
         process.raft = raft = process.replica.raft
         raft.watch_asides(asides.stepping_aside)
+        raft.watch_desertions(self._deserting)
         raft.on_propose = partial(self._proposing, process)
         raft.on_activity = self.begins
         raft.successor = lambda: process.successor
@@ -321,6 +328,10 @@ class SimNode:
         process.node = self._make_node(process)
         process.is_open = True
         loop.create_task(process.node.take_part())
+
+    def _deserting(self) -> None:
+        self.world.invariants.trace.note("deserts", self.name)
+        self.world.invariants.counts.desertions += 1
 
     def _proposing(self, process: SimProcess, payload: bytes) -> None:
         epoch = process.replica.machine.epoch

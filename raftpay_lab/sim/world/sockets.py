@@ -155,6 +155,8 @@ class Sockets:
         # The time that a node spends on each new connection, and on each read from one.
         self.handshake_s = 0.0
         self.read_s = 0.0
+        # The addresses whose packets a firewall drops.
+        self.blocked: set[str] = set()
         self._listening: dict[str, SocketHost] = {}
         # The addresses of machines without power, which neither accept nor refuse a connection.
         self._dark: set[str] = set()
@@ -163,6 +165,8 @@ class Sockets:
 
     def carry(self, sender: Socket, callback: Callable[..., None], *args: object) -> None:
         """Run a callback at the far end of a connection after the network delay, in order with all data sent before."""
+        if sender.peer in self.blocked or sender.host.address in self.blocked:
+            return
         arrival_s = self.schedule.moment_s + self._way_s()
         if sender.peer == FAR_ADDRESS:
             arrival_s += FAR_S
@@ -190,7 +194,7 @@ class Sockets:
     def dial(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
         """Open a connection to `address`. As with a real kernel, a paused process still accepts connections."""
         there = self._listening.get(address)
-        if there is None and address in self._dark:
+        if address in self.blocked or (there is None and address in self._dark):
             return
         self.schedule.after(self._way_s(), self._reach, host, address, dialled)
 

@@ -1,26 +1,22 @@
 """A simulated cluster goes on while a fault lasts. progress_checks.py has the rules."""
 
-import math
 from dataclasses import replace
 
 import pytest
 from msgspec import structs
 
 from raftpay.raft.configurations import voters
-from raftpay.raft.leadership import node_health, reasons
+from raftpay.raft.leadership import reasons
 from raftpay.raft.leadership.leader_view import LeaderView
-from raftpay.raft.leadership.node_health import StepAsidePolicy
-from raftpay.raft.messages import HealthStats
+from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
 from raftpay.raft.rules.elections import Elections
 from raftpay.raft.rules.membership import Membership
-from raftpay.raft.rules.timing import AdaptiveTimeouts
 from raftpay.replica.start_repair import StartRepair
-from raftpay_lab.sim.checks.progress_checks import RESUME_S
 from raftpay_lab.sim.faults import partial_history
 from raftpay_lab.sim.faults.lasting_faults import LastingFaults, LeaderExit, MinorityFault
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.settings import SEALED_EARLY, SimSettings
-from raftpay_lab.sim.simulation import FAULTS_MAX_S, RECOVERY_S, SimPlan, Simulation
+from raftpay_lab.sim.simulation import RECOVERY_S, SimPlan, Simulation
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.runs import run
@@ -57,34 +53,11 @@ def test_a_majority_goes_on_without_a_minority_that_had_the_leader(fault: Minori
     assert simulation.invariants.leaders[min(simulation.invariants.leaders)] in minority
 
 
-@pytest.fixture
-def slow_leader_in_backoff(monkeypatch):
-    """The leader follows an unhealthy one, and is never healthy. With long timeouts, slow links cause no election."""
-    scale = AdaptiveTimeouts._scale
-    begin_term = StepAsidePolicy.begin_term
+def test_followers_must_desert_a_leader_whose_disk_hangs_while_one_of_its_links_is_cut(monkeypatch) -> None:
+    monkeypatch.setattr(StalledLeaderWatch, "end_second", lambda _watch: None)
 
-    def begin_after_handover(policy, now_s):
-        policy.note_report("predecessor", HealthStats(aside_s=0.0), now_s)
-        begin_term(policy, now_s)
-
-    monkeypatch.setattr(StepAsidePolicy, "begin_term", begin_after_handover)
-    monkeypatch.setattr(node_health, "HEALTHY_S", math.inf)
-    monkeypatch.setattr(AdaptiveTimeouts, "_scale", lambda timeouts, _factor: scale(timeouts, 6.0))
-    return simulation_with(LastingFaults(minority=MinorityFault.SLOW))
-
-
-def test_a_slow_leader_that_was_never_healthy_hands_over_after_its_backoff(slow_leader_in_backoff):
-    run(slow_leader_in_backoff)
-
-    assert slow_leader_in_backoff.invariants.elected_s > FAULTS_MAX_S + RESUME_S
-
-
-@pytest.mark.long
-def test_a_backoff_without_an_end_is_found(slow_leader_in_backoff, monkeypatch):
-    monkeypatch.setattr(StepAsidePolicy, "may_step_aside", lambda _policy, _now_s: False)
-
-    with pytest.raises(ViolationError, match="while a fault lasts"):
-        run(slow_leader_in_backoff)
+    with pytest.raises(ViolationError, match="payments go on while a fault lasts"):
+        run(simulation_with(LastingFaults(minority=MinorityFault.HUNG)))
 
 
 @pytest.mark.parametrize("scenario", [None, SYNCHRONOUS], ids=["no backup", "synchronous"])
