@@ -14,7 +14,7 @@ def exists(check):
 def test_every_guarantee_names_tests_that_exist():
     page = (ROOT / "docs/reference/guarantees.md").read_text()
     rows = re.findall(r"^\| (\d+) \| (.*) \|$", page, re.MULTILINE)
-    checks = [check.strip("`") for _, cell in rows for check in cell.split("<br>")]
+    checks = [check.removesuffix("`").rpartition("`")[2] for _, cell in rows for check in cell.split("<br>")]
 
     assert [number for number, _ in rows] == re.findall(r"^(\d+)\. ", page, re.MULTILINE) != []
     assert [check for check in checks if not exists(check)] == []

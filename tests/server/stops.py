@@ -12,6 +12,8 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import BackupConfig
 from raftpay.ledger import Ledger, Transfer
+from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
+from raftpay.raft.messages import AppendEntries
 from raftpay.raft.rules.elections import Elections
 from raftpay.server.watch import host_stats
 from raftpay.storage.disk import RealDisk
@@ -121,6 +123,16 @@ async def let_two_ledgers_differ(stage):
     client = await stage.cluster.client(leader)
     while leader.raft.is_ready:
         await is_paid(client, f"t{leader.replica.ledger.transfer_count}")
+
+
+async def stall_the_leader(stage):
+    """Its entries reach nobody. As in release 0.10.0, the followers do not desert it."""
+    stage.monkeypatch.setattr(StalledLeaderWatch, "end_second", lambda _: None)
+    leader = await stage.start()
+    engine = leader.raft._engine
+    transmit = engine._transmit
+    engine._transmit = lambda peer, message: isinstance(message, AppendEntries) or transmit(peer, message)
+    await stage.send_payment(leader, "stalled")
 
 
 async def fill_the_disks(stage):

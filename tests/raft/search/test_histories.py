@@ -51,11 +51,11 @@ DEPARTURES = {
 
 
 @pytest.mark.parametrize("bounds", BOUNDS.values(), ids=BOUNDS)
-def test_no_history_within_the_bounds_breaks_a_promise(bounds, record_property):
+def test_no_history_within_the_bounds_breaks_a_promise(bounds):
     with without_logs_and_gc():
         state_count = search(**bounds)
 
-    record_property("states", state_count)
+    print(f"{state_count:,} states")
     assert state_count > 1000
 
 
