@@ -25,12 +25,13 @@ from raftpay.storage.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_B
 from raftpay.storage.journal_scrub import ExpectedSegment
 from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.segment import segment_number
-from raftpay.storage.snapshots import FOLDER
+from raftpay.storage.snapshots import FOLDER, is_segment_file
 from raftpay.storage.table_files import is_table_file
 from raftpay_lab.sim.checks.invariants import RaftInvariants
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.disk import SimDisk
 from raftpay_lab.sim.world.instrumented_parts import WatchedJournal
+from raftpay_lab.sim.world.plain_store import have_same_rows
 
 # Disks are scrubbed in this fraction of runs. In the others, damage is found only when a node reads it or restarts.
 SCRUBBED: Final = 0.5
@@ -167,6 +168,8 @@ class WatchedScrubbing(Scrubber):
     def _check_same(self, name: str, right: bytes) -> None:
         file = self._sim_disk.open(name)
         found = file.pread(file.size(), 0)
+        if is_segment_file(name) and have_same_rows(found, right):
+            return
         # A lookup file may be rebuilt in its other layout. A node writes the row-major one only while it knows that the
         # cluster has been upgraded, which it may have to learn again after a restart.
         if found != right and {right[:8], found[:8]} != {b"raftpayL", b"raftpayR"}:

@@ -48,6 +48,15 @@ class PlainStore:
         """Do nothing, because this store holds no resources."""
 
 
+def have_same_rows(one: bytes, other: bytes) -> bool:
+    """Return whether both files are intact, and differ at most in their padding."""
+    try:
+        first, second = (msgspec.structs.replace(_read("", data), padding=b"") for data in (one, other))
+    except CorruptionError:
+        return False
+    return first == second
+
+
 def _read(name: str, data: bytes) -> _File:
     if len(data) < 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
         raise CorruptionError(f"{name}: the crc is wrong", files=[name])
