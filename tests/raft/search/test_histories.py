@@ -55,7 +55,6 @@ def test_no_history_within_the_bounds_breaks_a_promise(bounds):
     with without_logs_and_gc():
         state_count = search(**bounds)
 
-    print(f"{state_count:,} states")
     assert state_count > 1000
 
 
