@@ -31,7 +31,8 @@ def locked(path: Path, *, wait_s: float) -> Iterator[None]:
                 return
         if time.monotonic() >= deadline_s:
             raise NotCommitted(
-                f"another raftpay command is using {path}. Nothing was changed: run this again once that one has ended"
+                f"another raftpay command is using {path.absolute()}. Nothing was changed: run this again once that "
+                "one has ended"
             )
         time.sleep(_PAUSE_S)
 
