@@ -1,17 +1,18 @@
 """What a restore refuses, and what it tells the new nodes about their ledger."""
 
-from contextlib import closing, nullcontext
+import errno
+from contextlib import closing, contextmanager, nullcontext
 
 import pytest
 
 from raftpay.backup.rebuild import RebuiltLedger, copy_state
-from raftpay.errors import DataDirectoryError, Rejected
+from raftpay.errors import DataDirectoryError, DiskFullError, Rejected
 from raftpay.failover.restore import fill_disks, restore_into, scratch_folder
 from raftpay.ledger import Account, CreateAccounts
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.directory import lock_if_unused, read_identity
-from raftpay.storage.disk import RealDisk
+from raftpay.storage.disk import RealDisk, storage_error
 from raftpay.storage.marker_files import (
     has_synchronous_origin,
     may_be_standby,
@@ -180,3 +181,13 @@ def test_only_the_first_node_gets_the_verified_history_files_without_a_copy(node
         assert file.samefile(tmp_path / "n1/archive" / file.name)
         assert not file.samefile(tmp_path / "n2/archive" / file.name)
         assert file.read_bytes() == (tmp_path / "n2/archive" / file.name).read_bytes()
+
+
+def test_a_restore_on_a_full_disk_says_to_run_it_again(tmp_path):
+    @contextmanager
+    def rebuilding():
+        raise storage_error(OSError(errno.ENOSPC, "No space left on device"), "writing the index")
+        yield
+
+    with pytest.raises(DiskFullError, match=r"^writing the index: the disk is full [^;]* run this again$"):
+        restore_into(CLUSTER, rebuilding(), new_cluster(tmp_path, ""), 0)
