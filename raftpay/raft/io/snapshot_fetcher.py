@@ -32,6 +32,7 @@ from raftpay.storage.snapshots import (
     first_to_fetch,
     has_summaries,
     is_segment_file,
+    other_copy_name,
     part_name,
     snapshot_name,
 )
@@ -280,6 +281,7 @@ class SnapshotFetcher:
                 self._install(written.info, loaded)
             elif self.offer is offer:  # Files are missing, and this snapshot is still wanted.
                 wanted = {part_name(file.digest) for file in lacking}
+                wanted.update(other_copy_name(file.name) for file in lacking)
                 wanted.add(part_name(offer.digest))
                 self.store.forget(name for name in self.store.parts() if name not in wanted)
                 self.lacking.extend(first_to_fetch(lacking))
