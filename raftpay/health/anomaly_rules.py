@@ -114,7 +114,7 @@ def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Fin
         advice = CONDITIONS[cause].advice
         if leader is not None and leader.name == name:
             advice += " If it does not step aside, choose another leader: `raftpay member lead NAME`."
-            advice += " If that fails while the other voters are healthy, kill the leader's process."
+            advice += ' If that fails, see "Kill a leader that commits nothing" in the runbook.'
         yield finding(
             cause.value,
             name,

@@ -3,8 +3,8 @@
 1. The leader only says in its pings whether it is *late*. It does not step down, because its peers may be no quicker.
 2. A follower *deserts* a leader that was late in most of the last seconds, if the follower was prompt in all of them.
    It still stores the leader's entries, but it campaigns and grants pre-votes as if it heard no leader.
-3. A follower that has deserted one leader waits before it deserts another, and waits longer each time. Only an election
-   can show that every leader would be late, as with a huge entry on thin links.
+3. A follower that has deserted one term's leader waits before it deserts the next, and waits longer each time. Only an
+   election can show that no leader would do better, as with a huge entry on thin links.
 
 So the leader stays unless the others can elect a new one without its vote. Nothing here changes what commits.
 """
@@ -15,6 +15,7 @@ from typing import Final
 
 from raftpay.raft.engine import Engine
 from raftpay.raft.io.driver import Driver
+from raftpay.raft.leadership.leader_view import is_unable
 from raftpay.raft.leadership.node_health import GROWTH, WAIT_MAX_S, HealthMonitor
 from raftpay.raft.role import LEADER
 
@@ -45,8 +46,8 @@ class StalledLeaderWatch:
         self._prompt_s = 0
         # When a leader was last seen stalled.
         self._stalled_at_s = engine.now()
-        # The leader that this node has deserted last, and the wait that began then.
-        self._deserted: str | None = None
+        # The term whose leader this node has deserted last, and the wait that began then.
+        self._deserted_term: int | None = None
         self._wait_s = 0.0
         self._wait_end_s = 0.0
 
@@ -60,7 +61,7 @@ class StalledLeaderWatch:
         leader = None if engine.role is LEADER else engine.leader
         self._was_leader_late.append(leader is not None and self._is_late(leader))
         has_stalled = sum(self._was_leader_late) > self._window_s / 2
-        is_deserting = leader is not None and has_stalled and self._try_desert(leader)
+        is_deserting = leader is not None and has_stalled and self._try_desert()
         if is_deserting and engine.elections.deserted_term != engine.term:
             logger.warning("the leader hardly commits, so this node supports an election leader=%s", leader)
         engine.elections.deserted_term = engine.term if is_deserting else None
@@ -79,24 +80,25 @@ class StalledLeaderWatch:
         return report is None or report.is_late
 
     def _is_prompt(self) -> bool:
-        """Return whether this node's loop and disk are well, and its links to a majority without the leader."""
+        """Return whether this node could pay quickly as the leader of a majority without the present one."""
         engine = self._engine
         health = self._health
+        if engine.is_full or is_unable(health.own):
+            return False
         near = [name for name, link in health.own.links.items() if name != engine.leader and link.answer_s < _PROMPT_S]
         slowest_s = max([self._driver.syncing_s, *health.fsyncs.last, *health.loop_delays.last])
-        return slowest_s < _PROMPT_S and not engine.is_full and engine.membership.is_majority_with_self(near)
+        return slowest_s < _PROMPT_S and engine.membership.is_majority_with_self(near)
 
-    def _try_desert(self, leader: str) -> bool:
+    def _try_desert(self) -> bool:
         """Apply rules 2 and 3 to a leader that has stalled."""
         now_s = self._engine.now()
         if now_s > self._stalled_at_s + _FORGET_S:
-            self._deserted = None
             self._wait_s = self._wait_end_s = 0.0
         self._stalled_at_s = now_s
         if self._prompt_s < self._window_s:
             return False
-        if leader != self._deserted and now_s >= self._wait_end_s:
-            self._deserted = leader
+        if self._term != self._deserted_term and now_s >= self._wait_end_s:
+            self._deserted_term = self._term
             self._wait_s = min(max(GROWTH * self._wait_s, _WAIT_FACTOR * self._window_s), WAIT_MAX_S)
             self._wait_end_s = now_s + self._wait_s
-        return leader == self._deserted
+        return self._term == self._deserted_term

@@ -3,10 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from raftpay.raft.leadership.node_health import Timings
 from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
-from raftpay.raft.messages import HealthStats, LinkStats
+from raftpay.raft.messages import HealthStats, LinkStats, TargetAccess
 from tests.tables import table
 
 NEAR = LinkStats(round_trip_s=0.001, usual_s=0.001, answer_s=0.001)
@@ -21,9 +22,12 @@ class Follower:
         self.lab = lab
         self.engine = lab.members["n2"].engine
         self.driver = SimpleNamespace(syncing_s=0.0)
-        own = HealthStats(links={"n1": NEAR, "n3": NEAR})
+        own = HealthStats(links={"n1": NEAR, "n3": NEAR}, has_seen_target=True, target=TargetAccess())
         self.health = SimpleNamespace(own=own, peers={}, fsyncs=Timings(), loop_delays=Timings())
         self.watch = StalledLeaderWatch(self.engine, self.driver, self.health)
+
+    def report(self, **fields):
+        self.health.own = replace(self.health.own, **fields)
 
     def pass_second(self, report):
         """`report` is the leader's last ping, or None if there is none. Return whether the node deserts now."""
@@ -35,8 +39,8 @@ class Follower:
     def seconds_until_desertion(self):
         return next(second for second in range(1, 4000) if self.pass_second(LATE))
 
-    def meet_next_leader(self):
-        self.engine.elections.try_follow("n3" if self.engine.leader == "n1" else "n1", self.engine.term + 1)
+    def meet_leader_of_next_term(self, name):
+        self.engine.elections.try_follow(name, self.engine.term + 1)
 
 
 LATE = HealthStats(is_late=True)
@@ -71,6 +75,8 @@ def test_a_prompt_follower_deserts_a_leader_that_is_mostly_late(lab, seconds, is
         pytest.param(lambda follower: follower.health.own.links.update(n3=FAR), id="the other follower is far"),
         pytest.param(lambda follower: follower.health.own.links.pop("n3"), id="the other follower is gone"),
         pytest.param(lambda follower: setattr(follower.engine.log.journal._allocator, "is_full", True), id="full disk"),
+        pytest.param(lambda follower: follower.report(has_seen_target=False), id="it has not seen the backup target"),
+        pytest.param(lambda follower: follower.report(has_lost_files=True), id="it has lost files"),
     ],
 )
 def test_a_follower_that_would_do_no_better_deserts_nobody(lab, trouble):
@@ -80,12 +86,13 @@ def test_a_follower_that_would_do_no_better_deserts_nobody(lab, trouble):
     assert not any(follower.pass_second(LATE) for _ in range(30))
 
 
-def test_leaders_that_all_stall_are_deserted_ever_more_rarely_until_ten_minutes_have_gone_well(lab):
+@pytest.mark.parametrize("successors", [["n3", "n1"], ["n1"]], ids=["they lead in turn", "the same one returns"])
+def test_leaders_that_all_stall_are_deserted_ever_more_rarely_until_ten_minutes_have_gone_well(lab, successors):
     follower = Follower(lab)
     waits_s = []
-    for _ in range(7):
+    for number in range(7):
         waits_s.append(follower.seconds_until_desertion())
-        follower.meet_next_leader()
+        follower.meet_leader_of_next_term(successors[number % len(successors)])
     assert waits_s == [10, 20, 80, 320, 1280, 3600, 3600]
 
     for _ in range(600):
