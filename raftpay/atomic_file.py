@@ -26,7 +26,7 @@ def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
 
 
 def rewrite(path: Path, data: bytes) -> None:
-    """Write a file atomically. An existing one keeps its rights, its owner and the links to it. Raises OSError."""
+    """Write a file atomically. It keeps its rights, its symlinks, and if allowed its owner. Raises OSError."""
     path = path.resolve()
     old = path.stat() if path.exists() else None
     try:
@@ -34,7 +34,8 @@ def rewrite(path: Path, data: bytes) -> None:
             if old is not None:
                 with suppress(OSError):  # Only root may give a file away, and some file systems have no owners.
                     os.fchmod(file.fileno(), old.st_mode & 0o777)
-                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
+                    os.fchown(file.fileno(), -1, old.st_gid)
+                    os.fchown(file.fileno(), old.st_uid, -1)
             file.write(data)
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(path)) from error

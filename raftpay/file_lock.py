@@ -40,17 +40,14 @@ def locked(path: Path, *, wait_s: float) -> Iterator[None]:
 def _try_lock(path: Path, held: ExitStack) -> bool:
     """Return False if another holder has the lock. Closing `held` releases it."""
     try:
-        is_folder = path.is_dir()
-        # A file is replaced by each write, and would lose its lock. So a hidden file stands in for it meanwhile.
-        target = path if is_folder else path.with_name(f".raftpay-{path.name}.lock")
-        descriptor = os.open(target, os.O_RDONLY if is_folder else os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
+        # A hidden file stands in. A file would lose its lock with each write, and raftpay.sh locks its folder itself.
+        target = path / ".raftpay.lock" if path.is_dir() else path.with_name(f".raftpay-{path.name}.lock")
+        descriptor = os.open(target, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
         held.callback(os.close, descriptor)
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError:
-        return True
-    if is_folder:
         return True
     # The last holder removes the hidden file, possibly after we have opened it.
     with suppress(FileNotFoundError):

@@ -1,6 +1,7 @@
 """The lock and the atomic write that commands use for local files."""
 
 import fcntl
+import os
 import subprocess
 import sys
 import time
@@ -69,6 +70,16 @@ def test_a_lock_that_is_released_between_opening_and_locking_is_taken_afresh(tmp
         assert is_locked(tmp_path / "cursor")
 
 
+def test_a_caller_s_own_flock_on_the_folder_is_no_obstacle(tmp_path):
+    # raftpay.sh runs each command under `flock /site`.
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        assert not is_locked(tmp_path)
+    finally:
+        os.close(descriptor)
+
+
 def test_a_path_that_cannot_be_locked_is_left_to_the_command(tmp_path):
     assert not is_locked(tmp_path / "no such folder" / "cursor")
 
@@ -101,3 +112,18 @@ def test_a_rewritten_file_keeps_its_rights_and_links_and_a_reader_keeps_the_old_
 
     assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"new", 0o664)
     assert (tmp_path / "link").is_symlink()
+
+
+def test_a_colleague_s_file_keeps_its_group_although_it_cannot_keep_its_owner(tmp_path, monkeypatch):
+    (path := tmp_path / "file").touch()
+    groups = []
+
+    def change_as_ordinary_user(_descriptor, owner, group):
+        if owner != -1:
+            raise PermissionError
+        groups.append(group)
+
+    monkeypatch.setattr(os, "fchown", change_as_ordinary_user)
+    rewrite(path, b"new")
+
+    assert groups == [path.stat().st_gid]
