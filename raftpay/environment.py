@@ -21,11 +21,15 @@ def path_in_variable(name: str) -> Path | None:
 def default_config_path(advice: str) -> Path:
     """Return the cluster file in or below the current directory. Raises ConfigError with `advice` if there is none."""
     candidates = [Path(CONFIG_NAME), Path(DATA_DEFAULT, CONFIG_NAME)]
-    for path in candidates:
-        if path.is_file():
-            return path
+    try:
+        for path in candidates:
+            if path.is_file():
+                return path
+        folder = os.getcwd()
+    except OSError as error:
+        raise ConfigError(f"no cluster is given, and none can be looked for here ({error}): {advice}") from error
     raise ConfigError(
-        f"no cluster is given, and neither {candidates[0]} nor {candidates[1]} exists in {os.getcwd()}: "
+        f"no cluster is given, and neither {candidates[0]} nor {candidates[1]} exists in {folder}: "
         f"{advice}, or start a local cluster with `raftpay up`"
     )
 

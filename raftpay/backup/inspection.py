@@ -17,6 +17,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, decode_list, snapshot_name
 
 _DAY_NS: Final = 86_400 * 10**9
+_MAY_BE_EXPIRING: Final = "its backup is damaged or still expiring. Check again after the next `backup expire`"
 
 
 class BackupFinding(NamedTuple):
@@ -53,8 +54,11 @@ def inspect(
             finding = BackupFinding(history, str(error))
         present = {one.bootstrap_id: one for one in backups.histories(history.cluster_id, is_whole=False)}
         current = present.get(history.bootstrap_id)
-        if current is None or _is_expiring(current, present.get(current.successor)):
+        if current is None:
             return None
+        if _is_expiring(current, present.get(current.successor)):
+            # Only states that have gone meanwhile prove an expiry. Without them, damage looks the same.
+            return None if len(history.states) > 1 else finding._replace(unchecked=_MAY_BE_EXPIRING)
         if backups.oldest_start(current) <= min(state.start for state in history.states):
             return finding
         history = backups.with_all_states(current)

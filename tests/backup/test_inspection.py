@@ -155,6 +155,16 @@ def test_a_ledger_that_another_cluster_has_taken_over_passes_with_a_warning(targ
     assert "taken over" in done.stderr
 
 
+@pytest.mark.parametrize("words", ["status", "verify"])
+def test_a_check_needs_no_usable_current_directory(target, monkeypatch, words):
+    # `sudo -u raftpay` in a private folder fails alike, but a test that runs as root cannot be denied access.
+    (gone := target.with_name("gone")).mkdir()
+    monkeypatch.chdir(gone)
+    gone.rmdir()
+
+    assert run(target, words).exit_code == 0
+
+
 def running(monkeypatch, **fields):
     shipping = ShippingInfo(is_shipping=True, behind_s=0.5, problem="")
     node = status("n1", **{"founding_id": BOOTSTRAP_ID, "is_ready": True, "has_quorum": True} | fields)
@@ -258,12 +268,26 @@ def test_an_expiry_between_the_listing_and_the_reading_is_no_damage(target, monk
     assert removed[0] > 0
 
 
-def test_a_replaced_ledger_in_the_middle_of_its_expiry_is_not_called_damaged(target):
+@table(
+    "words, state_count, code",
+    {
+        "an expiry that begins during the check": ("verify", 2, 0),
+        "damage or an earlier expiry, verify": ("verify", 1, 1),
+        "damage or an earlier expiry, status": ("status", 1, 1),
+        "damage or an earlier expiry, list": ("list", 1, 0),
+    },
+)
+def test_a_replaced_ledger_that_lacks_objects_passes_only_if_seen_to_expire(
+    target, monkeypatch, words, state_count, code
+):
     backups = BackupRepository(FolderStore(target))
-    last = backups.history(CLUSTER).states[-1]
-    backups.add(replace(last, founding_id=5, taken_ns=last.taken_ns - 2 * 86_400 * 10**9))
+    for state in backups.history(CLUSTER).states[-state_count:]:
+        backups.add(replace(state, founding_id=5, taken_ns=state.taken_ns - 2 * 86_400 * 10**9))
     SuccessorRecord(backups.store, CLUSTER, 5).claim(BOOTSTRAP_ID)
+    (replaced,) = [one for one in backups.histories(CLUSTER) if one.bootstrap_id == 5]
+    expiring = [state.name for state in replaced.states[:-1]]
+    monkeypatch.setattr(commands, "_statuses", lambda _: remove(backups, expiring) or [])
 
-    done = run(target, "verify")
+    done = run(target, words)
 
-    assert (done.exit_code, "its backup is expiring" in done.stderr) == (0, True), done.output
+    assert (done.exit_code, "expiring" in done.stderr, "differs" in done.stdout) == (code, True, False), done.output
