@@ -1,6 +1,7 @@
 """A renamed and re-saved copy of a file without ids is recognised at any age, however its rows are judged."""
 
 import pytest
+import xlsxwriter
 
 from raftpay.ledger import Account, CreateAccounts
 from raftpay.payments.fingerprints import fingerprint_rows
@@ -72,14 +73,47 @@ def test_whoever_corrects_the_malformed_line_of_a_copy_pays_only_that(office, fl
     assert paid(office) == [1, 2, 3]
 
 
-def test_a_copy_is_recognised_although_its_malformed_line_can_now_be_read(office):
+@pytest.mark.parametrize("lacks_history", [False, True])
+def test_a_copy_is_recognised_although_its_malformed_line_can_now_be_read(office, lacks_history):
     office.apply(CreateAccounts([Account("pool", "PTS"), Account("member", "PTS")]))
     lines = SOUND + "pool,member,300,PTS,bonus\n"
     pay(office, "june", lines, SKIP)
+    office.node.ahead_ns = 400 * DAY_NS
+    office.node.lacks_history = lacks_history
 
     assert pay_a_month_later(office, lines, "--own-currency", "PTS") == 2
     assert office.pay(None, "--own-currency", "PTS", *office.answer()) == 0
     assert paid(office) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("case", ["old", "corrected since", "other spelling"])
+def test_a_copy_without_its_malformed_line_pays_nothing_while_history_is_missing(office, case):
+    pay(office, "june", JUNE, SKIP)
+    if case == "corrected since":
+        office.pay(HEADER + JUNE.replace("open", "3.00"))
+        assert office.pay(None, *office.answer()) == 0
+    office.node.ahead_ns = 100 * DAY_NS if case == "old" else 0
+    office.node.lacks_history = True
+
+    assert pay_a_month_later(office, SOUND.replace("EUR,", "EUR,0") if case == "other spelling" else SOUND) == 2
+    assert office.has("ann", "bob") == [1, 2]
+
+
+def test_wages_that_differ_only_in_metadata_do_not_wait_for_history(office):
+    pay(office, "june", SOUND, "--set", "metadata.month=6")
+    office.node.lacks_history = True
+
+    assert pay_a_month_later(office, SOUND, "--set", "metadata.month=7") == 0
+
+
+def test_an_old_copy_is_recognised_although_its_doubtful_row_is_a_payment_now(office):
+    lines = "firm,ann,10.00,EUR,rent\nfirm,bob,20.00,EUR,fuel\nfirm,bob,{},EUR,Lump sum\n"
+    assert pay(office, "june", lines.format("30.00"), SKIP) == 1
+    office.node.ahead_ns = 100 * DAY_NS
+
+    assert pay_a_month_later(office, lines.format("3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [3, 10, 20]
 
 
 @pytest.mark.parametrize("more", [pytest.param("", id="a copy"), pytest.param("firm,cho,9,EUR,\n", id="extended")])
@@ -100,6 +134,17 @@ def test_a_recognised_copy_is_known_under_its_new_name_at_any_age(office, flags)
     assert pay_a_month_later(office, JUNE, *flags) == 2
     assert "june.csv, started at" in office.said
     office.node.ahead_ns += 100 * DAY_NS
+
+    assert office.pay(HEADER + JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_a_copy_of_an_earlier_month_does_not_become_a_version_of_the_latest(office):
+    pay(office, "wages", JUNE, SKIP, "--run", "june")
+    pay(office, "wages", "poor,cho,9.00,EUR,oil\n", "--run", "july")
+    assert pay_a_month_later(office, JUNE, SKIP) == 2
+    office.node.ahead_ns += 7 * DAY_NS
 
     assert office.pay(HEADER + JUNE.replace("open", "3.00")) == 2
     assert office.pay(None, *office.answer()) == 0
@@ -169,9 +214,25 @@ def test_next_months_file_leaves_a_wholly_refused_one_alone(office):
     office.node.ahead_ns = 31 * DAY_NS
 
     office.path = january.with_name("february.csv")
-    assert office.pay(rent.format("February")) == 0
-    assert office.run(["pay", str(january), "--retry-refused"]) == 0
-    assert paid(office) == [5, 5]
+    assert office.pay(rent.format("February")) == 2
+    assert office.pay(None, "--run", "February") == 0
+    office.path = january
+    assert office.pay(rent.format("January").replace("5.00", "6.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [5, 6]
+
+
+@pytest.mark.parametrize(("days", "correction"), [(7, "poor,cho,3.00,EUR,tyres\n"), (100, "")])
+def test_a_corrected_copy_of_a_wholly_refused_file_and_its_retry_pay_once(office, days, correction):
+    lines = SOUND.replace("firm", "poor")
+    pay(office, "june", lines + MALFORMED, SKIP)
+    office.fund()
+    office.node.ahead_ns = days * DAY_NS
+
+    assert pay(office, "corrected", lines + correction) == 2
+    assert office.pay(None, *office.answer()) == 0
+    pay(office, "june", None, SKIP, "--retry-refused")
+    assert office.has("ann", "bob") == [1, 2]
 
 
 def test_the_same_rows_take_over_an_old_refused_file_only_when_told_to(office):
@@ -216,6 +277,18 @@ def test_a_doubtful_row_that_was_not_paid_stays_doubtful_in_a_resumed_run(office
 
     assert [office.pay(None, "--retry-refused"), office.pay(None, SKIP, "--retry-refused")] == [2, 1]
     assert paid(office) == [1]
+
+
+def test_a_resumed_run_still_says_which_sheets_are_not_read(processes, office):
+    book = xlsxwriter.Workbook(office.path)
+    sheet = book.add_worksheet()
+    for number, row in enumerate((HEADER + SOUND + "firm,bob,3.00,EUR,Lump sum").splitlines()):
+        sheet.write_row(number, 0, row.split(","))
+    book.add_worksheet("More").write(0, 0, "notes")
+    book.close()
+
+    assert [office.pay(None, SKIP), office.pay(None, SKIP)] == [1, 1]
+    assert "sheets not read: 'More'" in office.said
 
 
 def test_a_check_without_a_cluster_does_not_advise_running_the_file(office):
