@@ -11,6 +11,7 @@ import pytest
 from raftpay import Client
 from raftpay.admin import certificates
 from raftpay.config import load, render_local
+from raftpay.errors import ConfigError
 from raftpay.wire.tls import ANY_NODE, NodeTls, client_tls, client_tls_loader, explain, handshake_in_memory
 from tests.client.background import background, node_context, transfer
 from tests.tables import table
@@ -72,6 +73,28 @@ def test_a_client_and_a_peer_refuse_a_node_of_the_root_or_a_sibling(company, iss
     for caller in (client_tls(company / "own/client-alice.crt"), own_node(company).call("n1")):
         with pytest.raises(ssl.SSLCertVerificationError):
             handshake_in_memory(stranger, caller.context, caller.name)
+
+
+def test_a_certificate_that_is_no_ca_gains_no_trust_from_the_file_of_a_ca(company, tmp_path):
+    folder = shutil.copytree(company / "root", tmp_path / "tls")
+    certificates.make_authorities("pay", tmp_path)
+    stranger, key = certificates.make_client_certificate("pay", tmp_path, "alice")
+    (folder / "clients-ca.crt").write_text((folder / "clients-ca.crt").read_text() + stranger.read_text())
+    caller = client_tls(folder / "nodes-ca.crt", token="unused").context
+    caller.load_cert_chain(stranger, key)
+    node = NodeTls("pay", "n1", folder / "node-n1.crt")
+
+    with pytest.raises(ssl.SSLCertVerificationError):
+        handshake_in_memory(node.accepting_clients, caller, ANY_NODE)
+
+
+def test_a_node_keeps_its_cas_if_its_own_certificate_is_copied_over_them(company, tmp_path):
+    folder = shutil.copytree(company / "root", tmp_path / "tls")
+    node = NodeTls("pay", "n1", folder / "node-n1.crt")
+    shutil.copy(folder / "node-n1.crt", folder / "nodes-ca.crt")
+
+    with pytest.raises(ConfigError, match="the other nodes would refuse this certificate"):
+        node.reload()
 
 
 def test_a_folder_that_is_a_link_is_followed_to_each_renewal(company, tmp_path):
