@@ -64,6 +64,20 @@ async def test_the_first_error_stays_the_reason_and_the_engine_is_not_called_aga
         assert driver.failure.result() is first
 
 
+async def test_a_stop_reports_the_last_fsync_even_if_waiting_for_its_thread_does_not_yield(lab, monkeypatch):
+    async def run_at_once(work):
+        work()
+
+    monkeypatch.setattr("asyncio.to_thread", run_at_once)
+    member = lab.members["n1"]
+    async with leader_driver(lab) as driver:
+        member.engine.propose(b"money", nothing)
+        driver.start(SyncThread)
+        driver.sync()
+
+    assert member.journal.synced_index == member.journal.last_index
+
+
 async def test_an_error_in_the_timer_stops_the_node(lab: Lab) -> None:
     error = OSError("a stranger among the errors")
 
