@@ -82,7 +82,7 @@ def small_merges(monkeypatch, without_fsync):
     monkeypatch.setattr(RealDisk, "random_u32", lambda _: 7)
 
 
-@pytest.mark.parametrize("count", [6, 8, 25, pytest.param(4 + 256 + 64 + 16 + 1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [6, 8, 4 + 64 + 4 + 1, pytest.param(4 + 256 + 64 + 16 + 1, marks=pytest.mark.long)])
 def test_each_key_is_merged_at_most_twice_into_the_files_of_a_node(tmp_path, small_merges, monkeypatch, count):
     if count > 256:
         monkeypatch.setattr(deriving, "_FIRST_MERGE_SEGMENTS", 64)
