@@ -86,6 +86,17 @@ def test_a_copy_is_recognised_although_its_malformed_line_can_now_be_read(office
     assert paid(office) == [1, 2, 3]
 
 
+def test_a_copy_of_a_mostly_malformed_file_is_recognised_by_its_rows_while_history_is_missing(office):
+    """So many lines can now be read that the one paid line is not among the copy's 16 smallest hashes."""
+    office.apply(CreateAccounts([Account("pool", "PTS"), Account("member", "PTS")]))
+    lines = "firm,ann,1.00,EUR,rent\n" + "".join(f"pool,member,7,PTS,bonus {number}\n" for number in range(400))
+    pay(office, "june", lines, SKIP)
+    office.node.lacks_history = True
+
+    assert pay_a_month_later(office, lines, "--own-currency", "PTS") == 2
+    assert office.has("ann") == [1]
+
+
 @pytest.mark.parametrize("case", ["old", "corrected since", "other spelling"])
 def test_a_copy_without_its_malformed_line_pays_nothing_while_history_is_missing(office, case):
     pay(office, "june", JUNE, SKIP)
