@@ -175,10 +175,17 @@ class ProgressChecker:
         if cure is None:
             return
         self._pass_time(self._now_s() + FALLING_BEHIND_S, lambda: False)
+        if not self._has_follower_with_backlog():
+            cure()  # The client has waited for the slow node's events, so that node has kept up and may be elected.
         self.injector.remove_leader(how)
         self._demand_payment(SUCCESSION_S)
         cure()
         self._pass_time(self._now_s() + SETTLE_S, self._cluster.is_caught_up)
+
+    def _has_follower_with_backlog(self) -> bool:
+        running = [member.process for member in self._cluster.present() if member.process is not None]
+        rafts = [process.raft for process in running if process.is_open]
+        return any(raft.commit_index - raft.applied_index > 1 for raft in rafts)
 
     def _demand_reads(self, for_s: float) -> None:
         began_s = self._now_s()
