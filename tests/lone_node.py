@@ -35,6 +35,7 @@ from raftpay.raft.configurations import Member, encode_members
 from raftpay.raft.io.snapshots import write_snapshot
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.backup_mode import begin_event
+from raftpay.replica.replica import Replica
 from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.background import BackgroundWorker, pause
@@ -120,6 +121,7 @@ class ScriptedRaft:
 
     leader = "n1"
     role = "leader"
+    catch_up = None
     is_ready = is_voter = True
     is_spare = was_leader_fenced = False
     fork = dispute = full_disk_reason = waits_for = ""
@@ -229,6 +231,8 @@ class ScriptedRaft:
 
 class LoneNode(StoredReplica):
     """Takes the place of a `Replica`."""
+
+    is_snapshot_foreign = Replica.is_snapshot_foreign
 
     def __init__(self):
         super().__init__(SimDisk(), ReplicaOptions(JOURNAL, sizes=SIZES), PARTS)
