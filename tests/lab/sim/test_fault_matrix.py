@@ -27,9 +27,9 @@ STALLS = {
     "the disk hangs, and one link is cut": "L~A:cut+L:hung",
     "the disk is full, and one link is cut": "L~A:cut+L:full",
     "the links carry heartbeats, but no entries": "L~A:thin+L~B:thin",
-    "the round trips creep up to five seconds": "L~A:lag5+L~B:lag5",
 }
 CAUSES = STALLS | {
+    "the round trips creep up to five seconds": "L~A:lag5+L~B:lag5",
     "the client port is blocked on a slower network": "slower+L:port",
     "the successor of a slow leader is slow too": "handover+L:starved",
 }
