@@ -238,6 +238,8 @@ class LocalFaultInjector:
 # This many payments must succeed between two faults.
 _PAID_BETWEEN: Final = 200
 _DISK_MB: Final = 512
+# About twice as many payments would fill such a disk for good, so the load of a long drill is paced.
+_PAYMENTS_MAX: Final = 1_000_000
 # With small journal segments, a node soon needs more space and so notices a full disk. Frequent snapshots keep the
 # journal from filling the disk for good, and force a wiped node to fetch a snapshot.
 _SETTINGS: Final = (
@@ -281,10 +283,12 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
         CLOCKS_VARIABLE: str(folder / "clocks"),
     }
     cluster = LocalCluster(folder, is_new=True, environment=environment)
-    with _disks(folder, list(hosts) if {*DISK_KINDS} & {*options.kinds} else []), cluster:
+    has_small_disks = bool({*DISK_KINDS} & {*options.kinds})
+    per_s = _PAYMENTS_MAX / (60 * options.minutes) if has_small_disks and options.minutes else None
+    with _disks(folder, list(hosts) if has_small_disks else []), cluster:
         cluster.wait_ready()
         drill_log.cluster_id = cluster.config.cluster_id
-        with CallerProcesses(cluster) as callers, Payers(cluster.addresses) as payers:
+        with CallerProcesses(cluster) as callers, Payers(cluster.addresses, per_s=per_s) as payers:
             callers.start("callers", {})
             drill_log.acks = payers.acks
             strikes = LocalFaultInjector(cluster, payers, rng, hosts=hosts, clocks=folder / "clocks")
