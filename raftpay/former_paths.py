@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from operator import attrgetter
 from types import ModuleType
 from typing import Final
@@ -20,7 +21,7 @@ FORMER_PATHS: Final = {
     "raftpay.operations": "raftpay.protocol",
     "raftpay.ops.drills.standards": "raftpay_lab.drills.standards",
     "raftpay.ops.local": "raftpay.local.cluster",
-    "raftpay.ops.pay": "raftpay.payments.legacy_api",
+    "raftpay.ops.pay": "raftpay.payment_files.legacy_api",
     "raftpay.ops.ports": "raftpay.local.ports",
     "raftpay.ops.statement": "raftpay.app.statement",
     "raftpay.payments.decimals": "raftpay.money.decimals",
@@ -33,7 +34,7 @@ FORMER_PATHS: Final = {
 def _former_names(path: str, target: ModuleType) -> dict[str, object]:
     """Return the names that the old module `path` had, but that its replacement `target` has dropped or renamed."""
     if path == "raftpay.ops.statement":
-        camt = import_module("raftpay.payments.iso20022.camt")
+        camt = import_module("raftpay.payment_files.iso20022.camt")
         return {
             "Books": target.StatementSource,
             "Line": target.StatementLine,
@@ -53,13 +54,20 @@ def _former_names(path: str, target: ModuleType) -> dict[str, object]:
     return {}
 
 
+def _renamed(path: str) -> str | None:
+    """Return the present path of a module that has only followed its package from `payments` to `payment_files`."""
+    package, _, name = path.rpartition(".")
+    present = f"raftpay.payment_files.{name}"
+    return present if package == "raftpay.payments" and find_spec(present) else None
+
+
 class _FormerPathFinder:
     """Finds and loads the modules of FORMER_PATHS and PICKLED_MODULES, and their packages, for `importlib`."""
 
     def find_spec(self, name: str, _path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
         paths = (*FORMER_PATHS, *PICKLED_MODULES)
         is_package = any(path.startswith(f"{name}.") for path in paths)
-        if name not in paths and not is_package:
+        if name not in paths and not is_package and _renamed(name) is None:
             return None
         # mypy wants an importlib.abc.Loader here. This class does not inherit from it, because that import is slow.
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
@@ -68,7 +76,9 @@ class _FormerPathFinder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        if module.__name__ in PICKLED_MODULES:
+        if (present := _renamed(module.__name__)) is not None:
+            sys.modules[module.__name__] = import_module(present)
+        elif module.__name__ in PICKLED_MODULES:
             vars(module)["__getattr__"] = partial(find_class, module.__name__)
         if (target_path := FORMER_PATHS.get(module.__name__)) is not None:
             target = import_module(target_path)

@@ -22,10 +22,10 @@ from typing import Final, NamedTuple
 
 from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payments.csv_export import ACCOUNT_COLUMNS
-from raftpay.payments.ids import digest
-from raftpay.payments.iso20022 import values
-from raftpay.payments.iso20022.message import PAYMENTS_MAX
+from raftpay.payment_files.csv_export import ACCOUNT_COLUMNS
+from raftpay.payment_files.ids import digest
+from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.message import PAYMENTS_MAX
 from raftpay.times import MONTHS
 
 # A pain.001 message groups its payments by debtor. To limit memory, only this many payments are grouped at a time.

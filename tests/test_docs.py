@@ -28,7 +28,7 @@ from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.manual import ROOT, anchors, blocks, make_targets, prose
-from tests.payments.scripted_node import Fate, ScriptedNode
+from tests.payment_files.scripted_node import Fate, ScriptedNode
 from tests.releases.table import RELEASES
 from tools.reference.cli import ENVIRONMENT
 from tools.reference.pages import GENERATORS, generated

@@ -4,6 +4,7 @@ from importlib import import_module
 
 import pytest
 
+from raftpay import payment_files, payments
 from raftpay.former_paths import FORMER_PATHS
 
 OFFERED = {
@@ -35,7 +36,13 @@ def test_a_former_path_offers_its_names(path):
 
 
 def test_a_former_path_gives_the_same_objects_as_the_present_one():
-    assert import_module("raftpay.ops.pay").PayOptions is import_module("raftpay.payments.legacy_api").PayOptions
+    assert import_module("raftpay.ops.pay").PayOptions is import_module("raftpay.payment_files.legacy_api").PayOptions
+
+
+def test_the_former_name_of_payment_files_offers_the_same_objects():
+    assert payments.__all__ == payment_files.__all__
+    assert all(getattr(payments, name) is getattr(payment_files, name) for name in payments.__all__)
+    assert import_module("raftpay.payments.run") is import_module("raftpay.payment_files.run")
 
 
 def test_a_path_that_was_never_public_is_not_found():

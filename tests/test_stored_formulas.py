@@ -11,19 +11,19 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import parse, render_local
 from raftpay.failover.arming import ArmingState
 from raftpay.failover.host_restore import HostRestore
-from raftpay.payments import Layout, PayOptions
-from raftpay.payments.fingerprints import FileFingerprint
-from raftpay.payments.formats import source_of
-from raftpay.payments.intake import copy_of
-from raftpay.payments.iso20022.message import IsoMessage
-from raftpay.payments.register import FileRun, recorded_name
+from raftpay.payment_files import Layout, PayOptions
+from raftpay.payment_files.fingerprints import FileFingerprint
+from raftpay.payment_files.formats import source_of
+from raftpay.payment_files.intake import copy_of
+from raftpay.payment_files.iso20022.message import IsoMessage
+from raftpay.payment_files.register import FileRun, recorded_name
 from raftpay.protocol import LedgerClock
 from raftpay.relay.endpoints import Nats, Webhook
 from raftpay.relay.events import RelayEvent
 from raftpay.relay.webhook import WebhookSender
 from raftpay.server.operations import relay_positions
 from raftpay.server.writes.ownership_marks import _mark_id
-from tests.payments.iso20022.messages import Payment, pain001
+from tests.payment_files.iso20022.messages import Payment, pain001
 
 TABLE = "Wages\nKonto;Netto (EUR);Text\nann;1,50;May\nbob;2,00;May\nTotal;3,50;\n"
 LAYOUT = Layout(map={"credit_account": "Konto", "amount": 2}, set={"debit_account": "firm"}, decimal=",")

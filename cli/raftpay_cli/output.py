@@ -21,7 +21,7 @@ from rich.console import Console, JustifyMethod
 from rich.table import Column, Table
 from rich.text import Text
 
-from raftpay.payments import csv_writer
+from raftpay.payment_files import csv_writer
 from raftpay.times import utc_text
 from raftpay_cli.streams import printable
 from raftpay_cli.wrapping import wrapped_for

@@ -10,7 +10,7 @@ from typing import Final
 
 # The ids of the audit log's accounts start with this. Clients cannot use those ids, because a valid id has no space.
 SYSTEM_PREFIX: Final = "raftpay "
-# `raftpay pay` records each payment file, and each run of the command, in these accounts (payments/register.py).
+# `raftpay pay` records each payment file, and each run of the command, in these accounts (payment_files/register.py).
 FILES_ACCOUNT: Final = "raftpay:files"
 RUNS_ACCOUNT: Final = "raftpay:runs"
 # The ids of the transfers of a payment file begin with a hash of this many hexadecimal digits, and a colon.

@@ -6,8 +6,8 @@ from typing import Final
 
 from raftpay.ledger import TIME_MAX, TransferRecord
 from raftpay.ledger.flags import ADJUST, KEEP_REST, VOID
-from raftpay.payments.ids import RETRY_PREFIX
-from raftpay.payments.register import FILES
+from raftpay.payment_files.ids import RETRY_PREFIX
+from raftpay.payment_files.register import FILES
 
 # The Bloom filter has 2**_PLACE_BITS bits. Each payment sets two, whose places are two parts of its hash.
 _PLACE_BITS: Final = 30

@@ -29,8 +29,8 @@ from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.flags import LINKED, OPENED_IMPORTED
 from raftpay.ledger.records import spendable
 from raftpay.money.units import NO_UNITS, Units, units_in
-from raftpay.payments import csv_writer, moment
-from raftpay.payments.csv_export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
+from raftpay.payment_files import csv_writer, moment
+from raftpay.payment_files.csv_export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
 from raftpay.reconcile.commands import has_command, metadata_options, transfer_command
 from raftpay.reconcile.comparison import (
     AccountFinding,

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from raftpay.ledger import Account, AccountRecord, Transaction, TransactionRecord, Transfer, TransferRecord
 from raftpay.ledger.flags import ADJUST, IMPORTED, KEEP_REST, LINKED, POST, REVERSAL, VOID
 from raftpay.ledger.system_rows import hold_id
-from raftpay.payments.register import FILES
+from raftpay.payment_files.register import FILES
 
 
 def as_sent(record: TransferRecord) -> Transfer:

@@ -13,7 +13,7 @@ from pathlib import Path
 from raftpay import money
 from raftpay.admin.check import ClusterCheck, check_ledgers
 from raftpay.ledger import AccountRecord, TransferRecord
-from raftpay.payments.register import FILES
+from raftpay.payment_files.register import FILES
 from raftpay_lab.drills.verification import (
     DrillFinding,
     NodeReader,

@@ -1,7 +1,7 @@
 """Runs `raftpay demo`: starts a cluster, sends a file of sample payments, kills the leader, and checks the ledger.
 
-The demo pays through `raftpay.payments`, as `raftpay pay` does, but trusts only the independent checks in proof.py. It
-always stops the processes that it started, even after an error. It deletes only files that a demo created.
+The demo pays through `raftpay.payment_files`, as `raftpay pay` does, but trusts only the independent checks in
+proof.py. It always stops the processes that it started, even after an error. It deletes only files that a demo created.
 """
 
 import contextlib
@@ -20,8 +20,8 @@ import msgspec
 
 from raftpay.errors import ConfigError, LocalClusterError, NotCommitted, RaftpayError
 from raftpay.local.cluster import LocalCluster
-from raftpay.payments import Acknowledgement, Noun, PayOptions, Summary, pay_file
-from raftpay.payments.worker_pool import BATCHES_PER_WORKER
+from raftpay.payment_files import Acknowledgement, Noun, PayOptions, Summary, pay_file
+from raftpay.payment_files.worker_pool import BATCHES_PER_WORKER
 from raftpay_lab.charts.throughput_chart import render
 from raftpay_lab.charts.timeline import Ack
 from raftpay_lab.demo.failover import FailoverMoments, LeaderKiller

@@ -10,8 +10,8 @@ from xml.etree import ElementTree
 
 from raftpay import Account, AccountFlag, Transfer, TransferFlag
 from tests.cli.payments.commands import raftpay
-from tests.payments.dialects import workbook
-from tests.payments.iso20022.messages import Payment, pain001
+from tests.payment_files.dialects import workbook
+from tests.payment_files.iso20022.messages import Payment, pain001
 
 DECIMALS = {"EUR": 2, "JPY": 0, "KWD": 3, "XAU": 4}
 TARGETS = {"post_pending": "post", "void_pending": "void", "reversal": "reverse", "adjust": "adjust"}

@@ -7,7 +7,7 @@ import pytest
 from tests.app.cases import CASES, ZERO, case, end, entered, move
 from tests.app.entrances import BULK, ENTRANCES, by_client, can_express, statements
 from tests.conftest import own_cluster
-from tests.payments.thread_worker import workers_on_threads
+from tests.payment_files.thread_worker import workers_on_threads
 
 cluster = own_cluster
 

@@ -11,7 +11,7 @@ from raftpay.app.bulk_sender import send
 from raftpay.app.periods import Period
 from raftpay.app.statement import Statement
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
-from raftpay.payments.iso20022.camt import camt_head
+from raftpay.payment_files.iso20022.camt import camt_head
 from raftpay.times import parse_time
 from tests.cli.payments.commands import answer, raftpay
 from tests.conftest import own_cluster
@@ -113,7 +113,7 @@ def test_camt053_without_a_period_dates_its_balances_by_the_days_of_the_ledger(c
 
 
 def test_camt053_has_both_dates(web):
-    from tests.payments.iso20022.messages import valid  # noqa: PLC0415 - only long tests have its packages
+    from tests.payment_files.iso20022.messages import valid  # noqa: PLC0415 - only long tests have its packages
 
     printed = raftpay("statement", "c:ann", *WORDS, "--format=camt.053").stdout.encode()
     for root in map(valid, (web("GET", f"/v1/accounts/c:ann/camt053?{QUERY}").data, printed)):

@@ -121,7 +121,7 @@ def test_the_files_of_a_lost_payment_pay_the_same_minor_units(client):
 
 
 def test_a_contradiction_is_refused_although_the_cluster_answers_late(client, monkeypatch):
-    monkeypatch.setattr("raftpay.payments.run._OPTIONAL_QUERY_S_MAX", 1e-9)
+    monkeypatch.setattr("raftpay.payment_files.run._OPTIONAL_QUERY_S_MAX", 1e-9)
     client.set_unit("LATE", 2)
     five("LATE")
 

@@ -15,7 +15,7 @@ from raftpay.ledger import Command, CreateAccounts
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.cli.usage import assert_usage_error
-from tests.payments.scripted_node import Fate, ScriptedNode
+from tests.payment_files.scripted_node import Fate, ScriptedNode
 
 END_S = 20.0
 

@@ -24,7 +24,7 @@ from raftpay_cli.exits import MEANINGS, ExitCode
 from raftpay_cli.output import console, redraw, table
 from tests.cli.command_tree import all_commands
 from tests.conftest import QUICK
-from tests.payments.scripted_node import Fate, ScriptedNode
+from tests.payment_files.scripted_node import Fate, ScriptedNode
 
 END_S = 60.0
 

@@ -5,11 +5,11 @@ import re
 import pytest
 
 from raftpay.errors import ConfigError
-from raftpay.payments import PayOptions, PayRun
+from raftpay.payment_files import PayOptions, PayRun
 from tests.backup.ledgers import batch
 from tests.failover.lazy_restores import BATCHES, Backup, running
-from tests.payments.back_office import HEADER
-from tests.payments.thread_worker import workers_on_threads
+from tests.payment_files.back_office import HEADER
+from tests.payment_files.thread_worker import workers_on_threads
 from tests.server.cluster import run_scenario
 
 WAGES = HEADER + "alice,bob,10.00,EUR,Wage\nalice,bob,20.00,EUR,Bonus\n"

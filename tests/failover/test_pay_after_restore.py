@@ -8,10 +8,10 @@ from raftpay.client import Client
 from raftpay.errors import BooksRestored
 from raftpay.ledger import Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.payments import PayOptions, pay_file
+from raftpay.payment_files import PayOptions, pay_file
 from tests.conftest import QUICK
 from tests.failover.commands import raftpay
-from tests.payments.sample_file import PAYMENTS, assert_paid_once, posted, sample
+from tests.payment_files.sample_file import PAYMENTS, assert_paid_once, posted, sample
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ import pytest
 
 from raftpay.app import statement
 from tests.gateway.web import Http
-from tests.payments.iso20022.messages import ANN, FIRM, Payment, pain001
+from tests.payment_files.iso20022.messages import ANN, FIRM, Payment, pain001
 
 
 def all_items(web: Http, path, **query):

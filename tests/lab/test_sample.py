@@ -10,8 +10,8 @@ import pytest
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateAccounts, CreateTransferResult, CreateTransfers, Ledger
 from raftpay.ledger.types import Command
-from raftpay.payments import Noun, PayOptions, check_file
-from raftpay.payments.forms import AccountForm, PaymentForm
+from raftpay.payment_files import Noun, PayOptions, check_file
+from raftpay.payment_files.forms import AccountForm, PaymentForm
 from raftpay_lab.sample import CARD, REFUND, RENT, SALARY, SampleOptions, SamplePaths, write_sample
 
 pytestmark = pytest.mark.medium

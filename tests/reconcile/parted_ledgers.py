@@ -34,7 +34,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import ReplaySteps
 from raftpay.money.units import setting_of
-from raftpay.payments.register import CURRENCY, FILES, RUNS
+from raftpay.payment_files.register import CURRENCY, FILES, RUNS
 from raftpay.reconcile.events import events_since
 from raftpay.reconcile.newer_decisions import NewerDecisions
 from raftpay.reconcile.plan import PlanOptions

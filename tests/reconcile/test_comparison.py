@@ -25,9 +25,9 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.slices import run_slices
-from raftpay.payments.csv_export import PAYMENT_COLUMNS, payment_line
-from raftpay.payments.ids import next_id
-from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
+from raftpay.payment_files.csv_export import PAYMENT_COLUMNS, payment_line
+from raftpay.payment_files.ids import next_id
+from raftpay.payment_files.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.reconcile.comparison import (
     UNSAFE_TO_RESEND,
     TransferFate,
@@ -36,7 +36,7 @@ from raftpay.reconcile.comparison import (
 )
 from raftpay.reconcile.requests import as_sent, transaction_as_sent
 from tests.ledger.random_commands import SECOND, CommandMaker
-from tests.payments.file_reader import read
+from tests.payment_files.file_reader import read
 from tests.reconcile.told_ledger import Told
 
 

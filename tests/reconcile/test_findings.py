@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from raftpay.ledger import TIME_MAX, Transfer
 from raftpay.ledger import TransferFlag as Flag
-from raftpay.payments.ids import next_id
-from raftpay.payments.register import register_record
+from raftpay.payment_files.ids import next_id
+from raftpay.payment_files.register import register_record
 from raftpay.reconcile.comparison import TransferFate, compare_transfers, shared_until
 from tests.ledger.random_commands import SECOND
 from tests.reconcile.parted_ledgers import DAY_NS, GRANT, OTHER, POST, applied, named, parted, plan_of, send

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from raftpay.ledger import TIME_MAX, Access, AuditEvent, Operate, OperatorAction, Transfer, UpdateAccount
 from raftpay.money.units import setting_of
-from raftpay.payments.ids import next_id
+from raftpay.payment_files.ids import next_id
 from raftpay.reconcile.admin_changes import Affected
 from raftpay.reconcile.newer_decisions import NewerDecisions
 from raftpay.reconcile.plan import PlanOptions

@@ -34,7 +34,7 @@ from raftpay.ledger.rules.replays import AHEAD, MALFORMED
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.types import SpendId, Step
 from raftpay.money.units import setting_of
-from raftpay.payments.register import register_record
+from raftpay.payment_files.register import register_record
 from raftpay.reconcile import replay
 from raftpay.reconcile.events import events_since
 from raftpay.reconcile.mistakes import MistakeFilter

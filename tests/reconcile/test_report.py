@@ -28,15 +28,15 @@ from raftpay.ledger import (
 )
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.payments import Noun
-from raftpay.payments.ids import next_id
+from raftpay.payment_files import Noun
+from raftpay.payment_files.ids import next_id
 from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.report import ReportFiles, reconcile
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.exits import ExitCode
 from raftpay_lab.drills.load import BATCH, TASKS, Payers
 from tests.conftest import QUICK
-from tests.payments.file_reader import read
+from tests.payment_files.file_reader import read
 from tests.reconcile.commands import SIZES, backed_up, column, raftpay
 from tests.reconcile.parted_ledgers import HOLD, POST, parted
 from tests.replica.data_directory import LAST, node

@@ -24,7 +24,7 @@ from raftpay.ledger import (
     UpdateAccount,
 )
 from raftpay.ledger import TransferFlag as Flag
-from raftpay.payments.register import FILES, RUNS
+from raftpay.payment_files.register import FILES, RUNS
 from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.report import ReportFiles, reconcile

@@ -10,7 +10,7 @@ from raftpay.ledger import CreateTransferResult as Result
 from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.ledger.rules.replays import AHEAD, STALE
 from raftpay.ledger.types import Step
-from raftpay.payments.register import register_record
+from raftpay.payment_files.register import register_record
 from raftpay.reconcile import replay
 from raftpay.reconcile.comparison import REPEATED_TOO_LATE, TransferFate, TransferFinding
 from raftpay.reconcile.mistakes import MistakeFilter

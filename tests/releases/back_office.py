@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Transfer
-from raftpay.payments.ids import LegacyIds
+from raftpay.payment_files.ids import LegacyIds
 from raftpay_cli.root import run
-from tests.payments.scripted_node import ScriptedNode
-from tests.payments.thread_worker import workers_on_threads
+from tests.payment_files.scripted_node import ScriptedNode
+from tests.payment_files.thread_worker import workers_on_threads
 
 
 @dataclass

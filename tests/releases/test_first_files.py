@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer
 from raftpay.ops import pay as first_api
-from raftpay.payments.ids import LegacyIds
-from tests.payments.scripted_node import Fate
+from raftpay.payment_files.ids import LegacyIds
+from tests.payment_files.scripted_node import Fate
 from tests.releases.back_office import Office
 from tests.releases.table import FIRST, Code, Release
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.ledger import CreateTransfers, Transfer, TransferQuery
-from tests.payments.scripted_node import Fate
+from tests.payment_files.scripted_node import Fate
 from tests.releases.table import RELEASES
 
 SPACED = "debit_account, credit_account, amount, currency, reference\n\n" + "".join(

@@ -1,6 +1,6 @@
 """The commands `raftpay pay` and `raftpay account load`, which load a file of payments or accounts into the ledger.
 
-raftpay.payments does the work. This module turns options into PayOptions, and the result into an exit code.
+raftpay.payment_files does the work. This module turns options into PayOptions, and the result into an exit code.
 """
 
 import asyncio
@@ -17,10 +17,10 @@ from click.core import ParameterSource
 
 from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, read_profile
-from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
-from raftpay.payments.run import try_units_and_clock
-from raftpay.payments.worker_pool import WORKERS_MAX
+from raftpay.payment_files import Layout, Noun, PayOptions, PayRun, Summary, check_file, read_profile
+from raftpay.payment_files.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
+from raftpay.payment_files.run import try_units_and_clock
+from raftpay.payment_files.worker_pool import WORKERS_MAX
 from raftpay_cli.command import CliCommand, Duration, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stop_on_interrupt

@@ -20,9 +20,9 @@ from raftpay.app.statement import Statement, StatementLine
 from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery, GroupTotals
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, NO_CURRENCY, RUNS_ACCOUNT
 from raftpay.ledger.records import BalanceRecord
-from raftpay.payments.csv_export import GROUP_COLUMNS, group_cells, line_cells, line_columns, pairs_text
-from raftpay.payments.iso20022 import camt
-from raftpay.payments.iso20022.camt import camt_entries, camt_head
+from raftpay.payment_files.csv_export import GROUP_COLUMNS, group_cells, line_cells, line_columns, pairs_text
+from raftpay.payment_files.iso20022 import camt
+from raftpay.payment_files.iso20022.camt import camt_entries, camt_head
 from raftpay_cli.amounts import decimals, format_amount
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode

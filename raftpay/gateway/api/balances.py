@@ -20,7 +20,7 @@ from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.money.units import decimals_of
-from raftpay.payments.csv_export import GROUP_COLUMNS, encode_csv, group_cells
+from raftpay.payment_files.csv_export import GROUP_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import REPEAT, XML, ApiCall, route
-from raftpay.payments.iso20022 import pay_message
+from raftpay.payment_files.iso20022 import pay_message
 
 _STATUSES: Final = {"final": 200, "pending": 202, "refused": 422}
 _OTHER_REPLIES: Final = {

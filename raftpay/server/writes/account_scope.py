@@ -81,15 +81,15 @@ class _AccountOutlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateA
 _decode_account_outlines: Final = msgspec.msgpack.Decoder(_AccountOutlines).decode
 _decode_batch: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _TransactionOutlines).decode
 _decode_conditions: Final = msgspec.msgpack.Decoder(list[Condition]).decode
-# These match the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
+# These match the transfer ids that `raftpay pay` generates (see payment_files/ids.py). Callers limited to
 # some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
 _START_OF_REGISTER_ID: Final = r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}"
 _FILE_HASH: Final = "[0-9a-f]{" + str(FILE_HASH_LENGTH) + "}"
 _WHOLE_PAYMENT_ID: Final = _FILE_HASH + r":\d+:\d+$"
 _PAY_COMMAND_ID: Final = re.compile(f"{_START_OF_REGISTER_ID}|{_WHOLE_PAYMENT_ID}")
-# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). Such an id names an account,
-# and only that account's owner may use it. The owner may also use it for a zero transfer between the internal accounts
-# in which `raftpay pay` records its files.
+# This matches the transfer ids of an ISO 20022 message (payment_files/iso20022/submission.py). Such an id names an
+# account, and only that account's owner may use it. The owner may also use it for a zero transfer between the internal
+# accounts in which `raftpay pay` records its files.
 _ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 # Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled code that
 # checks a request first (`screened` in scope_check.py) leaves the whole request to Python if it has such an id.

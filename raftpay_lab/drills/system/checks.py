@@ -7,7 +7,7 @@ from subprocess import CompletedProcess
 from typing import Any, Final, NamedTuple
 
 from raftpay.ledger import AccountRecord, TransferRecord
-from raftpay.payments.iso20022.values import END_TO_END_ID
+from raftpay.payment_files.iso20022.values import END_TO_END_ID
 from raftpay_lab.drills.system.shop import CURRENCY, ShopRequest
 from raftpay_lab.drills.verification import ALL_THERE, DrillFinding, PaymentTally, SentPayment, finding, too_many
 

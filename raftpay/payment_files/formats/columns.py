@@ -1,0 +1,406 @@
+"""Finds a table's header, and maps its columns to raftpay's own, such as `amount` and `credit_account`.
+
+A column is matched by the option --map, by raftpay's name for it, or by a name that other programs use. The known names
+come from PayPal Payouts, Wise, Revolut, Stripe and payment lists in several languages.
+
+unused_columns.py checks the remaining columns.
+"""
+
+import difflib
+import re
+import shlex
+import unicodedata
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from raftpay.errors import ConfigError
+from raftpay.money import notation
+from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.forms import AccountForm, Form, PaymentForm, is_metadata_column
+from raftpay.payment_files.options import Noun, PayOptions
+
+
+def column_key(name: str) -> str:
+    """Normalise a column's name, so that Debit Account equals DEBIT-ACCOUNT, and Währung equals Waehrung."""
+    folded = unicodedata.normalize("NFKC", name).casefold().replace("ä", "ae").replace("ö", "oe").replace("ü", "ue")
+    return re.sub(r"[\W_]", "", unicodedata.normalize("NFKD", folded))
+
+
+def _keys(names: str) -> tuple[str, ...]:
+    return tuple(map(column_key, names.split(",")))
+
+
+_CURRENCY: Final = _keys(
+    "currency code, ccy, target currency, payment currency, Währung, Whg, devise, monnaie, moneda, divisa, "
+    "币种, 货币, 币别"
+)
+# Other programs' names for raftpay's columns. If a header has several names for one column, the first listed is used.
+PAYMENT_ALIASES: Final = {
+    "debit_account": _keys(
+        "debtor account, debtor IBAN, payer account, payer IBAN, from account, source account, sender account, "
+        "Auftraggeber IBAN, IBAN Auftraggeber, Auftraggeberkonto, Auftragskonto, Belastungskonto, Sollkonto, "
+        "compte à débiter, 付款账号, 付款账户, 付款人账号, 付款方账号, "
+        "nameOrig, payer, debtor, from, sender, Auftraggeber, von"
+    ),
+    "credit_account": _keys(
+        "creditor account, creditor IBAN, payee account, payee IBAN, recipient account, recipient IBAN, to account, "
+        "beneficiary account, beneficiary IBAN, destination account, Empfänger IBAN, IBAN Empfänger, Empfängerkonto, "
+        "IBAN des Empfängers, Begünstigtenkonto, Gutschriftskonto, Habenkonto, compte à créditer, 收款账号, 收款账户, "
+        "收款人账号, 收款方账号, 收款卡号, IBAN, account number, account no, Kontonummer, Konto, "
+        "银行卡号, 银行账号, 卡号, 账号, "
+        "nameDest, destination, recipient id, Email/Phone, recipient identifier, recipient email, payee, creditor, "
+        "to, recipient, beneficiary, receiver, Empfänger, Begünstigter, an, email"
+    ),
+    "amount": _keys(
+        "payment amount, transfer amount, payout amount, net pay, Betrag, Zahlbetrag, Überweisungsbetrag, "
+        "Auszahlungsbetrag, montant, importo, importe, bedrag, 金额, 付款金额, 转账金额, 代发金额, 实发金额, 实发工资"
+    ),
+    "currency": _CURRENCY,
+    "reference": _keys(
+        "payment reference, remittance information, Verwendungszweck, Zahlungszweck, Zahlungsgrund, Mitteilung, "
+        "Referenz, note to recipient, purpose, description, memo, message, note, notes, communication, libellé, "
+        "causale, concepto, omschrijving, 用途, 附言, 摘要, 备注"
+    ),
+    "id": _keys("payment id, transfer id, reference id"),
+    # This column is not sent to the ledger. It is only checked to agree with the payment's currency.
+    "source_currency": _keys("source currency"),
+}
+ACCOUNT_ALIASES: Final = {
+    "id": _keys("account id, account, IBAN, account number, Konto, Kontonummer, 账号, 账户"),
+    "currency": _CURRENCY,
+    "reference": _keys("name, description, Bezeichnung, 户名, 姓名"),
+    "overdraft_limit": _keys("overdraft, credit limit, Dispo, Kreditlimit, 透支额度"),
+}
+# The names of columns that are ignored without asking. They describe the payee or the bank, not what is paid.
+HARMLESS_COLUMNS: Final = frozenset(
+    _keys(
+        "name, first name, last name, recipient name, payee name, beneficiary name, account holder, recipient type, "
+        "receiver type, recipient detail, amount currency, BIC, SWIFT, BIC/SWIFT, sort code, routing number, bank, "
+        "bank name, recipient bank country, recipient country, country, address, address line 1, address line 2, "
+        "city, state or province, postal code, recipient wallet, social feed privacy, holler URL, logo URL, no, nr, "
+        "transfer group, Vorname, Nachname, Empfängername, Name des Empfängers, Kontoinhaber, BLZ, Personalnummer, "
+        "Strasse, PLZ, Ort, Land, 序号, 姓名, 户名, 收款人, 收款户名, 收款人姓名, 收款人名称, "
+        "开户行, 开户银行, 收款银行, 工号, 部门, "
+        "身份证号, 手机号, reference number"
+    )
+)
+# The names of columns that reveal a bank statement. Its payments were already made, and must not be paid again.
+STATEMENT_COLUMNS: Final = frozenset(
+    _keys(
+        "balance, running balance, balance after, status, date completed, completed date, date completed (UTC), "
+        "created (UTC), created date (UTC), arrival date (UTC), booking date, posting date, debit/credit, Saldo, "
+        "Saldo nach Buchung, Kontostand, Buchungstag, Buchungsdatum, Wertstellung, Soll/Haben, solde, 余额, 账户余额, "
+        "交易时间, 交易状态, 借贷标志, 收/支"
+    )
+)
+# Matches column names like "due date". raftpay cannot schedule payments, so the user must ignore them explicitly.
+SCHEDULE_COLUMN: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
+# A PayPal Payouts file may have no header, and then has these columns in this order.
+PAYPAL_COLUMNS: Final = (
+    "Email/Phone",
+    "Amount",
+    "Currency code",
+    "Reference ID",
+    "Note to recipient",
+    "Recipient wallet",
+)
+
+
+# At most this many non-empty rows, such as titles, may stand above the header.
+TITLE_ROWS_MAX: Final = 50
+COLUMNS_MAX: Final = 1000
+MINOR: Final = "amount_minor"
+
+_UNIT_IN_NAME: Final = re.compile(
+    r"(.+?)[ _]*(?:[(\[\uff08] *(?:in )?([^)\]\uff09]+?) *[)\]\uff09]|[ _](?:in )?(\S{1,3}))"
+)
+_LIKE_ACCOUNT: Final = re.compile("[0-9]{6}|@")
+_OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORECASE)
+
+
+@dataclass(slots=True)
+class ColumnMapping:
+    """A row that may be the table's header, with the position that it gives to each of raftpay's columns."""
+
+    rows: Iterable[TableRow]
+    form: Form
+    # The line number of the header, or 0 if the table has none.
+    line: int = 0
+    # The column names as they are written in the file.
+    names: Sequence[str] = ()
+    # The rows above the header.
+    titles: Sequence[TableRow] = ()
+    problem: str = ""
+    # Maps raftpay's name for a column, such as "amount", to the column's index in a row.
+    places: dict[str, int] = field(default_factory=dict)
+    # Maps a column to the value that --set gives it on every line.
+    values: dict[str, str] = field(default_factory=dict)
+    # If several columns could be the amount, their names. The user then has to choose one.
+    amount_candidates: list[str] = field(default_factory=list)
+    # The currency that the amount column's name states, as in "Amount (EUR)".
+    unit: str = ""
+    is_negated: bool = False
+    # Whether the header has all required columns under raftpay's own names.
+    is_documented: bool = False
+
+    @property
+    def amount(self) -> str:
+        """The name of the column with money in this table: `amount`, `amount_minor` or `overdraft_limit`."""
+        return next((name for name in (MINOR, "overdraft_limit") if name in self.places), "amount")
+
+    @property
+    def missing(self) -> list[str]:
+        present = {*self.places, *self.values, *(["amount"] if MINOR in self.places else [])}
+        return [name for name in self.form.required if name not in present]
+
+    @property
+    def is_likely(self) -> bool:
+        """Whether the row is probably a header: it names all required columns, except perhaps payer and currency."""
+        return bool(self.places) and set(self.missing) <= {"debit_account", "currency"}
+
+    @property
+    def is_stripe(self) -> bool:
+        """Whether the payee's column has Stripe's name. Stripe writes amounts in minor units."""
+        place = self.places.get("credit_account")
+        return place is not None and column_key(self.names[place]) == "destination"
+
+    @property
+    def unused(self) -> list[str]:
+        used = set(self.places.values())
+        return [name.strip() for place, name in enumerate(self.names) if place not in used and name.strip()]
+
+
+def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> ColumnMapping:
+    """Return the best header found in any of `tables`, which are the same file split with different separators."""
+    form: Form = AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
+    _check_options(form, options)
+    found = []
+    for rows in tables:
+        first = list(islice(rows, TITLE_ROWS_MAX + 1))
+        for place, record in enumerate(first):
+            names = record.fields if len(record.fields) <= COLUMNS_MAX else []
+            problem = record.problem or ("" if names else f"it has more than {COLUMNS_MAX:,} columns")
+            columns = ColumnMapping(rows, form, record.line, names, first[:place], problem)
+            if place == 0 and (implied := _implied_header(names, options)):
+                columns.line = 0
+                columns.names = implied
+            _match(columns, options)
+            if not columns.missing and (columns.line == 0 or not _has_number(columns)):
+                return columns
+            found.append(columns)
+    empty = ColumnMapping((), form)
+    return max(found, key=lambda each: (not _has_number(each), len(each.places), not each.titles), default=empty)
+
+
+def _has_number(columns: ColumnMapping) -> bool:
+    """Return whether the supposed header has a number in the amount column, which shows that it is a data row."""
+    place = columns.places.get(columns.amount)
+    return place is not None and notation.split_amount(columns.names[place]) is not None
+
+
+def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
+    """Return column names for a table without a header, or [] if the first row, `cells`, seems to be a header.
+
+    A table can do without a header only if --map gives column numbers, or if it is in PayPal's format.
+    """
+    numbers = [f"column {number}" for number in range(1, len(cells) + 1)]
+    given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
+    if given and all(place.isdecimal() for place in given.values()):
+        found = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
+        cell = found.get("amount") or found.get(MINOR) or found.get("currency", "")
+        # Accept even a mistyped amount or an error like #REF! as data, or that payment would be skipped as a header.
+        is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or notation.currencies_of(cell)
+        is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
+        return numbers if is_amount or is_account or notation.currencies_of(found.get("currency", "")) else []
+    if len(cells) > 2 and "@" in cells[0] and notation.split_amount(cells[1]) and notation.currencies_of(cells[2]):
+        return [*PAYPAL_COLUMNS, "Social feed privacy", "Holler URL", "Logo URL"]
+    return []
+
+
+def _known(form: Form) -> tuple[str, ...]:
+    return (*form.required, *form.optional, *([MINOR] if "amount" in form.required else []))
+
+
+def _check_options(form: Form, options: PayOptions) -> None:
+    for option, names in (("--map", options.layout.map), ("--set", options.layout.set)):
+        for name in names:
+            if name not in _known(form) and not is_metadata_column(name):
+                raise ConfigError(f"{option} {name}=…: expected one of {', '.join(_known(form))} before the =")
+            if option == "--set" and name in ("id", "amount", MINOR):
+                raise ConfigError(f"--set {name}=…: each line needs its own {name}")
+
+
+def _match(columns: ColumnMapping, options: PayOptions) -> None:
+    """Find each of raftpay's columns in the header: first by --map, then by its own name, then by its aliases."""
+    layout = options.layout
+    places = columns.places
+    form = columns.form
+    keys = [column_key(_OPTIONAL.sub("", name)) for name in columns.names]
+    exact = [name.strip().lower() for name in columns.names]
+    columns.is_documented = set(form.required) <= set(exact)
+    columns.values = {name: str(value) for name, value in layout.set.items()}
+    for name, given in layout.map.items():
+        theirs = str(given).removeprefix("-")
+        columns.is_negated |= name in ("amount", MINOR) and theirs != str(given)
+        if theirs.strip().lower() in exact:
+            places[name] = exact.index(theirs.strip().lower())
+        elif theirs.isdecimal() and 0 < int(theirs[:9]) <= len(keys):
+            places[name] = int(theirs) - 1
+        elif column_key(theirs) and column_key(theirs) in keys:
+            places[name] = keys.index(column_key(theirs))
+
+    def take(name: str, found: Iterable[int]) -> None:
+        free = [place for place in found if place not in places.values()]
+        is_settled = name in places or name in layout.map or (name in ("amount", MINOR) and columns.amount in places)
+        if free and not is_settled:
+            places[name] = free[0]
+            if name == "amount" and len(free) > 1:
+                columns.amount_candidates = [columns.names[place] for place in free]
+
+    for name in _known(form):
+        take(name, [place for place, each in enumerate(exact) if each == name])
+    for place, name in enumerate(columns.names):
+        if is_metadata_column(exact[place]):
+            take(exact[place].partition(".")[0] + "." + name.strip().partition(".")[2], [place])
+    aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
+    units = _strip_units(columns.names, keys, aliases)
+    for name in dict.fromkeys([*_known(form), *aliases]):
+        # Try aliases unless --set supplies the value (currency excepted), or the header has all of raftpay's own names.
+        # Earlier releases ignored such a header's other columns, and the same command must still pay the same.
+        is_open = not columns.is_documented and (name not in layout.set or name == "currency")
+        wanted = dict.fromkeys((column_key(name), *(aliases.get(name, ()) if is_open else ())))
+        if name in _known(form) or is_open:
+            take(name, [place for each in wanted if each in keys for place, its in enumerate(keys) if its == each])
+    if (amount := places.get(columns.amount)) is not None:
+        columns.unit = units.get(amount) or _name_and_unit(columns.names[amount])[1]
+
+
+def _name_and_unit(name: str) -> tuple[str, str]:
+    """Split "Amount (EUR)" into ("Amount", "EUR"). A name without a currency, like "Amount (cents)", is kept whole."""
+    found = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
+    unit = found and (found[2] or found[3])
+    return (found[1], unit) if found and unit and notation.currencies_of(unit) else (name, "")
+
+
+def _strip_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
+    """Remove the currency from amount columns like "Amount (EUR)" in `keys`, and return the currencies by index."""
+    units = {}
+    for place, name in enumerate(names):
+        bare, unit = _name_and_unit(name)
+        if unit and column_key(bare) in ("amount", "overdraftlimit", *aliases.get("amount", ())):
+            keys[place] = column_key(bare)
+            units[place] = unit
+    return units
+
+
+def check_header(columns: ColumnMapping, options: PayOptions) -> None:
+    """Raise ConfigError if the header is unusable. It may lack a currency, since amounts like €5 can give one."""
+    form = columns.form
+    layout = options.layout
+    where = f"{options.path}, line {columns.line or 1}"
+    if columns.problem:
+        raise ConfigError(f"{where}, the header: {columns.problem}")
+    if not columns.names:
+        example = ",".join(form.required)
+        raise ConfigError(
+            f"{options.path} is empty: expected a header line like {example}, and a line for each of the {form.noun}"
+        )
+    for name, theirs in layout.map.items():
+        if name not in columns.places:
+            raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
+    statement_columns = [name for name in _not_ignored(columns, options) if is_statement_column(name)]
+    is_confirmed = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
+    if statement_columns and not is_confirmed:
+        others = f" The same goes for {quoted(statement_columns[1:])}." if statement_columns[1:] else ""
+        raise ConfigError(
+            f"{where}: the column {statement_columns[0][:40]!r} belongs to a statement of payments that were "
+            f"already made, and paying it would make them again.{others} If every line is still to be paid, say "
+            f"which column has the amount: --map amount=COLUMN{map_effects(columns, options, 'amount')}"
+        )
+    if set(columns.missing) - {"currency"} or _has_number(columns):
+        raise missing_columns_error(columns, options)
+    names = [name.strip().lower() for name in columns.names]
+    for name, place in columns.places.items():
+        if names.count(names[place]) > 1 and not str(layout.map.get(name, "")).removeprefix("-").isdecimal():
+            raise ConfigError(
+                f"{where}: the header has {names[place]} more than once. Choose by number: --map {name}=N"
+                f"{map_effects(columns, options, name)}"
+            )
+    if columns.amount_candidates:
+        option = shlex.quote(f"amount={columns.amount_candidates[0]}")
+        raise ConfigError(
+            f"{where}: {' and '.join(columns.amount_candidates)} could each be the amount. Choose: --map {option}"
+            f"{map_effects(columns, options, 'amount')}"
+        )
+
+
+def missing_columns_error(columns: ColumnMapping, options: PayOptions) -> ConfigError:
+    missing = columns.missing or list(columns.form.required)
+    fixed = [name for name in missing if name in ("debit_account", "currency")]
+    setting = f", or give all lines one value with --set {fixed[0]}=VALUE" if fixed else ""
+    return ConfigError(
+        f"{options.path}, line {columns.line or 1}: the header lacks {', '.join(missing)}; it has {_listed(columns)}. "
+        f"Name a column, or give its number, with --map {missing[-1]}=COLUMN{setting}"
+        f"{map_effects(columns, options, missing[-1])}"
+    )
+
+
+def _listed(columns: ColumnMapping) -> str:
+    return ", ".join(name.strip()[:40] for name in columns.names[:20])
+
+
+def quoted(texts: Iterable[str]) -> str:
+    return ", ".join(repr(text[:40]) for text in texts)
+
+
+def is_statement_column(name: str) -> bool:
+    return column_key(_name_and_unit(name)[0]) in STATEMENT_COLUMNS
+
+
+def _not_ignored(columns: ColumnMapping, options: PayOptions) -> list[str]:
+    return [name for name in columns.unused if column_key(name) not in map(column_key, options.layout.ignore)]
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownColumn:
+    """A column whose name stops the file. It may be misspelt, as `pendng` is, and have values that matter."""
+
+    name: str
+    # The column of raftpay for which other programs use this name, or None.
+    alias_of: str | None
+    # The absent column of raftpay that has a similar name, or None.
+    similar: str | None
+    # Whether it is accepted with any --map, if there is no --ignore. Its cells are still inspected then.
+    is_waived_by_map: bool
+
+
+def unknown_columns(columns: ColumnMapping, options: PayOptions) -> list[UnknownColumn]:
+    """Return the columns that stop the file under these options."""
+    layout = options.layout
+    if options.may_ignore_columns or layout.ignore_columns:
+        return []
+    known = _known(columns.form)
+    absent = [name for name in known if name not in columns.places]
+    aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
+    found = []
+    for name in _not_ignored(columns, options):
+        key = column_key(_OPTIONAL.sub("", name))
+        alias_of = next((ours for ours, theirs in aliases.items() if key in theirs and ours in known), None)
+        similar = next(iter(difflib.get_close_matches(name.lower(), absent, 1, 0.75)), None)
+        is_spare = alias_of is not None and not columns.is_documented
+        is_waived_by_map = not (layout.ignore or similar or SCHEDULE_COLUMN.search(key))
+        if not (key in HARMLESS_COLUMNS or is_spare or (layout.map and is_waived_by_map)):
+            found.append(UnknownColumn(name, alias_of, similar, is_waived_by_map))
+    return found
+
+
+def map_effects(columns: ColumnMapping, options: PayOptions, name: str) -> str:
+    """Return what else `--map name=…` would let through, to continue a message that suggests it, or ""."""
+    effects = ""
+    if waived := [column.name for column in unknown_columns(columns, options) if column.is_waived_by_map]:
+        effects += f". With --map, these columns are ignored unless you map them: {quoted(waived)}"
+    if name == "amount" and columns.is_stripe:
+        effects += f". With --map amount, 12 means 12.00. If these are Stripe's cents: --map {MINOR}=COLUMN"
+    return effects

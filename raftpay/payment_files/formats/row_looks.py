@@ -1,0 +1,250 @@
+"""Describes the rows of a table that do not look like ordinary payments, in the terms of row_rule.py."""
+
+import re
+from collections.abc import Iterable, Iterator
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from raftpay import money
+from raftpay.money import notation
+from raftpay.payment_files.formats.columns import ColumnMapping
+from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.row_rule import JUST_TOTAL, NAMELESS, UNSENDABLE, Label, Names
+from raftpay.times import MONTHS
+
+# The patterns for labels expect lower case.
+_WORDS: Final = (
+    r"(?:grand |sub-?)?totals?|totale|totaal|sum|suma|somme|(?:gesamt|zwischen|end|teil)?summe|gesamt(?:betrag)?"
+    r"|(?:gesamt|zwischen|teil)ergebnis|insgesamt|итого"
+)
+_CHINESE_WORDS: Final = r"[合总小共] *计|[合總]計"
+# These do not turn the word into a name, as in "Total due (EUR)" or "Total June 2026".
+_QUALIFIERS: Final = "|".join(["amount|due|to pay|20[0-9][0-9]|[€$£]", *MONTHS, *money.EXPONENTS]).lower()
+# No name begins with one of these, so anything may follow them.
+_SURE_WORDS: Final = rf"(?:grand |sub-?)totals? |(?:gesamt|zwischen|end)summe |{_CHINESE_WORDS}"
+_COUNT: Final = r" *\([0-9][^)]*\)"
+_EXACT: Final = re.compile(
+    rf"(?:{_WORDS})(?:[ (]+(?:{_QUALIFIERS})\)?)*(?:{_COUNT})? *:?|(?:{_SURE_WORDS}).*"
+).fullmatch
+_LEADING: Final = re.compile(rf"(?:{_WORDS})(?:[ :(]|$)|{_CHINESE_WORDS}").match
+_LOOSE: Final = re.compile(
+    r"\b(?:(?:sub)?totals?|totale|totaal|sum|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|итого?)\b"
+    r"|[合总小]计|汇总"
+).findall
+_NUMBER_OR_MONTH: Final = re.compile("|".join(["[0-9]+", *MONTHS]))
+# Each of those words has one of these parts, which are much faster to search for.
+_PART_OF_WORD: Final = re.compile("tota|sum|somme|samt|gebnis|итог|计|計|汇总").search
+# This word for "total" is a common given name too.
+_GIVEN_NAME: Final = "suma"
+_LIKE_ID: Final = re.compile("[!-~]+").fullmatch
+_LIKE_DATA: Final = re.compile(
+    r"[;|\t]|[0-9][.,][0-9]{2}(?![0-9.])|[A-Z]{3}\b.*[0-9]|[0-9] *[A-Z]{3}\b"
+    rf"|[0-9] *(?i:{'|'.join(money.EXPONENTS)})\b"
+).search
+_PAYER: Final = "debit_account"
+_PAYEE: Final = "credit_account"
+
+
+class Note(Enum):
+    """A row without an amount that is not meant as a payment."""
+
+    # The header once more, or a comment that begins with #. It is skipped anywhere.
+    MARKED = auto()
+    # A remark in a single cell. It is skipped below the last payment, and is malformed elsewhere.
+    FOOTNOTE = auto()
+
+
+class Look(NamedTuple):
+    """Describes a row with an amount that may be a total."""
+
+    names: Names
+    label: Label
+    # The label as it is written, and the cell with the amount.
+    text: str
+    amount: str
+
+    @property
+    def may_be_paid(self) -> bool:
+        return self.names not in UNSENDABLE and not (self.names in NAMELESS and self.label in JUST_TOTAL)
+
+    @property
+    def is_total_or_firm(self) -> bool:
+        """Whether nothing in the row itself tells "Total Sales" from a payment to "Total Hygiene"."""
+        return self.names in NAMELESS and self.label is Label.LEADING
+
+    @property
+    def stem(self) -> str:
+        """What the labels of similar payments share, such as "Total Fuels, May" and "Total Fuels, bill 7"."""
+        text = self.text.lower()
+        return " ".join([*_NUMBER_OR_MONTH.sub("#", text).split()[:2], *_LOOSE(text)])
+
+
+class RowLooks:
+    """Makes one pass over the rows below a table's header."""
+
+    def __init__(self, columns: ColumnMapping) -> None:
+        places = columns.places
+        self._columns = columns
+        self._amount_at = places.get(columns.amount)
+        self._currency_at = places.get("currency")
+        self._name_places: dict[str, int] = {name: places[name] for name in ("id", _PAYER, _PAYEE) if name in places}
+        # The cells of the last row that may be paid.
+        self._above: list[str] = []
+        # Whether any such row had more than an amount, and whether any left its payee to --set.
+        self._has_texts = False
+        self._has_set_payee = False
+
+    def describe(self, rows: Iterable[TableRow]) -> Iterator[tuple[TableRow, Look | Note | None]]:
+        """Yield each row with its description, which is None for an ordinary row."""
+        payer_at = self._name_places.get(_PAYER, 0)
+        payee_at = self._name_places.get(_PAYEE, 0)
+        has_both = _PAYER in self._name_places and _PAYEE in self._name_places
+        width = max(payer_at, payee_at) + 1
+        heading = self._columns.names[payee_at].strip()
+        not_payees = {"", heading, "\ufeff" + heading}
+        payee_above = ""
+        for row in rows:
+            cells = row.fields
+            is_paired = has_both and len(cells) >= width and cells[payer_at].strip()
+            payee = cells[payee_at].strip() if is_paired else ""
+            # For speed: most rows have both accounts, and either a new payee or no word for "total".
+            if payee not in not_payees and (payee != payee_above or not _PART_OF_WORD("".join(cells).lower())):
+                self._above = cells
+                self._has_texts = True
+                yield row, None
+            else:
+                yield row, None if row.problem else self._see(cells)
+            payee_above = payee or payee_above
+
+    def _see(self, cells: list[str]) -> Look | Note | None:
+        header = self._columns.names
+        if cells[1:] == header[1:] and cells[0].strip().lstrip("\ufeff") == header[0].strip():
+            return Note.MARKED
+        filled = {at: text for at, cell in enumerate(cells) if (text := cell.strip())}
+        if len(filled) == 1 and (single := self._single_cell(cells, *next(iter(filled.items())))):
+            return single
+        texts = {at: text for at, text in filled.items() if at != self._amount_at and not self._is_unit(at, text)}
+        stands_out = _PART_OF_WORD("".join(cells).lower()) or (self._has_texts and not texts)
+        look = self._look(cells, filled, texts) if stands_out else None
+        if look is None or look.may_be_paid:
+            self._above = cells
+            self._has_texts |= bool(texts)
+        if look is None and self._name_places.get(_PAYEE) not in texts:
+            self._has_set_payee = True
+        return look
+
+    def _single_cell(self, cells: list[str], at: int, text: str) -> Look | Note | None:
+        word, _, rest = text.partition(" ")
+        if _LEADING(word.lower()) and notation.split_amount(rest):
+            return Look(Names.MISSING, Label.EXACT, word, rest)
+        words, _, last = text.rpartition(" ")
+        if _has_word(words) and notation.split_amount(last) and _LIKE_DATA(last):
+            return Look(Names.ONE_MISSING, _label([words], has_other_text=False), words, last)
+        # A remark must lack more than an amount, or it could be the reference of an unfinished payment.
+        lacks_more = len(cells) == 1 or _PAYEE in self._name_places or self._currency_at not in (None, at)
+        if not (rest and lacks_more) or _LIKE_DATA(text) or notation.split_amount(text):
+            return None
+        return Note.MARKED if text.startswith("#") else Note.FOOTNOTE
+
+    def _is_unit(self, at: int, text: str) -> bool:
+        """Return whether a cell only names a currency. As an account, BOB does that only if the table is in BOB."""
+        if at == self._currency_at:
+            return True
+        if text.upper() not in money.EXPONENTS:
+            return False
+        if at not in self._name_places.values():
+            return True
+        known = (*self._above[:at], *self._above[at + 1 :], self._columns.unit, *self._columns.values.values())
+        return text.upper() in map(notation.currency_code, known)
+
+    def _look(self, cells: list[str], filled: dict[int, str], texts: dict[int, str]) -> Look | None:
+        """`filled` has the cells that are not empty, by index. `texts` has those that are no amount or currency."""
+        labels = {at: text for at, text in filled.items() if _has_word(text)}
+        amount = self._amount(cells)
+        if amount is None or (texts and not labels):
+            return None
+        own = {name: at for name, at in self._name_places.items() if at in texts and self._is_name(name, texts)}
+        apart = [text for at, text in labels.items() if at not in own.values()]
+        names = self._names(own, filled, texts)
+        if "amount" not in self._columns.form.required:
+            # In a file of accounts, a row with an id or a currency is an account, even one named "total".
+            if own or self._currency_at is None or self._currency_at in filled:
+                return None
+            names = Names.MISSING
+        if labels and not apart:
+            # The only such word is in an id or account, such as total:fr.
+            text = " ".join(labels.values())
+            is_person = text == _GIVEN_NAME and len(texts) > 1
+            names = Names.SAME_ACCOUNT if _EXACT(text.lower()) and not is_person else Names.NEW_ACCOUNT
+            label = Label.LEADING if text == _GIVEN_NAME else _label([text], has_other_text=False)
+            return Look(names, label, text, amount)
+        look = Look(names, _label(apart, has_other_text=len(texts) > 1), " ".join(apart), amount)
+        # Some words also begin ordinary names, as in "Suma Foods". Beside an id or account they count only alone.
+        is_name = own and look.may_be_paid and look.label is Label.LEADING and not _LOOSE(look.text.lower())
+        return None if is_name else look
+
+    def _amount(self, cells: list[str]) -> str | None:
+        """Return the cell in the amount's column. A total may stand in another column, if it is the only number."""
+        if self._amount_at is None:
+            return None
+        if self._amount_at < len(cells) and notation.split_amount(cells[self._amount_at]):
+            return cells[self._amount_at]
+        numbers = [cell for cell in cells if notation.split_amount(cell)]
+        return numbers[0] if len(numbers) == 1 else None
+
+    def _is_name(self, column: str, texts: dict[int, str]) -> bool:
+        """Return whether the text in a column for an id or account is one, and not a label."""
+        text = texts[self._name_places[column]]
+        if not _LIKE_ID(text):
+            return not _has_word(text)
+        if text == self._columns.values.get(column) or not _EXACT(text.lower()):
+            return True
+        if column == "id" or column in self._columns.values:
+            return False
+        if column == _PAYER and _PAYEE in self._name_places:
+            return self._name_places[_PAYEE] in texts
+        if column == _PAYEE and any(self._name_places.get(other) in texts for other in ("id", _PAYER)):
+            return True
+        may_be_account = column == _PAYER or text.lower() == _GIVEN_NAME
+        return may_be_account and (text.islower() or len(texts) > 1)
+
+    def _names(self, own: dict[str, int], filled: dict[int, str], texts: dict[int, str]) -> Names:
+        """`own` has the index of each id and account that the row names."""
+        missing = {name for name in self._name_places if name not in own and self._is_missing(name, filled)}
+        if self._currency_at not in (None, *filled) and "currency" not in self._columns.values:
+            missing.add("currency")
+        if missing & {_PAYER, _PAYEE} or (missing and not own):
+            has_label_as_id = "id" in missing and self._name_places["id"] in texts
+            gaps = sum(at not in filled for at, cell in enumerate(self._above) if cell.strip())
+            is_sparse = len(texts) == 1 and gaps > 1
+            return Names.MISSING if len(missing) > 1 or has_label_as_id or is_sparse else Names.ONE_MISSING
+        if own.keys() - {"id"}:
+            account = _PAYEE if _PAYEE in own else _PAYER
+            is_same = account in self._columns.values or texts[own[account]] == self._text_above(own[account])
+            return Names.SAME_ACCOUNT if is_same else Names.NEW_ACCOUNT
+        if own:
+            return Names.ID
+        return Names.SET_PAYEE if _PAYEE in self._name_places and not self._has_set_payee else Names.UNNEEDED
+
+    def _is_missing(self, column: str, filled: dict[int, str]) -> bool:
+        """Return whether a row that has no name in this column cannot be sent."""
+        at = self._name_places[column]
+        if at in filled:
+            return True
+        # A column of ids may be empty throughout.
+        return bool(self._text_above(at)) if column == "id" else column not in self._columns.values
+
+    def _text_above(self, at: int) -> str:
+        return self._above[at].strip() if at < len(self._above) else ""
+
+
+def _has_word(text: str) -> bool:
+    return bool(_LEADING(text.lower()) or _LOOSE(text.lower()))
+
+
+def _label(texts: list[str], *, has_other_text: bool) -> Label:
+    if not texts:
+        return Label.BARE
+    if any(_EXACT(text.lower()) for text in texts):
+        return Label.AMID_TEXT if has_other_text else Label.EXACT
+    return Label.LEADING if any(_LEADING(text.lower()) for text in texts) else Label.LOOSE

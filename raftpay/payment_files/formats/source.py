@@ -1,0 +1,73 @@
+"""Defines `LineSource`, the interface through which every file format hands its lines to the rest of `raftpay pay`."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Sequence
+
+from raftpay.payment_files.fingerprints import RowsFingerprint
+from raftpay.payment_files.forms import Form
+from raftpay.payment_files.lines import LineBatch, ParsedLine, batches
+from raftpay.payment_files.options import PayOptions
+from raftpay.payment_files.spool import FileCopy
+
+
+class LineSource(ABC):
+    """The base class of a reader for one file. The constructor raises ConfigError if the whole file is unusable."""
+
+    # Whether the file gives every payment an id.
+    has_ids = False
+    # Whether the file is an ISO 20022 message. If so, rejected lines never keep the other lines from being sent.
+    is_message = False
+    # This is added to each line number in generated ids. It is 1 for a table without a header, so ids start at 2.
+    shift = 0
+    # Whether release 0.2.0's parser (`legacy_reading`) may read some line differently. Known only after `read`.
+    is_read_differently = False
+    # The line numbers of the rows that are not sent because they are totals or may be.
+    left_out: Collection[int] = ()
+    # Those of them that are left out only because they may be wrong totals. Release 0.10.0 paid these.
+    suspects: Collection[int] = ()
+    # The number of totals and notes below the header.
+    skipped_count = 0
+    # The line numbers of the rows that one release may pay and another leave out, in groups of rows that look alike.
+    disputed: Sequence[Collection[int]] = ()
+
+    def __init__(self, copy: FileCopy, options: PayOptions) -> None:
+        self.copy = copy
+        self.options = options
+        # The file's name may be in another encoding than the system's, so undecodable bytes are escaped.
+        self.name = options.path.name.encode(errors="backslashreplace").decode()
+        # The digest by which the ledger's records recognise this file when it is sent again.
+        self.content = copy.content
+        # An upper bound for the line numbers in this file's generated ids, which start at 2.
+        self.lines = copy.lines
+        # A few phrases that tell the user how the file was interpreted.
+        self.understood: list[str] = []
+
+    @abstractmethod
+    def read(self, form: Form) -> Iterator[ParsedLine]:
+        """Yield all lines of the file in order, from the start, without holding them in memory."""
+
+    def legacy_reading(self) -> "LineSource | None":
+        """Return a reader that parses the file as releases up to 0.2.0 did, or None if they could not read it.
+
+        Those releases knew only one dialect of CSV.
+        """
+        return None
+
+    def widest_reading(self) -> "LineSource":
+        """Return a reader that takes no row for a total."""
+        return self
+
+    def mark_paid(self, lines: Collection[int]) -> None:
+        """Read these of the `left_out` rows as payments from now on, because they have been paid."""
+        raise NotImplementedError
+
+    def rows_fingerprint(self) -> RowsFingerprint:
+        """Return the fingerprint of a table's rows. Only a format whose lines may lack ids needs this."""
+        raise NotImplementedError
+
+    def position(self) -> int:
+        """Return how many bytes of the file `read` has consumed, for the progress bar."""
+        return self.copy.file.tell()
+
+    def batches(self, form: Form) -> Iterator[LineBatch]:
+        return batches(self.read(form), self.options.batch, self.position)

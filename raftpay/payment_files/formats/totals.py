@@ -1,0 +1,279 @@
+"""Applies row_rule.py to a whole table: finds its totals, notes and doubtful rows, and checks each total."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from raftpay.money import notation
+from raftpay.payment_files.formats.amounts import AmountReader, TableSurvey
+from raftpay.payment_files.formats.columns import ColumnMapping
+from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.row_looks import Look, Note, RowLooks
+from raftpay.payment_files.formats.row_rule import (
+    ADDS_UP,
+    JUST_TOTAL,
+    NAMELESS,
+    UNSENDABLE,
+    Facts,
+    Label,
+    Place,
+    Sum,
+    Verdict,
+    may_prove_a_total,
+    verdict_of,
+)
+from raftpay.payment_files.formats.running_sums import ALL_CURRENCIES, RunningSums, agrees
+from raftpay.payment_files.formats.wrong_totals import WrongTotalWatch
+
+# At most this many totals and as many notes are skipped. Any further ones are reported as malformed lines.
+_SKIPPED_ROWS_MAX: Final = 10_000
+_TOTALS_SHOWN_MAX: Final = 20
+_NOTES_SHOWN_MAX: Final = 5
+_CURRENCY_CODES: Final = re.compile(r"\b[A-Z]{3}\b").findall
+_currency_code: Final = lru_cache(maxsize=256)(notation.currency_code)
+
+
+class TotalRow(NamedTuple):
+    look: Look
+    amount: Decimal
+    # False if an amount above is malformed, so that nobody knows whether the total is right.
+    is_checked: bool
+
+
+@dataclass(slots=True)
+class RowVerdicts:
+    """The rows of a table that are not sent, by line number."""
+
+    totals: dict[int, TotalRow] = field(default_factory=dict)
+    notes: set[int] = field(default_factory=set)
+    # For each doubtful row, the reason and how to settle it.
+    doubtful: dict[int, str] = field(default_factory=dict)
+    # The doubtful rows that row_rule.py takes for payments, but that may be wrong totals. Release 0.10.0 paid them.
+    suspects: set[int] = field(default_factory=set)
+    # The payments that only their amounts or accounts tell from totals. These are sent, and pointed out.
+    lookalikes: list[int] = field(default_factory=list)
+    # Describes the first total that is wrong, for which the file must be refused.
+    wrong_total: str | None = None
+    # The rows that another release may have judged otherwise, grouped by their facts. That includes payments.
+    disputed: defaultdict[Facts, list[int]] = field(default_factory=lambda: defaultdict(list))
+
+    @property
+    def skipped(self) -> set[int]:
+        return self.notes.union(self.totals)
+
+    def mark_paid(self, lines: Iterable[int]) -> None:
+        """Treat these rows as payments, because they have been paid."""
+        for line in lines:
+            self.totals.pop(line, None)
+            self.doubtful.pop(line, None)
+            self.suspects.discard(line)
+
+    def described(self) -> Iterator[str]:
+        """Yield phrases that tell the user which rows are skipped."""
+        if self.notes:
+            more = " and more" if len(self.notes) > _NOTES_SHOWN_MAX else ""
+            yield f"skipped as a note or header: line {_first_lines(self.notes)}{more}"
+        if self.lookalikes:
+            more = " and more" if len(self.lookalikes) > _NOTES_SHOWN_MAX else ""
+            yield f"taken for a payment, although worded like a total: line {_first_lines(self.lookalikes)}{more}"
+        if not self.totals:
+            return
+        if all(total.is_checked for total in self.totals.values()):
+            yield f"the total in line {_first_lines(self.totals)} agrees"
+        lines = sorted(self.totals)
+        shown = [f"line {line} ({_quoted(self.totals[line])})" for line in lines[:_TOTALS_SHOWN_MAX]]
+        if rest := lines[_TOTALS_SHOWN_MAX:]:
+            amount = sum(self.totals[line].amount for line in rest)
+            shown.append(f"and {len(rest):,} more from line {rest[0]} to line {rest[-1]}, which add up to {amount}")
+        yield f"left out as a total: {', '.join(shown)}"
+
+
+def _first_lines(lines: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(lines)[:_NOTES_SHOWN_MAX]))
+
+
+def _quoted(total: TotalRow) -> str:
+    label = f"{total.look.text[:40]!r} " if total.look.text else ""
+    return f"{label}{total.look.amount.strip()}{'' if total.is_checked else ', not checked'}"
+
+
+class RowJudge:
+    """Makes one pass over the rows below a table's header."""
+
+    def __init__(self, columns: ColumnMapping, survey: TableSurvey, amounts: AmountReader) -> None:
+        self._columns = columns
+        self._survey = survey
+        self._amounts = amounts
+        self._amount_at = columns.places.get(columns.amount)
+        self._currency_at = columns.places.get("currency")
+        self._account_at = columns.places.get("credit_account", columns.places.get("debit_account"))
+        self._verdicts = RowVerdicts()
+        self._sums = RunningSums()
+        self._has_malformed_amount = False
+        self._payments = 0
+        # For each label that a payment had, the value of `_payments` after the last such payment.
+        self._paid_labels: dict[str, int] = {}
+        # The doubtful rows that a later total may prove to be totals.
+        self._unproved: dict[int, TotalRow] = {}
+        self._watch = WrongTotalWatch()
+        # By currency and line, the rows that may be wrong totals, each with the reason and how to settle it. They count
+        # as payments in the sums, so that a grand total can confirm them.
+        self._unconfirmed = defaultdict[str, dict[int, str]](dict)
+
+    def judge(self, rows: Iterable[TableRow]) -> RowVerdicts:
+        if not self._survey.has_odd_rows:
+            return self._verdicts
+        for row, look in RowLooks(self._columns).describe(rows):
+            if isinstance(look, Look):
+                self._judge_row(row, look)
+            elif look is not None and self._is_skipped(row.line, look):
+                self._verdicts.notes.add(row.line)
+            else:
+                self._add_payment(row.fields)
+        verdicts = self._verdicts
+        for doubts in self._unconfirmed.values():
+            verdicts.doubtful |= doubts
+            verdicts.suspects.update(doubts)
+        verdicts.lookalikes = [line for line in verdicts.lookalikes if line not in verdicts.suspects]
+        return verdicts
+
+    def _is_skipped(self, line: int, note: Note) -> bool:
+        has_room = len(self._verdicts.notes) < _SKIPPED_ROWS_MAX
+        return has_room and (note is Note.MARKED or line > self._survey.last_payable_line)
+
+    def _add_payment(self, cells: list[str], *, is_suspect: bool = False) -> None:
+        cell = _cell(cells, self._amount_at)
+        currency = self._currency(cells)
+        amount = self._amounts.try_value(cell, currency)
+        if amount is None and (cell or self._columns.amount != "overdraft_limit"):
+            self._has_malformed_amount = True
+        account = _cell(cells, self._account_at)
+        self._sums.add_payment(amount or Decimal(), currency, account)
+        if is_suspect:
+            self._watch.end_section()
+        else:
+            self._watch.add_payment(amount or Decimal(), currency, account)
+        self._payments += 1
+
+    def _currency(self, cells: list[str]) -> str:
+        return _currency_code(_cell(cells, self._currency_at) or self._columns.values.get("currency", ""))
+
+    def _judge_row(self, row: TableRow, look: Look) -> None:
+        codes = _CURRENCY_CODES(" ".join(row.fields).upper())
+        currency = next((code for code in codes if code in self._sums.paid), ALL_CURRENCIES)
+        stated = self._amounts.possible_values(look.amount)
+        facts = Facts(look.names, look.label, self._sum(row, look, stated, currency), self._place(row.line, look))
+        if self._has_accounts(row.fields):
+            self._verdicts.disputed[facts].append(row.line)
+        verdict = verdict_of(facts)
+        if verdict is Verdict.PAYMENT:
+            self._add_lookalike(row, look, facts, max(stated))
+            return
+        self._watch.end_section()
+        total = TotalRow(look, stated[0], is_checked=facts.sum in ADDS_UP)
+        if verdict is Verdict.TOTAL and len(self._verdicts.totals) < _SKIPPED_ROWS_MAX:
+            self._verdicts.totals[row.line] = total
+            if total.is_checked:
+                self._prove_totals(stated, currency)
+                self._confirm_payments(stated, currency)
+            elif facts.sum is Sum.NONE and self._verdicts.wrong_total is None:
+                self._verdicts.wrong_total = _wrong_total(row.line, look, self._sums.paid[currency])
+            self._sums.add_total(currency)
+            return
+        self._verdicts.doubtful[row.line] = _doubt(look, facts)
+        if may_prove_a_total(facts):
+            self._unproved[row.line] = total
+        currency = currency or self._currency(row.fields)
+        self._sums.add_doubtful(self._amounts.try_value(look.amount, currency) or stated[0], currency)
+
+    def _add_lookalike(self, row: TableRow, look: Look, facts: Facts, amount: Decimal) -> None:
+        currency = self._currency(row.fields)
+        is_suspect = self._watch.may_be_total(facts, amount, currency)
+        if is_suspect:
+            self._unconfirmed[currency][row.line] = _doubt(look, facts)
+        self._add_payment(row.fields, is_suspect=is_suspect)
+        self._paid_labels[look.stem] = self._payments
+        if look.label in JUST_TOTAL or (look.names in NAMELESS and look.text):
+            self._verdicts.lookalikes.append(row.line)
+
+    def _confirm_payments(self, stated: list[Decimal], currency: str) -> None:
+        """Take the suspect rows above for payments, if this total adds up all lines from the top, those included."""
+        if not agrees(stated, self._sums.paid[currency], self._places()):
+            return
+        if currency == ALL_CURRENCIES:
+            self._unconfirmed.clear()
+        else:
+            self._unconfirmed.pop(currency, None)
+
+    def _has_accounts(self, cells: list[str]) -> bool:
+        """Return whether a row has some text for both accounts. No release has sent a row without."""
+        columns = self._columns
+        needed = {"debit_account", "credit_account"} - columns.values.keys()
+        return all(_cell(cells, columns.places.get(name)) for name in needed)
+
+    def _places(self) -> int:
+        return max((self._amounts.places(currency) for currency in self._sums.paid if currency), default=3)
+
+    def _sum(self, row: TableRow, look: Look, stated: list[Decimal], currency: str) -> Sum:
+        sums = self._sums
+        places = self._places()
+        adds_up = sums.is_total(stated, currency, places)
+        if look.may_be_paid:
+            # Its account and its currency may have been filled in from the row above.
+            adds_up = adds_up or sums.is_total(stated, ALL_CURRENCIES, places)
+            account = _cell(row.fields, self._account_at)
+            adds_up = any(stated) and (adds_up or sums.is_sum_of_account(stated, account, places))
+        if adds_up:
+            return Sum.ONE if agrees(stated, sums.last_amount, places) else Sum.SEVERAL
+        return Sum.UNKNOWN if self._has_malformed_amount else Sum.NONE
+
+    def _place(self, line: int, look: Look) -> Place:
+        if not look.may_be_paid:
+            return Place.LAST if line > self._survey.last_payable_line else Place.OTHER
+        # A total at the end would reveal a subtotal that was taken for a payment.
+        is_checked = self._survey.last_amount_line > self._survey.last_payable_line and not self._has_malformed_amount
+        if look.is_total_or_firm and self._survey.is_framed and not is_checked:
+            return Place.FRAMED
+        if look.stem in self._paid_labels:
+            return Place.REPEATED if self._paid_labels[look.stem] == self._payments else Place.OTHER
+        # One payment with a reference does not yet make the next one stand out for having none.
+        payments_min = 2 if look.label is Label.BARE else 1
+        return Place.LAST if line == self._survey.last_amount_line and self._payments >= payments_min else Place.OTHER
+
+    def _prove_totals(self, stated: list[Decimal], currency: str) -> None:
+        """Take the doubtful rows above for totals, if this total is right only without them."""
+        if self._sums.try_settle(stated, currency, self._places()):
+            self._verdicts.totals |= self._unproved
+            for line in self._unproved:
+                del self._verdicts.doubtful[line]
+            self._unproved.clear()
+
+
+def _cell(cells: list[str], at: int | None) -> str:
+    return cells[at] if at is not None and at < len(cells) else ""
+
+
+def _wrong_total(line: int, look: Look, expected: Decimal) -> str:
+    return (
+        f"line {line}: the total is {look.amount.strip()}, but the lines above it add up to {abs(expected)}. Nothing "
+        f"was sent. A line may be missing or altered: correct it, or the total. If line {line} is a payment, write "
+        "both of its accounts in the table"
+    )
+
+
+def _doubt(look: Look, facts: Facts) -> str:
+    """Say why a row is doubtful, and how to settle it either way."""
+    looks = f"it may be a total, since it says {look.text[:40]!r}" if look.text else "it may be a total without a label"
+    if facts.sum in ADDS_UP:
+        finding = f"{looks}, and it adds up lines above it. If it is a total, remove it"
+    else:
+        finding = f"{looks}, but it does not add up the lines above it. If it is a total, check those, and remove it"
+    if look.names in UNSENDABLE:
+        return f"{finding}; if it is a payment, fill in the id, account or currency that it lacks"
+    if look.is_total_or_firm or not look.may_be_paid:
+        return f"{finding}; if it is a payment, reword that cell without the word for a total"
+    return f"{finding}; if it is a payment, move it to the top{' or reword that cell' if look.text else ''}"

@@ -1,0 +1,190 @@
+"""Reads a workbook (xlsx, xlsb, xls or ods) as a table: chooses the sheet, and refuses hidden rows and columns.
+
+workbook_process.py parses the workbook into a temporary file, in a separate process with limited memory and time.
+"""
+
+import subprocess
+import sys
+import zipfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import BinaryIO, Final
+
+import msgspec
+
+from raftpay.errors import ConfigError
+from raftpay.money import notation
+from raftpay.payment_files.formats import workbook_process
+from raftpay.payment_files.formats.cell_display import UNCALCULATED, NumberCell, WorkbookCell
+from raftpay.payment_files.formats.columns import TITLE_ROWS_MAX, ColumnMapping, find_header
+from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.table import TableSource
+from raftpay.payment_files.options import PayOptions
+from raftpay.payment_files.spool import FileCopy
+
+UNPACKED_BYTES_MAX: Final = 256 * 2**20
+
+_ZIP: Final = b"PK\x03\x04"
+_OLE: Final = b"\xd0\xcf\x11\xe0"
+_ROW: Final = msgspec.json.Decoder(tuple[int, bool, list[str | tuple[bool, str, str, str]]])
+
+
+def is_workbook(head: bytes) -> bool:
+    return head.startswith((_ZIP, _OLE))
+
+
+def _decode_cell(stored: tuple[bool, str, str, str]) -> WorkbookCell:
+    is_number, *texts = stored
+    return NumberCell(*texts) if is_number else WorkbookCell(*texts)
+
+
+@dataclass(frozen=True, slots=True)
+class _Sheet:
+    """One sheet of a parsed workbook. Its rows are stored as lines of JSON in `file`, from the offset `start` on."""
+
+    file: BinaryIO
+    start: int
+    name: str
+    is_hidden: bool = False
+    hidden_columns: Sequence[int] = ()
+    # Hidden rows after this line number are left out. With None, all rows are read.
+    skips_after: int | None = None
+
+    def __iter__(self) -> Iterator[TableRow]:
+        for record, is_hidden in self.rows():
+            if not is_hidden or self.skips_after is None or record.line <= self.skips_after:
+                yield record
+
+    def rows(self) -> Iterator[tuple[TableRow, bool]]:
+        """Yield each non-empty row of the sheet, together with whether it is hidden."""
+        position = self.start
+        while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
+            position += len(data)
+            line, is_hidden, row = _ROW.decode(data)
+            fields = [cell if isinstance(cell, str) else _decode_cell(cell) for cell in row]
+            if any(cell.strip() or isinstance(cell, WorkbookCell) for cell in fields):
+                yield TableRow(line, fields), is_hidden
+
+
+def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
+    """Open the sheet that --sheet names, or else the only one that has a table. Raises ConfigError."""
+    sheets = _sheets(copy, str(options.path))
+    visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
+    sheet = _choose(visible, options)
+    columns = find_header([sheet], options)
+    hidden = _check_shown(sheet, columns, options) if columns.is_likely else []
+    table = TableSource(
+        copy, options, [replace(sheet, skips_after=columns.line if options.layout.hidden == "skip" else None)]
+    )
+    table.understood.insert(0, f"workbook, sheet {sheet.name!r}" + (f" of {len(visible)}" if len(visible) > 1 else ""))
+    table.understood += hidden
+    if others := [f"{each.name!r}{' (hidden)' * each.is_hidden}" for each in sheets if each is not sheet]:
+        table.understood.append(f"sheets not read: {_some(others)}")
+    return table
+
+
+def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
+    if wanted := options.layout.sheet:
+        if wanted not in sheets:
+            raise ConfigError(
+                f"{options.path} has no visible sheet {wanted!r} with cells; it has {', '.join(map(repr, sheets))}"
+            )
+        return sheets[wanted]
+    if not sheets:
+        raise ConfigError(f"{options.path} is empty: no visible sheet has a cell")
+    tables = {name: found for name, sheet in sheets.items() if (found := find_header([sheet], options)).is_likely}
+    first = next(iter(tables.values()), None)
+    names = [name for name, sheet in sheets.items() if name in tables or (first and _continues(sheet, first))]
+    if len(names) > 1:
+        raise ConfigError(
+            f"{options.path} has tables in the sheets {', '.join(map(repr, names))}: name one with --sheet"
+        )
+    return sheets[next(iter(names or sheets))]
+
+
+def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
+    """Return whether this sheet continues another sheet's table: it has payments in the same `columns`."""
+    places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
+    rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
+    return any(
+        payee and notation.split_amount(amount) and notation.currencies_of(currency) for payee, amount, currency in rows
+    )
+
+
+def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> list[str]:
+    """Raise ConfigError for hidden rows, hidden columns or uncalculated formulas, whose values the user has not seen.
+
+    The option --hidden allows hidden rows and columns. The result then has notes for the user on how they were treated.
+    """
+    choice = options.layout.hidden
+    lines = list[str]()
+    for (line, fields, _, _), is_hidden in sheet.rows():
+        if is_hidden and line > columns.line:
+            lines.append(str(line))
+        if line <= columns.line or (is_hidden and choice == "skip"):
+            continue
+        for name, at in columns.places.items():
+            if at < len(fields) and isinstance(cell := fields[at], WorkbookCell) and cell.flaw == UNCALCULATED:
+                raise ConfigError(
+                    f"{options.path}, line {line}: {name} {UNCALCULATED}. Nothing was sent. Open the workbook in a "
+                    "spreadsheet, recalculate it and save it, or write values in place of formulas"
+                )
+    names = [repr(columns.names[at]) for at in columns.places.values() if at in sheet.hidden_columns]
+    if lines and not choice:
+        also = f", and uses the hidden columns {_some(names)}" if names else ""
+        raise ConfigError(
+            f"{options.path} has rows that are hidden or filtered out: {_some(lines)}. Nothing was sent. --hidden skip "
+            f"leaves them out, and --hidden read sends them too{also}"
+        )
+    if names and choice != "read":
+        also = f". That also sends the hidden rows: {_some(lines)}" if lines else ""
+        raise ConfigError(
+            f"{options.path} has hidden columns that decide what is sent: {_some(names)}. Nothing was sent. Show them, "
+            f"or give --hidden read to use all that is hidden{also}"
+        )
+    found = {f"rows {'read' if choice == 'read' else 'left out'}": lines, "columns read": names}
+    return [f"hidden {what}: {_some(which)}" for what, which in found.items() if which]
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:10]) + (f" and {len(names) - 10:,} more" if len(names) > 10 else "")
+
+
+def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
+    size = _unpacked_size(copy, name)
+    if size > UNPACKED_BYTES_MAX:
+        raise ConfigError(
+            f"{name} has {size:,} bytes when unpacked, and a workbook may have {UNPACKED_BYTES_MAX >> 20} MiB: "
+            "save it as CSV"
+        )
+    rows = copy.scratch()
+    done = subprocess.run(
+        [sys.executable, "-P", workbook_process.__file__],
+        stdin=copy.file,
+        stdout=rows,
+        stderr=subprocess.PIPE,
+        check=False,
+    )
+    if done.returncode:
+        cause = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:200]
+        if done.returncode < 0 or "MemoryError" in cause:
+            memory_mib = workbook_process.MEMORY_BYTES_MAX >> 20
+            cause = f"it needs more than {memory_mib} MiB of memory or {workbook_process.CPU_S_MAX} s"
+        raise ConfigError(
+            f"{name} cannot be read as a workbook ({cause}): it may be sound, but too large or protected. "
+            "Save a copy without a password or as CSV, and read that with --check first, since CSV hides no rows"
+        )
+    rows.seek(0)
+    return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
+
+
+def _unpacked_size(copy: FileCopy, name: str) -> int:
+    """Return the uncompressed size that the zip file declares. A false size is caught by the parser's memory limit."""
+    if copy.size > UNPACKED_BYTES_MAX or copy.file.read(len(_ZIP)) != _ZIP:
+        return copy.size
+    try:
+        with zipfile.ZipFile(copy.file) as archive:
+            return sum(member.file_size for member in archive.infolist())
+    except (zipfile.BadZipFile, ValueError, NotImplementedError, OSError) as error:
+        raise ConfigError(f"{name} starts like a workbook, but is damaged or truncated: {error}") from error

@@ -1,0 +1,99 @@
+"""A program that reads a workbook on stdin and writes its sheets to stdout as lines of JSON.
+
+Each sheet is a JSON object, followed by [row number, is hidden, cells] for each non-empty row. A cell is either its
+text or [is a number, stored value, shown text, problem].
+
+It runs as a separate process with a memory limit, because the calamine library allocates a sheet as a full rectangle. A
+sheet with just two cells in opposite corners would exhaust the memory.
+"""
+
+import contextlib
+import datetime
+import io
+import json
+import re
+import resource
+import sys
+import zipfile
+from collections.abc import Iterable, Sequence
+from decimal import Decimal
+from itertools import zip_longest
+from typing import BinaryIO, Final
+
+from raftpay.payment_files.formats.cell_display import ERROR, UNCALCULATED, SheetDisplay
+from raftpay.payment_files.formats.workbook_styles import read_displays
+
+MEMORY_BYTES_MAX: Final = 448 * 2**20
+CPU_S_MAX: Final = 60
+# A spreadsheet keeps and shows this many significant digits. Any further digits of a float are noise.
+_DIGITS: Final = 15
+_ERROR: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
+
+
+def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str) -> str | tuple[bool, str, str, str]:
+    if isinstance(value, bool):
+        value = str(value).lower()
+    if isinstance(value, int | float):
+        held = f"{value:.{_DIGITS}G}"
+        if not abs(value) < 10**_DIGITS:
+            # A number this large has lost its last digits, so it stays in scientific notation, which is rejected later.
+            return True, held, held, flaw
+        held = f"{Decimal(held):f}"
+        return True, held, display.shown(row, column, held), flaw
+    text = value.isoformat() if isinstance(value, datetime.date) else str(value)
+    return (False, text, text, flaw) if flaw else text
+
+
+def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: SheetDisplay) -> None:
+    """Write a sheet's non-empty rows to stdout as JSON.
+
+    calamine omits or blanks the cells with uncalculated formulas, so rows are padded to include those cells.
+    """
+    for number, (found, _) in enumerate(zip_longest(rows, range(max(display.flaws, default=-1) + 1))):
+        row = found or ()
+        flaws = display.flaws.get(number, {})
+        if row.count("") < len(row) or {ERROR, UNCALCULATED} & set(flaws.values()):
+            row = [*[""] * first_column, *row, *[""] * (max(flaws, default=0) + 1 - first_column - len(row))]
+            cells = [_cell(value, display, number, at, flaws.get(at, "")) for at, value in enumerate(row)]
+            sys.stdout.write(json.dumps([number + 1, number in display.hidden_rows, cells]) + "\n")
+
+
+def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
+    """Return the workbook with error cells such as #N/A turned into text, so that their lines are rejected.
+
+    calamine would read them as empty, and an empty cell is valid in optional columns such as `overdraft_limit`.
+    """
+    if zipfile.is_zipfile(file):
+        with zipfile.ZipFile(file) as archive:
+            sheets = [name for name in archive.namelist() if name.startswith("xl/worksheets/")]
+            if any(b't="e"' in archive.read(name) for name in sheets):
+                file = io.BytesIO()
+                with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as changed:
+                    for name in dict.fromkeys(archive.namelist()):
+                        data = archive.read(name)
+                        changed.writestr(name, _ERROR.sub(rb'\1"str"', data) if name in sheets else data)
+    file.seek(0)
+    return file
+
+
+def main() -> None:
+    from python_calamine import CalamineWorkbook, SheetTypeEnum, SheetVisibleEnum  # noqa: PLC0415 - only in this process
+
+    limits = {resource.RLIMIT_AS: MEMORY_BYTES_MAX, resource.RLIMIT_CPU: CPU_S_MAX, resource.RLIMIT_CORE: 0}
+    for limit, most in limits.items():
+        # Setting the limit fails if a lower one is already in force, which is fine.
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(limit, (most, most))
+    book = CalamineWorkbook.from_filelike(_with_errors_as_text(sys.stdin.buffer))
+    for about, display in zip(book.sheets_metadata, read_displays(sys.stdin.buffer), strict=True):
+        if about.typ != SheetTypeEnum.WorkSheet:
+            continue
+        if about.visible != SheetVisibleEnum.Visible:
+            sys.stdout.write(json.dumps({"name": about.name, "is_hidden": True}) + "\n")
+        elif (sheet := book.get_sheet_by_name(about.name)).start is not None:
+            sys.stdout.write(json.dumps({"name": about.name, "hidden_columns": list(display.hidden_columns)}) + "\n")
+            _write_rows(sheet.iter_rows(), sheet.start[1], display)
+
+
+if __name__ == "__main__":
+    main()

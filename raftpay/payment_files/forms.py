@@ -1,0 +1,348 @@
+"""Validates the fields of one line of a payments or accounts file, and turns them into a Transfer or an Account.
+
+The checks repeat those of the ledger and are never stricter. Their advantage is that they need no cluster and can quote
+the line. A rejected line gets the result name and ISO 20022 code that the ledger would give it, if there is one. Checks
+that depend on the ledger's state, such as whether an account exists or has funds, are left to the ledger.
+"""
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final, NamedTuple, NoReturn, Protocol
+
+from msgspec.structs import asdict, replace
+
+from raftpay import money
+from raftpay.app.requests import account_of, transfer_of
+from raftpay.ledger import (
+    CODE_MAX,
+    CURRENCY_LENGTH_MAX,
+    ID_LENGTH_MAX,
+    REFERENCE_LENGTH_MAX,
+    Account,
+    AccountFlag,
+    CreateAccountResult,
+    CreateTransferResult,
+    Result,
+    ResultClass,
+    Transfer,
+)
+from raftpay.ledger.fields import is_valid_metadata
+from raftpay.payment_files.submitter import FileResult
+
+# A function that makes the id for a transfer whose line has none.
+MakeId = Callable[[Transfer], str]
+
+TIMEOUT_S_MAX: Final = 10 * 366 * 24 * 3600
+# Columns with this prefix hold metadata: the column metadata.order has the values of the key "order".
+METADATA: Final = "metadata."
+
+_ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
+_ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
+_CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
+_WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
+# An accounts file may set only these flags. `linked` and `imported` would not work, since the file is sent in batches.
+ACCOUNT_FLAGS: Final = {
+    flag.name.lower(): flag
+    for flag in (
+        AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
+        AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
+        AccountFlag.CLOSED,
+    )
+    if flag.name
+}
+
+_AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
+_TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
+_ACCOUNT_RESULTS: Final = tuple(CreateAccountResult)
+
+
+class RejectionReason(NamedTuple):
+    """Why a line was rejected: the result's name for programs, an ISO 20022 code, and advice for people."""
+
+    result: str
+    iso_reason: str | None
+    reason: str
+
+
+_RETRY_EFFECTS: Final = "That option sends every refused line and every expired hold of the file again"
+_RETRY: Final = (
+    "Nothing was paid by this line. If it is still owed and was not paid in another way, fix the cause, and run the "
+    f"file with --retry-refused, or pay the line in another file, never both. {_RETRY_EFFECTS}"
+)
+# Replaces the ledger's advice for an id that was paid with other fields. A new id, as it advises, would pay twice.
+_PAID_OTHERWISE: Final = (
+    "A payment was made with this id, and the line says something else. If it means that payment, look it up, restore "
+    "the line as it was paid, and pay only the difference, with a new id; if it means another one, give it a new id"
+)
+# Explanations by result number, for the results where the ledger's own advice would be wrong for a line of a file.
+_REASONS: Final = {
+    int(CreateTransferResult.ID_ALREADY_FAILED): RejectionReason(
+        "id_already_failed", "AM05", f"The ledger refused this payment in an earlier run. {_RETRY}"
+    ),
+    int(CreateTransferResult.PENDING_TRANSFER_EXPIRED): RejectionReason(
+        "pending_transfer_expired",
+        "TM01",
+        "The hold has expired. If the amount is still owed, run the file with --retry-refused to reserve it again. "
+        f"{_RETRY_EFFECTS}",
+    ),
+    int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): RejectionReason(
+        "pending_transfer_already_voided",
+        "ARDT",
+        "The amount was reserved, and somebody has voided the hold since. Only if it is still owed, put the line "
+        "in another file, with a new id if it has one",
+    ),
+    int(FileResult.REPLACED): RejectionReason(
+        "replaced",
+        None,
+        "A later version of this file, or another file with its payments, was started and may have paid this line: "
+        "run that one. Only if it does not have the line, give the line a new id",
+    ),
+    int(FileResult.PAID_BY_ANOTHER_FILE): RejectionReason(
+        "id_paid_before",
+        "AM05",
+        "A payment like this was made with this id before this file was first run, and was not made again. If the line "
+        "means that payment, all is well; if it means another one, give it a new id",
+    ),
+}
+
+
+class LineError(Exception):
+    """Raised for a line that cannot become a transfer or an account. The file's reader then rejects that line."""
+
+    def __init__(self, result: str, iso_reason: str | None, reason: str) -> None:
+        super().__init__(reason)
+        self.result = result
+        self.iso_reason = iso_reason
+        self.reason = reason
+
+
+def malformed(reason: str) -> LineError:
+    """Return the error for a line whose structure is broken. FF01 is ISO 20022's code for an invalid file format."""
+    return LineError("line_malformed", "FF01", reason)
+
+
+def refuse(result: Result, reason: str) -> NoReturn:
+    """Raise a LineError with the name and ISO 20022 code that the ledger would use for this result."""
+    raise LineError(result.wire_name, result.iso_reason, reason)
+
+
+class Form(Protocol):
+    """Defines the columns of one kind of file, payments or accounts, and how a line becomes a ledger event."""
+
+    noun: str
+    # The names of the file's required columns and of its optional columns.
+    required: tuple[str, ...]
+    optional: tuple[str, ...]
+    # The ledger's result numbers for `created` and `exists`. Both mean that the transfer or account is in the ledger.
+    created: int
+    exists: int
+    made_ids: int
+
+    def event(self, fields: Mapping[str, str], line: int) -> Transfer | Account:
+        """Return the transfer or account for a line's fields, or raise LineError. Call this once per line, in order."""
+        ...
+
+    def why(self, number: int) -> "RejectionReason":
+        """Explain the ledger's result `number` for a rejected line, and advise what to do about the line."""
+        ...
+
+    def total_minor(self, events: Sequence[Transfer | Account]) -> int:
+        """Return the total amount that the events move, in minor units."""
+        ...
+
+
+@dataclass(slots=True)
+class PaymentForm:
+    """Turns each line of a payments file into a transfer. Without an id column, its id is "{run}:{line number}"."""
+
+    run: str
+    # The currencies outside ISO 4217 that are accepted, or None to accept any.
+    own_currencies: Collection[str] | None = ()
+    exponents: Mapping[str, int] = field(default_factory=dict)
+    # If set, this function generates the id of every line that has no id column or an empty id field.
+    make_id: MakeId | None = None
+    # Maps a line's number to the number that ends its generated id. It is called once per line, in order.
+    number: Callable[[int], int] = int
+    # The number of lines so far that had no id of their own.
+    made_ids: int = 0
+    noun: str = "payments"
+    required: tuple[str, ...] = ("debit_account", "credit_account", "amount", "currency")
+    optional: tuple[str, ...] = ("id", "code", "reference", "pending", "timeout_s")
+    created: int = CreateTransferResult.CREATED
+    exists: int = CreateTransferResult.EXISTS
+
+    def event(self, fields: Mapping[str, str], line: int) -> Transfer:
+        invalid = CreateTransferResult
+        debit_account = fields["debit_account"].strip()
+        credit_account = fields["credit_account"].strip()
+        given_id = fields.get("id")
+        if self.make_id and given_id is not None and not given_id.strip():
+            given_id = None
+        payment_id = f"{self.run}:{self.number(line)}" if given_id is None else given_id.strip()
+        if given_id is not None:
+            check_id("id", payment_id, invalid.ID_INVALID)
+        if _ACCOUNTS.fullmatch(f"{debit_account} {credit_account}") is None:
+            check_id("debit_account", debit_account, invalid.DEBIT_ACCOUNT_ID_INVALID)
+            check_id("credit_account", credit_account, invalid.CREDIT_ACCOUNT_ID_INVALID)
+        if debit_account == credit_account:
+            refuse(invalid.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
+        currency = read_currency(fields["currency"], self.own_currencies)
+        amount = read_amount(fields["amount"], currency, self.exponents, _AMOUNT_INVALID)
+        hold = _pending(fields) if fields.get("pending") or fields.get("timeout_s") else None
+        code = read_code(fields["code"], invalid.CODE_INVALID) if "code" in fields else 0
+        reference = fields.get("reference", "")
+        if len(reference) > REFERENCE_LENGTH_MAX:
+            check_reference(reference, invalid.REFERENCE_INVALID)
+        metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, invalid.METADATA_INVALID)
+        # Building the Transfer directly is faster than `transfer_of`. Only a hold needs that function's defaults.
+        payment = Transfer(
+            payment_id, debit_account, credit_account, amount, code, 0, reference, currency, "", 0, 0, metadata
+        )
+        if hold:
+            payment = transfer_of(asdict(payment) | hold)
+        if given_id is None:
+            self.made_ids += 1
+            if self.make_id:
+                payment = replace(payment, id=self.make_id(payment))
+        return payment
+
+    def why(self, number: int) -> "RejectionReason":
+        if number in _REASONS:
+            return _REASONS[number]
+        result = _TRANSFER_RESULTS[number]
+        if result.result_class is ResultClass.STATE:
+            # Keep only the cause from the ledger's message, and drop its advice to use a new id. A user who followed
+            # that advice and also ran --retry-refused would pay the line twice.
+            return RejectionReason(result.wire_name, result.iso_reason, f"{result.cause}. {_RETRY}")
+        if result.wire_name.startswith("exists_with"):
+            return RejectionReason(result.wire_name, result.iso_reason, _PAID_OTHERWISE)
+        return RejectionReason(result.wire_name, result.iso_reason, result.sentence)
+
+    def total_minor(self, events: Sequence[Transfer | Account]) -> int:
+        return sum(filter(None, map(attrgetter("amount"), events)))
+
+
+_PAYMENT_COLUMNS: Final = frozenset((*PaymentForm("").required, *PaymentForm("").optional))
+
+
+@dataclass(slots=True)
+class AccountForm:
+    """Turns each line of an accounts file into an account. Each has an id, so loading the file twice is harmless."""
+
+    own_currencies: Collection[str] | None = ()
+    exponents: Mapping[str, int] = field(default_factory=dict)
+    made_ids: int = 0
+    noun: str = "accounts"
+    required: tuple[str, ...] = ("id", "currency")
+    optional: tuple[str, ...] = ("code", "reference", "flags", "overdraft_limit")
+    created: int = CreateAccountResult.CREATED
+    exists: int = CreateAccountResult.EXISTS
+
+    def event(self, fields: Mapping[str, str], line: int) -> Account:
+        invalid = CreateAccountResult
+        account_id = fields["id"].strip()
+        check_id("id", account_id, invalid.ID_INVALID)
+        currency = read_currency(fields["currency"], self.own_currencies)
+        limit = fields.get("overdraft_limit", "").strip()
+        result = invalid.OVERDRAFT_LIMIT_INVALID
+        minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else None
+        read = {
+            "flags": _account_flags(fields.get("flags", "")),
+            "code": read_code(fields.get("code", ""), invalid.CODE_INVALID),
+            "reference": check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
+            "metadata": _metadata(fields, invalid.METADATA_INVALID),
+        }
+        return account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
+
+    def why(self, number: int) -> "RejectionReason":
+        result = _ACCOUNT_RESULTS[number]
+        return RejectionReason(result.wire_name, result.iso_reason, result.sentence)
+
+    def total_minor(self, events: Sequence[Transfer | Account]) -> int:
+        return 0
+
+
+def check_id(column: str, found: str, result: Result) -> None:
+    if _ID.fullmatch(found) is None:
+        why = f"is {found!r}" if len(found) <= ID_LENGTH_MAX else f"has {len(found)} characters"
+        why = why if found else "is empty"
+        refuse(result, f"{column} {why}: expected 1-{ID_LENGTH_MAX} printable ASCII characters without space")
+
+
+def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
+    """Return a line's currency code. Raises LineError if it is neither in ISO 4217 nor in `own_currencies`.
+
+    If `own_currencies` is None, any well-formed code is accepted.
+    """
+    if text in money.EXPONENTS:
+        return text
+    currency = text.strip()
+    if _CURRENCY.fullmatch(currency) is None:
+        known = currency.upper() if currency.upper() in money.EXPONENTS else "EUR"
+        found = repr(currency[:40]) if currency else "empty"
+        expected = f"1-{CURRENCY_LENGTH_MAX} of A-Z 0-9 . _ -, like {known}"
+        refuse(CreateAccountResult.CURRENCY_INVALID, f"currency is {found}: expected {expected}")
+    if own_currencies is not None and currency not in own_currencies:
+        try:
+            told = "If it is your own unit, record its decimals with `raftpay unit set`; the cluster must then answer"
+            money.check_listed(currency, otherwise=f"{told}. Or count it in whole numbers: --own-currency {currency}")
+        except money.AmountError as error:
+            refuse(CreateAccountResult.CURRENCY_INVALID, str(error))
+    return currency
+
+
+def read_amount(
+    text: str, currency: str, exponents: Mapping[str, int], result: Result, *, column: str = "amount"
+) -> int:
+    try:
+        return money.parse(text.strip(), currency, exponent=exponents.get(currency))
+    except money.AmountError as error:
+        refuse(result, f"{column}: {error}")
+
+
+def read_code(text: str, result: Result) -> int:
+    found = text.strip() or "0"
+    if not (found.isascii() and found.isdigit() and len(found) <= 5 and int(found) <= CODE_MAX):
+        refuse(result, f"code is {found[:40]!r}: expected a whole number from 0 to {CODE_MAX}")
+    return int(found)
+
+
+def check_reference(text: str, result: Result) -> str:
+    if len(text) > REFERENCE_LENGTH_MAX:
+        refuse(result, f"reference has {len(text)} characters, at most {REFERENCE_LENGTH_MAX} are accepted")
+    return text
+
+
+def _pending(fields: Mapping[str, str]) -> dict[str, object] | None:
+    """Return the flags and the timeout if the line is a hold, or None if it is a plain payment."""
+    word = fields.get("pending", "").strip().lower()
+    if word not in _WORDS:
+        raise malformed(f"pending is {word[:40]!r}: expected true or false, or nothing for false")
+    timeout = fields.get("timeout_s", "").strip() or "0"
+    if not (timeout.isascii() and timeout.isdigit() and len(timeout) <= 9 and int(timeout) <= TIMEOUT_S_MAX):
+        raise malformed(f"timeout_s is {timeout[:40]!r}: expected whole seconds from 0 (never) to {TIMEOUT_S_MAX}")
+    if int(timeout) and not _WORDS[word]:
+        result = CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
+        refuse(result, f"timeout_s is {timeout}, but pending is not true: only a pending transfer times out")
+    return {"flags": ["pending"], "timeout_s": timeout} if _WORDS[word] else None
+
+
+def _account_flags(text: str) -> list[str]:
+    words = text.replace("|", " ").split()
+    if unknown := [word for word in words if word.lower() not in ACCOUNT_FLAGS]:
+        raise malformed(f"flags has {unknown[0][:40]!r}: expected {', '.join(ACCOUNT_FLAGS)}, separated by |")
+    return [word.lower() for word in words]
+
+
+def is_metadata_column(name: str) -> bool:
+    return name.startswith(METADATA)
+
+
+def _metadata(fields: Mapping[str, str], result: Result) -> dict[str, str] | None:
+    """Collect a line's `metadata.*` columns into a dict, skipping empty cells. Return None if there are no values."""
+    pairs = {name.removeprefix(METADATA): text for name, text in fields.items() if text and is_metadata_column(name)}
+    if not is_valid_metadata(pairs):
+        refuse(result, result.sentence)
+    return pairs or None

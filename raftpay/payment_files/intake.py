@@ -1,0 +1,628 @@
+"""Validates a file, and decides which of its lines were paid before, so that nobody is paid twice.
+
+Everything that a person must correct or decide comes up here, before the first payment is sent. If a line is sent with
+the id that has already paid it, the ledger answers `exists` and moves no money. The ids come from the file's *run*, the
+record of paying one version of the file (register.py). So the task here is to choose the right run.
+
+These are the cases for a CSV file or a workbook. "Asks" means that a ConfigError lists the lines and the user's
+options.
+
+| the file | decided in | outcome |
+| --- | --- | --- |
+| has known bytes, and is fully paid | `_try_open` | nothing is sent, unless it has holds |
+| has known bytes, and is not fully paid | `_try_open` | its run resumes, with the same ids |
+| is a known file in another format | `_takes_place_of` | it counts as that file, and gets its ids |
+| was begun by release a4edf80 | `OlderReleases.adopts` | it continues with that release's ids; asks if in doubt |
+| is edited, and has a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
+| ... lost a paid line, has unpaid ones | `check_confirmed` | refused even with --rest: one may be the paid line |
+| ... lost its id column | `_compare_versions` | refused |
+| ... has ids, none of them paid | `_begin_with_ids` | a new run; asks if it mostly repeats a recent version |
+| has ids that lost their leading zeros | `check_leading_zeros` | refused, unless --run is given |
+| has no ids, and overlaps a recent file | `_begin_in_turn` | asks; --rest then pays only the other lines |
+| has no ids, and the rows of any file | `_find_copied` | the same, also if a row is malformed or is read otherwise |
+| has no ids, and corrects an unsettled file | `_begin_in_turn` | the same, for 90 days |
+| is renamed and edited, same --run name | `_begin` | it counts as an edited version of that run's file |
+| has no ids, and a new --run name | `_check_new` | all lines are new; refused if a similar run is under way |
+| is unknown, but --rest is given | `_check_new` | refused |
+| is unknown | `_begin` | a new run pays every line |
+| ... has an id that was paid earlier | `PaymentSubmitter` | that line is rejected as `id_paid_before` |
+
+A run that has begun counts even before its first payment, since another command may be about to send it.
+
+A line that an earlier version or another file has paid is sent with the id that paid it. Before that, the unused ids of
+those files are used up, so that a late request of theirs cannot pay a line as well.
+
+A file of accounts needs no run, since each account has an id. An ISO 20022 message is recognised by its MsgId instead.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import chain
+from typing import Final, cast
+
+import msgspec
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError, OutcomeUnknown
+from raftpay.ledger import Transfer, TransferRecord
+from raftpay.payment_files.confirmation import check_confirmed, check_leading_zeros, is_number
+from raftpay.payment_files.copies import CopySearch
+from raftpay.payment_files.fingerprints import FileFingerprint, OriginalFile, RowsFingerprint
+from raftpay.payment_files.formats import source_of
+from raftpay.payment_files.formats.source import LineSource
+from raftpay.payment_files.forms import AccountForm, Form, MakeId, PaymentForm
+from raftpay.payment_files.ids import LegacyIds, SeenIds, content_of, contents_of
+from raftpay.payment_files.iso20022.source import MessageSource
+from raftpay.payment_files.lines import LineBatch
+from raftpay.payment_files.older_releases import OlderReleases
+from raftpay.payment_files.options import Noun, PayOptions
+from raftpay.payment_files.overlap import Overlap, OverlapSearch, RecentFiles, lookup_payments
+from raftpay.payment_files.register import (
+    ITEMS_PER_REQUEST,
+    FileRegister,
+    FileRun,
+    before_payments,
+    moment,
+    recorded_name,
+)
+from raftpay.payment_files.spool import CheckedBatches, FileCopy, copy_file
+from raftpay.payment_files.summary import Summary
+from raftpay.payment_files.versions import (
+    EarlierPayments,
+    FileVersion,
+    MinHashes,
+    RunChoice,
+    VersionDifference,
+    choose_run,
+)
+from raftpay.protocol import LedgerClock
+
+# How often to try recording that a file's payment begins. An attempt fails if another command gets there first.
+_RACES_MAX: Final = 20
+
+
+class _MalformedError(ConfigError):
+    """The file has malformed lines, and --skip-malformed was not given."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedFile:
+    """A file that has been validated and recorded in the ledger, and whose batches are ready to be sent."""
+
+    batches: CheckedBatches
+    size: int
+    # The ledger's record of paying this file, or None for a file of accounts or an ISO 20022 message.
+    run: FileRun | None = None
+    # The ledger time before which a payment with one of this file's ids must have come from another file.
+    since: int = 0
+    # Whether an earlier command began to pay this file. Requests of that command may still be in flight.
+    is_resumed: bool = False
+
+
+def form_of(
+    options: PayOptions,
+    run: str = "",
+    make_id: MakeId | None = None,
+    number: Callable[[int], int] = int,
+) -> Form:
+    own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
+    if options.noun is Noun.ACCOUNTS:
+        return AccountForm(own_currencies, options.exponents)
+    if options.is_lenient and not run:
+        # The file is only being validated. Lenient mode allows empty id fields, so they get placeholder ids.
+        make_id = LegacyIds("").id_of
+    return PaymentForm(run, own_currencies, options.exponents, make_id, number)
+
+
+def copy_of(options: PayOptions) -> FileCopy:
+    return copy_file(options.path, options.report_path.parent)
+
+
+async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> PreparedFile:
+    """Validate the whole file, store its batches in a temporary file, and record in the ledger that its payment begins.
+
+    Raises ConfigError if a person has to act first, and OutcomeUnknown if no majority answers. In both cases this
+    command has sent no payment, but an earlier command may have paid some or all of the file.
+    """
+    if source.options.noun is Noun.ACCOUNTS:
+        return PreparedFile(await _check(source, form_of(source.options)), source.copy.size)
+    if isinstance(source, MessageSource):
+        return await _prepare_message(source, client)
+    if source.options.clock is None:
+        # The ledger's clock was not available when the file was opened, so its dates were checked by this machine's
+        # clock. Opening it again with the ledger's clock repeats that check.
+        source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
+    return await _PaymentIntake(source, client, on_notice).open()
+
+
+async def _clock_of(client: AsyncClient) -> LedgerClock:
+    with before_payments():
+        return await client.clock()
+
+
+async def _prepare_message(source: MessageSource, client: AsyncClient) -> PreparedFile:
+    """Validate an ISO 20022 message, and record its MsgId in the ledger, by which a resent message is recognised."""
+    if source.options.clock is None:
+        # The cluster has not yet told us its time. Validate by this machine's clock first, so that errors are reported
+        # at once and a status report can be written even if the cluster never answers.
+        (await _check(source, form_of(source.options))).close()
+        source.restart(await _clock_of(client))
+    checked = await _check(source, form_of(source.options))
+    try:
+        await source.begin(client)
+    except BaseException:
+        checked.close()
+        raise
+    return PreparedFile(checked, source.copy.size, is_resumed=not source.record.is_new)
+
+
+async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
+    """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines unless told to skip.
+
+    If given, `see` is called with each batch of payments before the batch is stored, and may change the payments' ids.
+    """
+    options = source.options
+    checked = CheckedBatches(options.noun, options.report_path.parent)
+    malformed = Summary()
+    seen = SeenIds()
+    try:
+        for batch in source.batches(form):
+            if see is not None:
+                see(batch)
+                checked.sketch.add(cast("list[Transfer]", batch.events))
+            checked.add(batch)
+            if source.has_ids and options.noun is Noun.PAYMENTS:
+                seen.add(event.id for event in batch.events)
+            malformed.count_rejections(batch.rejections)
+            # Yield to the event loop, so that a long file does not delay Ctrl-C.
+            await asyncio.sleep(0)
+        if malformed.rejected and not (options.skips_malformed or source.is_message):
+            first = malformed.first_rejections[0]
+            lines = "1 malformed line" if malformed.rejected == 1 else f"{malformed.rejected:,} malformed lines"
+            raise _MalformedError(
+                f"{options.path} has {lines}, and nothing was sent. The first is line "
+                f"{first.line}: {first.reason}. `--check` lists them; --skip-malformed sends the others. "
+                "If you correct a file that may be partly paid, keep its name, by which it is recognised"
+            )
+        if seen.is_repeated():
+            refuse_repeated(checked, options)
+    except BaseException:
+        checked.close()
+        raise
+    checked.malformed = malformed.rejected
+    checked.made_ids = form.made_ids
+    return checked
+
+
+def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
+    """Raise ConfigError if two lines have the same id. The ledger would pay one, but both would be reported as paid."""
+    lines: dict[str, int] = {}
+    for batch in batches:
+        for event, line in zip(batch.events, batch.lines, strict=True):
+            first = lines.setdefault(event.id, line)
+            if first != line:
+                raise ConfigError(
+                    f"{options.path}: lines {first} and {line} have the same id, {event.id}, and nothing was sent. "
+                    "If both mean one payment, remove one of them. Only if they are two, give each its own id"
+                )
+
+
+class _PaymentIntake:
+    """Decides whether a payments file is new, already paid or a version of another, and records that in the ledger."""
+
+    def __init__(self, source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
+        options = self._options = source.options
+        self._run_name = recorded_name(options.run)
+        self._on_notice = on_notice
+        self._client = client
+        # `_given` parses the file as the current release does. `_source` is the parser in use, which is an older
+        # release's if that release began to pay the file.
+        self._given = self._source = source
+        self._fingerprint = FileFingerprint()
+        # If an earlier file had exactly the same payments in different bytes, this describes that file.
+        self._original: OriginalFile | None = None
+        self._version = FileVersion(source.name, source.content, source.lines, source.has_ids)
+        self._marks = MinHashes()
+        self._history: Sequence[FileRun] = ()
+        # The batches from each pass over the file. `open` returns those of the last pass, and closes the others.
+        self._checked: list[CheckedBatches] = []
+        # The payments made by earlier versions of the file. This is set only while the lines are compared with them.
+        self._earlier: EarlierPayments | None = None
+        # For lines that were already paid under a different id, this maps the line's own id to that id. The payment
+        # came from another file, or from a release that parsed this file differently.
+        self._paid: dict[str, str] = {}
+        self._use_register(source.content)
+
+    def _use_register(self, content: str) -> None:
+        source = self._given
+        as_bytes = "" if self._original else self._given.copy.content
+        self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=as_bytes)
+        self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
+
+    async def open(self) -> PreparedFile:
+        opened: PreparedFile | None = None
+        try:
+            for _ in range(_RACES_MAX):
+                opened = await self._try_open()
+                if opened is not None:
+                    return opened
+            raise OutcomeUnknown(f"nothing was sent now: the ledger does not record the start of {self._version.name}")
+        finally:
+            for checked in self._checked:
+                if opened is None or checked is not opened.batches:
+                    checked.close()
+
+    async def _try_open(self) -> PreparedFile | None:
+        """Begin or resume the run that pays the file. Return None if the caller has to try again.
+
+        That is needed after taking over an old release's work, after finding that the file is a copy of a known one,
+        and after losing a race with another command.
+        """
+        self._history = await self._register.runs()
+        self._paid = {}
+        found = choose_run(self._history, self._version, run_name=self._run_name)
+        if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
+            return None
+        is_resumed = found.run.begun_at > 0
+        if is_resumed:
+            await self._register.resume(found.run)
+        choice = found if is_resumed else await self._begin(found)
+        if choice is None:
+            return None
+        run = choice.run
+        earlier = choice.earlier
+        if run.is_over and not self._options.is_lenient:
+            return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
+        if is_resumed or earlier or run.listed:
+            self._paid = await self._register.paid(run) if run.listed else {}
+            await self._older.spend_ids(self._paid)
+            difference = await self._compare(choice, is_final=True)
+            if difference.gone and difference.unpaid:
+                # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
+                self._check_answer(earlier, difference, Overlap())
+        first_run = earlier[0] if earlier else run
+        since = first_run.since if run.has_ids else 0
+        return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
+
+    async def _begin(self, choice: RunChoice) -> RunChoice | None:
+        """Compare the file with earlier payments, and record that its run begins. Return None to be tried again."""
+        try:
+            difference = await self._compare(choice, is_final=False)
+        except _MalformedError as error:
+            if await self._older.adopts(choice, VersionDifference(), None, self._marks):
+                return None
+            if not choice.run.has_ids and (copied := await self._find_copied(choice.run, None)):
+                await self._keep_name(copied)
+                raise ConfigError(
+                    f"{error}. This file has the lines of {copied.file}, started at {moment(copied.begun_at)}"
+                ) from error
+            raise
+        checked = self._checked[-1]
+        is_whole = self._fingerprint.count > 0 and not checked.malformed
+        original = await self._register.original(self._fingerprint) if is_whole else None
+        if original and self._takes_place_of(original):
+            return None
+        if await self._older.adopts(choice, difference, checked, self._marks):
+            return None
+        is_original = is_whole and original is None
+        if choice.run.has_ids:
+            return await self._begin_with_ids(choice, difference, is_original=is_original)
+        like = await self._register.runs_like([*self._marks, *self._older.marks()])
+        run = choice.run
+        other = choose_run(like, self._version, run_name=self._run_name)
+        if other.run.begun_at:
+            # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
+            return None
+        # This file may be a renamed copy of a recent similar file (`like`) if it has no earlier versions of its own,
+        # and treating it as that file would change the run that pays it.
+        is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
+        if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
+            self._history = like
+            return await self._begin(other)
+        return await self._begin_in_turn(choice, difference, repeats=bool(like), is_original=is_original)
+
+    async def _begin_with_ids(
+        self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
+    ) -> RunChoice | None:
+        run = choice.run
+        earlier = choice.earlier
+        checked = self._checked[-1]
+        if earlier and earlier[-1].has_ids and await self._has_new_payments(earlier[-1], difference):
+            # None of the file's ids has been paid, so these are new payments and not a version of the earlier file.
+            run = replace(run, base=run.number)
+            earlier = ()
+        if earlier:
+            self._check_answer(earlier, difference, Overlap())
+        else:
+            self._check_new(repeats=False)
+        turn = await self._check_numbered_ids(run)
+        await self._register.record_ids(run, (event.id for batch in checked for event in batch.events))
+        notes = await self._notes(run, is_original=is_original)
+        while not (begun := await self._register.begin(run, [*notes, *turn])):
+            taken = turn
+            turn = await self._check_numbered_ids(run)
+            if turn == taken:
+                return None
+        return RunChoice(begun, earlier)
+
+    async def _check_numbered_ids(self, run: FileRun) -> list[tuple[str, str]]:
+        """Check the ids that are numbers. Return records that let `run` begin only if no other such run has since."""
+        checked = self._checked[-1]
+        if not any(is_number(event.id) for batch in checked for event in batch.events):
+            return []
+        unfinished, entry_ids = await self._register.numbered_runs()
+        if not self._run_name:
+            await check_leading_zeros(checked, unfinished, self._client, self._register, str(self._options.path))
+        return [(entry_id, run.prefix) for entry_id in entry_ids]
+
+    async def _has_new_payments(self, last: FileRun, difference: VersionDifference) -> bool:
+        """Return whether a file with ids has nothing to do with `last`, the latest run under its name."""
+        if not difference.has_new_ids or difference.has_unanswered_id:
+            return False
+        is_repeated = difference.is_repeated
+        if not last.through_at and (theirs := await self._register.sketch(last)):
+            is_repeated |= self._checked[-1].sketch.repeats(theirs)
+        return not (is_repeated and last.begun_at > await self._register.fetch_recent_cutoff_ns())
+
+    async def _begin_in_turn(
+        self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
+    ) -> RunChoice | None:
+        """Compare a file that has no id column with the files of the last few days, then record that its run begins.
+
+        If another file begins in the meantime, the comparison is repeated.
+        """
+        run = choice.run
+        earlier = choice.earlier
+        since = earlier[-1].replaced_at if earlier else 0
+        recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
+        checked = self._checked[-1]
+        for file in await self._copy_search().find_unsettled(run, checked.sketch):
+            recent.files[file.run.family] = file
+        if copied := await self._find_copied(run, checked):
+            await recent.add_copied(copied, checked.sketch)
+        comparison = OverlapSearch(recent, checked, choice, self._options)
+        turn = None
+        notes = None
+        while True:
+            await recent.read()
+            runs = (file.run for file in recent.files.values())
+            if recent.turn == turn or any(one.history == run.history and one.number >= run.number for one in runs):
+                return None
+            turn = recent.turn
+            overlap = await comparison.overlap()
+            try:
+                await self._ask(choice, difference, overlap, repeats=repeats)
+            except ConfigError:
+                if copied and overlap.paid:
+                    await self._keep_name(copied)
+                raise
+            if overlap.unfinished:
+                await comparison.take_over(overlap.unfinished)
+                for name in (other.file for other in overlap.unfinished if not other.replaced_at):
+                    self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")
+                before = overlap
+                overlap = await comparison.overlap()
+                if (overlap.paid, overlap.altered) != (before.paid, before.altered):
+                    await self._ask(choice, difference, overlap, repeats=repeats)
+            notes = notes or await self._notes(run, is_original=is_original)
+            listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
+            if begun := await self._register.begin(listed, [*notes, *turn]):
+                return RunChoice(begun, earlier)
+
+    @cached_property
+    def _rows(self) -> RowsFingerprint:
+        return self._given.rows_fingerprint()
+
+    async def _find_copied(self, run: FileRun, checked: CheckedBatches | None) -> FileRun | None:
+        """Return the run of another file with the same lines, and record the find.
+
+        The user may now correct a line of this file. It is then no copy any more, but must still meet that run.
+        """
+        copied = await self._copy_search().find(run, self._rows, checked)
+        if copied:
+            await self._register.record_copy(copied)
+        return copied
+
+    async def _keep_name(self, copied: FileRun) -> None:
+        """Let this file's name lead to the run that it copies, since the user may now edit the file.
+
+        A known name keeps its own history, whose payments must still be compared with the file. A name leads to the
+        latest payments of a history, so it is not kept for a copy of earlier ones.
+        """
+        if not self._history and (await self._register.runs_of(copied.history))[-1].base == copied.base:
+            await self._register.resume(copied)
+
+    def _copy_search(self) -> CopySearch:
+        marks = [*self._marks, self._rows.digest]
+        return CopySearch(self._given, form_of(self._options), marks, self._client, self._register)
+
+    async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
+        """Raise ConfigError if the user must first confirm the payments, or has misused --rest or --run."""
+        if choice.earlier and overlap.paid:
+            self._paid = overlap.paid
+            difference = await self._compare(choice, is_final=False)
+        if choice.earlier or overlap.is_in_doubt or (overlap.related and self._options.rest):
+            self._check_answer(choice.earlier, difference, overlap)
+        else:
+            self._check_new(repeats=repeats)
+
+    async def _notes(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
+        """Store the checksums of the file's payments, and return the (id, text) records to write when the run begins.
+
+        `is_original` says that no other file is known to have the same payments.
+        """
+        notes = [await self._register.record_sketch(run, self._checked[-1].sketch)]
+        if self._source is self._given:
+            notes.append((run.dialects_record_id, ""))
+        if not run.has_ids:
+            notes.append((run.rows_record_id, self._rows.digest))
+            if self._checked[-1].malformed:
+                # The marks omit malformed lines, so the rows get one too. `begin` records what this lookup misses.
+                await self._register.runs_like([self._rows.digest])
+        if is_original:
+            notes.append(await self._register.record_original(run, self._fingerprint))
+        return notes
+
+    def _takes_place_of(self, original: OriginalFile) -> bool:
+        """Adopt the payment ids of `original`, an earlier file with the same payments, and return True.
+
+        Return False without a change if, for instance, this very file was begun before and so has ids already.
+        """
+        known = {original.content, *(run.content for run in self._history)}
+        if self._original or self._version.content in known or self._options.is_lenient:
+            return False
+        self._original = original
+        self._given = self._source
+        self._version = replace(self._version, content=original.content, lines=original.lines)
+        self._use_register(original.content)
+        return True
+
+    def _check_new(self, *, repeats: bool) -> None:
+        """Raise ConfigError if the file must not be paid as a new one.
+
+        That is so if --rest was given, since a new file has nothing to continue. It is also so if the file `repeats`
+        payments of a recent file, and another command may still be paying those.
+        """
+        if self._options.rest and self._options.run:
+            raise ConfigError(
+                f"--rest continues payments that were started, but none were started as --run {self._options.run}. "
+                "Nothing was sent. Run the command again without --run"
+            )
+        if self._options.rest:
+            raise ConfigError(
+                "--rest is for another version of a paid file, but none is known. If no payment of this file was ever "
+                "made, leave out --rest"
+            )
+        last = self._history[-1] if self._history and repeats else None
+        if last and self._register.is_under_way(last):
+            begun = f"{last.file} was started at {moment(last.begun_at)}{last.name and f' as --run {last.name}'}, and"
+            if last.has_refused:
+                raise ConfigError(
+                    f"{begun} some of its payments were refused. Nothing was sent. If they are still owed, fix the "
+                    "cause, and run the command again without --run and with --retry-refused: it pays these, and "
+                    "renews expired holds. Another --run can start when nothing is missing, or half a day after that "
+                    "time"
+                )
+            raise ConfigError(
+                f"{begun} its payments may have been made. Nothing was sent. Run the command again without --run: it "
+                "pays what is missing. Another --run can start when nothing is missing, but not within the hour"
+            )
+
+    async def _compare(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
+        """Parse the file and return how it differs from its earlier versions.
+
+        Each line that is already paid is given the id of that payment, so that sending it moves no money.
+        """
+        self._source = await self._reading(choice)
+        if self._source is self._given and not self._original:
+            await self._mark_paid_rows(choice)
+        difference = await self._compare_versions(choice, is_final=is_final)
+        if self._version.has_ids:
+            paid = await self._older.paid_ids(self._source)
+            if (await self._reading(choice) is self._given) != (self._source is self._given):
+                return await self._compare(choice, is_final=is_final)
+            if paid != self._paid:
+                self._paid = paid
+                return await self._compare_versions(choice, is_final=is_final)
+        return difference
+
+    async def _mark_paid_rows(self, choice: RunChoice) -> None:
+        """Read a total or doubtful row as a payment if the chosen run or an earlier version has paid it.
+
+        An earlier release may have done that. Whoever is told that the row was not sent would pay it again.
+        """
+        source = self._given
+        sendable = set(chain(*source.disputed)).intersection(source.left_out)
+        if not (sendable and (choice.run.begun_at or choice.earlier)):
+            return
+        deadline_s = self._options.patience_s
+        form = form_of(self._options, choice.run.prefix, number=source.shift.__add__)
+        rows = {
+            line: payment
+            for line, payment in source.widest_reading().read(form)
+            if line in sendable and isinstance(payment, Transfer)
+        }
+        # A subtotal of one line can have that line's content and id, and must not be matched with its payment.
+        unique = set(map(content_of, rows.values()))
+        own_ids = {row.id for row in rows.values()}
+        for _, event in source.read(form):
+            if isinstance(event, Transfer):
+                unique.discard(content_of(event))
+                own_ids.discard(event.id)
+        rows = {line: row for line, row in rows.items() if row.id in own_ids}
+        with closing(EarlierPayments(self._options.exponents, has_ids=source.has_ids)) as earlier:
+            await earlier.read(self._client, self._register, choice.earlier, deadline_s=deadline_s, is_final=False)
+            taken = {line: earlier.take(line, row) for line, row in rows.items() if content_of(row) in unique}
+        ids = [self._paid.get(row.id) or taken.get(line) or row.id for line, row in rows.items()]
+        found = list[TransferRecord | None]()
+        for first in range(0, len(ids), ITEMS_PER_REQUEST):
+            found += await lookup_payments(self._client, ids[first : first + ITEMS_PER_REQUEST], deadline_s)
+        paid_lines = [
+            line
+            for (line, row), record in zip(rows.items(), found, strict=True)
+            if record and (row.id in self._paid or content_of(record) == content_of(row))
+        ]
+        source.mark_paid(paid_lines)
+
+    async def _reading(self, choice: RunChoice) -> LineSource:
+        return self._given if self._original else await self._older.reading(choice)
+
+    async def _compare_versions(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
+        if not choice.earlier:
+            await self._lines(choice.run)
+            return VersionDifference()
+        if choice.earlier[-1].has_ids and not self._version.has_ids:
+            raise ConfigError(
+                "an earlier version of this file had ids, and this one does not, so nobody can tell which payments "
+                "have been made. Put the id column back; nothing was sent"
+            )
+        paid = self._earlier = EarlierPayments(self._options.exponents, has_ids=self._version.has_ids)
+        try:
+            await paid.read(
+                self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
+            )
+            await self._lines(choice.run)
+            if not is_final or await paid.replace(self._client, self._options.patience_s):
+                return paid.difference()
+        finally:
+            self._earlier = None
+            paid.close()
+        return await self._compare_versions(choice, is_final=True)
+
+    async def _lines(self, run: FileRun) -> CheckedBatches:
+        make_id = self._older.make_id(run)
+        self._fingerprint = FileFingerprint()
+        shift = self._source.shift
+        numbers = self._original.numbers() if self._original else None
+        number = (lambda _: next(numbers)) if numbers else shift.__add__
+        checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
+        self._checked.append(checked)
+        return checked
+
+    def _see(self, batch: LineBatch) -> None:
+        payments = cast("list[Transfer]", batch.events)
+        encode = msgspec.msgpack.encode
+        contents = contents_of(payments)
+        if self._version.has_ids:
+            contents = [content + encode(each.id) for content, each in zip(contents, payments, strict=True)]
+        else:
+            self._marks.see(contents)
+        for place, payment in enumerate(payments):
+            if payment.metadata:
+                contents[place] += encode(payment.metadata, order="sorted")
+        self._fingerprint.see(map(self._source.shift.__add__, batch.lines), contents)
+        for place, payment in enumerate(payments if self._earlier or self._paid else ()):
+            if paid_id := self._paid_id(batch.lines[place], payment):
+                payments[place] = msgspec.structs.replace(payment, id=paid_id)
+
+    def _paid_id(self, line: int, payment: Transfer) -> str | None:
+        paid_id = self._paid.get(payment.id)
+        if self._earlier is None or (paid_id and not self._version.has_ids):
+            return paid_id
+        return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id
+
+    def _check_answer(self, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap) -> None:
+        check_confirmed(self._version, earlier, difference, overlap, rest=self._options.rest, hint=self._older.hint)

@@ -1,0 +1,11 @@
+"""Supports ISO 20022 messages: reads payment orders and returns, and writes status reports and statements.
+
+xml_parser.py extracts the values from the XML, and message.py validates them and makes transfers. submission.py records
+the message in the ledger and sends its payments. status.py writes the status report, and camt.py writes statements.
+
+`raftpay pay` (source.py) and the HTTP gateway (processor.py) share this code, so a message sent to both is paid once.
+"""
+
+from raftpay.payment_files.iso20022.processor import MessageAnswer, pay_message
+
+__all__ = ["MessageAnswer", "pay_message"]

@@ -1,0 +1,156 @@
+"""Writes an account statement as an ISO 20022 camt.053.001.08 document, piece by piece.
+
+Each transfer gets its own entry (Ntry), because accounting programs misread entries that combine several transactions.
+"""
+
+import json
+import re
+import time
+from collections.abc import AsyncGenerator
+from dataclasses import replace
+from datetime import timedelta, timezone
+from typing import Final
+
+from raftpay import money
+from raftpay.app.periods import Period
+from raftpay.app.statement import AsyncStatement, StatementLine, StatementState
+from raftpay.app.view_cache import units_for
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError
+from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord
+from raftpay.money.units import NO_UNITS, Units
+from raftpay.payment_files.ids import digest
+from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.values import optional, short_id, time_text
+
+TAIL: Final = "</Stmt>\n</BkToCstmrStmt>\n</Document>\n"
+_ALWAYS: Final = Period()
+_DECIMALS_MAX: Final = 5
+_NAME_LENGTH_MAX: Final = 70
+_INFORMATION_LENGTH_MAX: Final = 500
+
+
+async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncGenerator[bytes]:
+    """Yield an account's statement as camt.053.001.08 in UTF-8, one page of transfers at a time.
+
+    Raises ConfigError if ISO 20022 cannot express the currency (before yielding anything) or an amount. The closing
+    tags are yielded only if the entries add up to the closing balance, so any error leaves XML that no reader accepts.
+    """
+    clock = await client.clock()
+    if not period.days:
+        period = replace(period, offset_minutes=clock.offset_minutes)
+    found = await AsyncStatement.open(client, account, period)
+    units = await units_for(client, [account.currency])
+    yield camt_head(found, units, now_ns=clock.time).encode()
+    async for lines in found.pages():
+        yield camt_entries(lines, period, units).encode()
+    found.check_total()
+    yield TAIL.encode()
+
+
+def camt_head(found: StatementState, units: Units = NO_UNITS, *, now_ns: int = 0) -> str:
+    """Return the start of a camt.053 document, up to and including the opening and closing balances.
+
+    If the period has no start, it begins when the account was opened, or in 1970 for a statement by value date. If it
+    has no end, it ends at the ledger time `now_ns`, which defaults to this machine's time. Raises ConfigError if ISO
+    20022 cannot express the currency or a balance.
+    """
+    account = found.account
+    period = found.period
+    now_ns = now_ns or time.time_ns()
+    if (period.first, period.last) == (_ALWAYS.first, _ALWAYS.last):
+        # An unlimited period implies no time zone, so use the ledger's. With UTC, the closing balance could get an
+        # earlier date than the last entry.
+        zone = timezone(timedelta(minutes=period.offset_minutes))
+        period = replace(period, zones=(zone, zone))
+    last = min(period.last, max(now_ns, found.closing.timestamp))
+    opening = (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance)
+    closing = (last, found.closing.balance)
+    currency = account.currency
+    begin = period.local(opening[0])
+    end = period.local(last)
+    if not re.fullmatch("[A-Z]{3}", currency):
+        raise ConfigError(f"{account.id} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
+    if units.get(currency, 0) > _DECIMALS_MAX:
+        raise ConfigError(f"{currency} has {units[currency]} decimals, and camt.053 at most {_DECIMALS_MAX}: use CSV")
+    own_id = digest(f"{account.id} {opening} {closing}{' by value' if period.days else ''}")
+    created = f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
+    return (
+        f"{values.document_start('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
+        f"<Stmt><Id>{own_id}</Id>{created}\n"
+        f"<FrToDt><FrDtTm>{begin}</FrDtTm><ToDtTm>{end}</ToDtTm></FrToDt>\n"
+        f"<Acct>{_account(account.id, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
+        f"{_balance('OPBD', begin, opening[1], currency, units)}{_balance('CLBD', end, closing[1], currency, units)}"
+    )
+
+
+def camt_entries(lines: list[StatementLine], period: Period = _ALWAYS, units: Units = NO_UNITS) -> str:
+    return "".join(_entry(line.transfer, period, units, is_debit=line.is_debit) for line in lines)
+
+
+def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: bool) -> str:
+    """Return the Ntry element for one transfer. Raises ConfigError if ISO 20022 cannot express the amount."""
+    time = period.local(transfer.timestamp)
+    day = period.value_date(transfer) or time[:10]
+    amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
+    is_reversal = transfer.flags & TransferFlag.REVERSAL
+    metadata = transfer.metadata
+    # A reversal is shown with the debtor and creditor of the original payment, so its two accounts are swapped.
+    debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
+    family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
+    own = optional("AcctSvcrRef", short_id(transfer.id))
+    uetr = metadata.get(values.UETR, "")
+    text = optional("Ustrd", transfer.reference, REFERENCE_LENGTH_MAX)
+    text += optional("Ustrd", metadata.get(values.REFERENCE_CONTINUED, ""), REFERENCE_LENGTH_MAX)
+    reason = metadata.get(values.RETURN_REASON, "") if is_reversal else ""
+    return (
+        f"<Ntry>{amount}{'<RvslInd>true</RvslInd>' if is_reversal else ''}<Sts><Cd>BOOK</Cd></Sts>"
+        f"<BookgDt><DtTm>{time}</DtTm></BookgDt><ValDt><Dt>{day}</Dt></ValDt>{own}\n"
+        f"  <BkTxCd><Domn><Cd>PMNT</Cd><Fmly><Cd>{family}</Cd>"
+        f"<SubFmlyCd>{'RRTN' if is_reversal else 'BOOK'}</SubFmlyCd></Fmly></Domn></BkTxCd>\n"
+        f"  <NtryDtls><TxDtls><Refs>{own}"
+        f"{optional('EndToEndId', metadata.get(values.END_TO_END_ID) or values.NOT_PROVIDED)}"
+        f"{f'<UETR>{uetr}</UETR>' if values.UUID4.fullmatch(uetr) else ''}</Refs>{amount}\n"
+        f"    <RltdPties><DbtrAcct>{_account(debtor)}</DbtrAcct><CdtrAcct>{_account(creditor)}</CdtrAcct></RltdPties>\n"
+        f"    {text and f'<RmtInf>{text}</RmtInf>'}"
+        f"{reason and '<RtrInf><Rsn>' + optional('Cd', reason, 4) + '</Rsn></RtrInf>'}"
+        f"{optional('AddtlTxInf', _further_metadata(metadata), _INFORMATION_LENGTH_MAX)}</TxDtls></NtryDtls>"
+        f"{optional('AddtlNtryInf', transfer.id, _INFORMATION_LENGTH_MAX)}</Ntry>\n"
+    )
+
+
+def _further_metadata(metadata: dict[str, str]) -> str:
+    """Return the metadata that has no XML element of its own as a JSON object. Pairs that do not fit are left out."""
+    shown = dict[str, str]()
+    text = ""
+    for key, value in metadata.items():
+        if (key == values.END_TO_END_ID and len(value) <= values.ID_LENGTH_MAX) or (
+            key == values.UETR and values.UUID4.fullmatch(value)
+        ):
+            continue
+        longer = json.dumps(shown | {key: value}, ensure_ascii=False, separators=(",", ":"))
+        if len(longer) <= _INFORMATION_LENGTH_MAX:
+            shown[key] = value
+            text = longer
+    return text
+
+
+def _account(account: str, currency: str = "") -> str:
+    """Return the XML that identifies an account. An overlong id is shortened, and given in full as the name."""
+    name = optional("Nm", account, _NAME_LENGTH_MAX) if len(account) > values.ACCOUNT_LENGTH_MAX else ""
+    return f"{values.account_id(account)}{currency}{name}"
+
+
+def _balance(code: str, time: str, balance: int, currency: str, units: Units) -> str:
+    amount = _amount(abs(balance), currency, units, is_debit=balance < 0)
+    date = f"<Dt><Dt>{time[:10]}</Dt></Dt>"
+    return f"<Bal><Tp><CdOrPrtry><Cd>{code}</Cd></CdOrPrtry></Tp>{amount}{date}</Bal>\n"
+
+
+def _amount(minor: int, currency: str, units: Units, *, is_debit: bool) -> str:
+    amount = money.format(minor, currency, exponent=units.get(currency))
+    if minor >= 10**values.AMOUNT_DIGITS_MAX:
+        raise ConfigError(
+            f"{amount} {currency} has more than the {values.AMOUNT_DIGITS_MAX} digits of camt.053: use CSV"
+        )
+    return f'<Amt Ccy="{currency}">{amount}</Amt><CdtDbtInd>{"DBIT" if is_debit else "CRDT"}</CdtDbtInd>'

@@ -1,0 +1,404 @@
+"""Validates an ISO 20022 message and turns its payments into transfers.
+
+Any error refuses the whole message, so callers must read it to the end before paying. The transfers' ids are derived
+from the message alone, so they are the same on every machine and through every gateway:
+
+    pain.001    iso:ACCOUNT:DIGEST:N    its first debtor account, the digest of its MsgId, the payment's number
+    pacs.008    the UETR, or else tx:DIGEST of the debtor's bank and TxId
+    pacs.004    return:DIGEST of the original payment and RtrId
+
+A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
+
+If a payment can expire, its transfer carries the expiry time in `timestamp` until `submission.send` removes it.
+"""
+
+import datetime
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from decimal import Decimal
+from fractions import Fraction
+from hashlib import blake2b
+from typing import BinaryIO, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay import money
+from raftpay.app.requests import transfer_of
+from raftpay.ledger import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag
+from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
+from raftpay.payment_files.ids import SeenIds, digest
+from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.values import read_account, read_agent, read_amount, read_id, read_uetr, refuse
+from raftpay.payment_files.iso20022.xml_parser import (
+    ORDER,
+    REMITTANCE,
+    RETURN,
+    Fields,
+    MessageError,
+    MessageLayout,
+    MessageParser,
+    MessagePart,
+)
+from raftpay.payment_files.options import due_clock
+from raftpay.protocol import LedgerClock
+
+# The most payments in one message. A payment's number is part of its id, which has room for eight digits.
+PAYMENTS_MAX: Final = 99_999_999
+# A message's MsgId is recorded once for each debtor account, up to this many, so that the records fit into one request.
+DEBTORS_MAX: Final = 1000
+ID_PREFIX: Final = "iso:"
+TX_PREFIX: Final = "tx:"
+_LATE_MAX: Final = datetime.timedelta(days=366)
+# German banks and their customers write this date for "as soon as possible".
+_AT_ONCE: Final = "1999-01-01"
+_EXPIRY_OF_ALL: Final = "GrpHdr/XpryDtTm"
+_EXPIRY: Final = "AddtlDtTm/XpryDtTm"
+# This element holds only a time of day, which applies on the settlement date.
+_REJECT_TIME: Final = "SttlmTmReq/RjctTm"
+
+
+class PaymentIdentifiers(NamedTuple):
+    """The identifiers of one payment, which the status report repeats to the sender."""
+
+    id: str
+    # The number of the payment's PmtInf block, or 0 if the message has no blocks.
+    block: int
+    block_id: str
+    instruction_id: str
+    end_to_end_id: str
+    transaction_id: str
+    uetr: str
+    # The payment's execution date if that is still in the future, or else "".
+    due: str
+
+
+@dataclass(slots=True)
+class _Tally:
+    """Counts the payments of a block or a message, and sums their minor units by currency."""
+
+    count: int = 0
+    sums: Counter[str] = field(default_factory=Counter)
+
+    def check(self, fields: Fields, *, count: str, total: str) -> None:
+        """Raise MessageError if the count or the control sum declared at these XML paths differs from the payments.
+
+        A control sum adds up the amounts regardless of their currencies.
+        """
+        if count in fields and values.read_number(fields, count) != self.count:
+            refuse("AM18", fields, count, f"the number of payments, {self.count}")
+        exact = sum(Fraction(minor, 10 ** money.EXPONENTS[currency]) for currency, minor in self.sums.items())
+        if total in fields and values.read_number(fields, total) != exact:
+            shown = sum(Decimal(money.format(minor, currency)) for currency, minor in self.sums.items())
+            refuse("AM10", fields, total, f"the sum of the amounts, {shown}")
+
+
+def message_digest(kind: str, message_id: str) -> str:
+    """Return the 16-digit hash that represents a MsgId within ledger ids."""
+    return digest(f"{kind} {message_id}")[:16]
+
+
+class IsoMessage:
+    """Parses and validates one ISO 20022 message. Call `read` once; the attributes are complete when it has ended.
+
+    `clock` gives the current time, which decides whether a payment is due, and the time zone of dates.
+    """
+
+    def __init__(self, clock: LedgerClock) -> None:
+        self.clock = clock
+        self.parser = MessageParser()
+        # The first DEBTORS_MAX accounts that the message debits.
+        self.debtors: dict[str, None] = {}
+        # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
+        self.returns: list[Transfer] = []
+        # The ids under which the ledger records the message's MsgId.
+        self.record_ids: list[str] = []
+        # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
+        self.day = ""
+        self._now = clock.now
+        self._zone = clock.zone
+        self._due_zone = due_clock(clock).zone
+        self._created = self._now
+        self._digest = ""
+        # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
+        self._content = blake2b(digest_size=16)
+        self._all = _Tally()
+        self._block = _Tally()
+        self._block_number = 0
+        # The current PmtInf block's id, debtor account and future due date, which apply to all its payments.
+        self._shared = ("", "", "")
+        self._repeats = _Repeats()
+
+    @property
+    def id(self) -> str:
+        return self.parser.header.get("GrpHdr/MsgId", "")
+
+    @property
+    def count(self) -> int:
+        return self._all.count
+
+    @property
+    def content(self) -> str:
+        return self._content.hexdigest()
+
+    @property
+    def layout(self) -> MessageLayout:
+        assert self.parser.layout is not None, "it is known before the first part"
+        return self.parser.layout
+
+    def read(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
+        """Yield each payment's transfer and identifiers. Raises MessageError, possibly after the last payment."""
+        yield from self._payments(file)
+        self._check_totals()
+        if self._repeats.is_repeated():
+            file.seek(0)
+            _refuse_repeated(self.layout.kind, IsoMessage(self.clock)._payments(file))
+
+    def _payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
+        for part in self.parser.parts(file):
+            if not self._digest:
+                self._read_header()
+            try:
+                if part.payment is None:
+                    self._end_block(part)
+                else:
+                    yield self._payment(part.block, part.payment)
+            except MessageError as error:
+                what = "the PmtInf" if part.payment is None else f"payment {self.count + 1}"
+                raise MessageError(error.code, f"{what} at line {part.line}: {error}") from None
+
+    def _read_header(self) -> None:
+        header = self.parser.header
+        self._digest = message_digest(self.layout.kind, read_id(header, "GrpHdr/MsgId", is_required=True))
+        self._created = values.read_time(header, "GrpHdr/CreDtTm", self._zone)
+        if "GrpHdr/NbOfTxs" not in header:
+            refuse("AM18", header, "GrpHdr/NbOfTxs", "the number of payments")
+
+    def _check_totals(self) -> None:
+        header = self.parser.header
+        total = self.layout.total
+        if not self.count:
+            raise MessageError("FF01", f"it has no payment: expected at least one {self.layout.payment_element}")
+        self._all.check(header, count="GrpHdr/NbOfTxs", total="GrpHdr/CtrlSum")
+        if total in header:
+            self._all.check(header, count="", total=total)
+            if [header.get(total + "@Ccy")] != list(self._all.sums):
+                refuse("AM03", header, total + "@Ccy", "the currency of every payment")
+
+    def _end_block(self, part: MessagePart) -> None:
+        if not self._block.count:
+            raise MessageError("FF01", "it has no payment: expected at least one CdtTrfTxInf")
+        if "NbOfTxs" in part.block or "CtrlSum" in part.block:
+            self._block.check(part.block, count="NbOfTxs", total="CtrlSum")
+        self._block = _Tally()
+
+    def _payment(self, block: Fields, fields: Fields) -> tuple[Transfer, PaymentIdentifiers]:
+        kind = self.layout.kind
+        if self.count == PAYMENTS_MAX:
+            raise MessageError("AM18", f"a message may have {PAYMENTS_MAX:,} payments: split it")
+        if "Amt/EqvtAmt/Amt" in fields:
+            raise MessageError("AM03", "it has an EqvtAmt, and raftpay does not exchange currencies: expected InstdAmt")
+        amount, currency = read_amount(fields, self.layout.amount)
+        if kind == ORDER:
+            transfer, names = self._order(block, fields, amount, currency)
+        elif kind == RETURN:
+            transfer, names = self._return(fields, amount, currency)
+            if len(self.returns) < DEBTORS_MAX:
+                self.returns.append(transfer)
+        else:
+            transfer, names = self._transfer(fields, amount, currency)
+        if kind != ORDER and (expires_at := self._expiry(fields)):
+            transfer = replace(transfer, timestamp=expires_at)
+        for tally in (self._all, self._block):
+            tally.count += 1
+            tally.sums[currency] += amount
+        # The fields are joined with NUL, which XML cannot contain, so different payments never give the same string.
+        what = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
+        self._content.update(f"{transfer.id}\0{what}{names.end_to_end_id}\0".encode())
+        self._repeats.see(_identity(kind, transfer, names), what if kind == ORDER else "")
+        return transfer, names
+
+    def _order(self, block: Fields, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+        if not self._block.count:
+            self._begin_block(block)
+        block_id, debtor, due = self._shared
+        if block.get("DbtrAcct/Ccy", currency) != currency:
+            refuse("AM03", fields, "Amt/InstdAmt@Ccy", f"that of the debtor account, {block['DbtrAcct/Ccy'][:3]}")
+        payment_id = f"{self.record_ids[0]}:{self.count + 1}"
+        names = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
+        return _credit_transfer(names, debtor, fields, amount, currency), names
+
+    def _begin_block(self, block: Fields) -> None:
+        if block.get("PmtMtd") not in ("TRF", "TRA"):
+            refuse("FF01", block, "PmtMtd", "TRF, a credit transfer")
+        debtor = read_account(block, "DbtrAcct")
+        date = next((path for path in ("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm") if path in block), "ReqdExctnDt")
+        self._shared = (read_id(block, "PmtInfId", is_required=True), debtor, self._due(block, date))
+        day = self.parser.header["GrpHdr/CreDtTm"] if block[date].startswith(_AT_ONCE) else block[date]
+        self.day = max(self.day, day[: len(_AT_ONCE)])
+        self._block_number += 1
+        if self._try_add_debtor(debtor):
+            # Record the MsgId under each debtor account. Payment ids contain the first debtor, so a resent message
+            # without its first block gets new ids, and only these records stop it from paying again.
+            self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
+
+    def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+        debtor = read_account(fields, "DbtrAcct")
+        ids = _, _, transaction_id, uetr = _payment_ids(fields)
+        payment_id = uetr or _id_from_bank(read_agent(fields, "DbtrAgt"), transaction_id)
+        if not payment_id:
+            raise MessageError("CH21", "nothing identifies it: expected a UETR, or a TxId and a DbtrAgt")
+        if self._try_add_debtor(debtor) and not self.record_ids:
+            self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
+        names = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
+        return _credit_transfer(names, debtor, fields, amount, currency), names
+
+    def _return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
+        header = self.parser.header
+        uetr = read_uetr(fields, "OrgnlUETR")
+        end_to_end_id = read_id(fields, "OrgnlEndToEndId")
+        message_id = read_id(fields, "OrgnlGrpInf/OrgnlMsgId") or read_id(header, "OrgnlGrpInf/OrgnlMsgId")
+        bank = read_agent(fields, "OrgnlTxRef/DbtrAgt", "RtrChain/CdtrAgt", "InstdAgt")
+        target = uetr or _id_from_bank(bank or read_agent(header, "GrpHdr/InstdAgt"), read_id(fields, "OrgnlTxId"))
+        if not (target or (message_id and end_to_end_id)):
+            raise MessageError(
+                "CH21",
+                "nothing identifies the original payment: expected OrgnlUETR, or OrgnlTxId and the debtor's bank, or "
+                "OrgnlMsgId and OrgnlEndToEndId",
+            )
+        # Without an id for the original payment, use a placeholder. submission.py then finds it by its metadata.
+        target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
+        if not self.record_ids:
+            sender = read_agent(header, "GrpHdr/InstgAgt") or target
+            self.record_ids.append(f"{ID_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
+        return_id = read_id(fields, "RtrId")
+        ids = read_id(fields, "OrgnlInstrId"), end_to_end_id, return_id, uetr
+        names = PaymentIdentifiers(
+            "return:" + digest(f"{target} {return_id}"), 0, "", *ids, self._settlement_due(fields)
+        )
+        metadata = _metadata(names)
+        if message_id:
+            metadata[values.ORIGINAL_MESSAGE_ID] = message_id
+        if reason := fields.get("RtrRsnInf/Rsn/Cd"):
+            metadata[values.RETURN_REASON] = reason[:4]
+        reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]
+        read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
+        return transfer_of(read | {"target_id": target}, TransferFlag.REVERSAL), names
+
+    def _try_add_debtor(self, debtor: str) -> bool:
+        if debtor in self.debtors or len(self.debtors) == DEBTORS_MAX:
+            return False
+        self.debtors[debtor] = None
+        return True
+
+    def _expiry(self, fields: Fields) -> int:
+        """Return the earliest time at which the payment lapses, in nanoseconds since the epoch; 0 if it never does."""
+        header = self.parser.header
+        given = {path: part[path] for part, path in ((header, _EXPIRY_OF_ALL), (fields, _EXPIRY)) if path in part}
+        if _REJECT_TIME in fields:
+            day = fields.get("IntrBkSttlmDt") or header.get("GrpHdr/IntrBkSttlmDt") or header["GrpHdr/CreDtTm"]
+            given[_REJECT_TIME] = f"{day[: len(_AT_ONCE)]}T{fields[_REJECT_TIME]}"
+        if not given:
+            return 0
+        earliest = min(values.read_time(given, path, self._zone) for path in given)
+        return min(max(1, round(earliest.timestamp() * 1000) * 10**6), TIME_MAX)
+
+    def _settlement_due(self, fields: Fields) -> str:
+        if "IntrBkSttlmDt" in fields:
+            return self._due(fields, "IntrBkSttlmDt")
+        header = self.parser.header
+        return self._due(header, "GrpHdr/IntrBkSttlmDt") if "GrpHdr/IntrBkSttlmDt" in header else ""
+
+    def _due(self, fields: Fields, path: str) -> str:
+        """Return the date at `path` if it is in the future, or else "".
+
+        Raises MessageError if the date is more than a year before the message's creation time. Comparing with that time
+        instead of today gives the same result whenever the message is resent.
+        """
+        time = values.read_time(fields, path, self._zone)
+        if self._created - time > _LATE_MAX and not fields[path].startswith(_AT_ONCE):
+            refuse("DT01", fields, path, "a date at most a year before CreDtTm")
+        is_due = values.read_time(fields, path, self._due_zone) <= self._now
+        return "" if is_due else fields[path][: values.ID_LENGTH_MAX]
+
+
+def _payment_ids(fields: Fields) -> tuple[str, str, str, str]:
+    return (
+        read_id(fields, "PmtId/InstrId"),
+        read_id(fields, "PmtId/EndToEndId", is_required=True),
+        read_id(fields, "PmtId/TxId"),
+        read_uetr(fields, "PmtId/UETR"),
+    )
+
+
+def _id_from_bank(bank: str, transaction_id: str) -> str:
+    is_given = bank and transaction_id not in ("", values.NOT_PROVIDED)
+    return TX_PREFIX + digest(f"{bank}\0{transaction_id}") if is_given else ""
+
+
+def _metadata(names: PaymentIdentifiers) -> dict[str, str]:
+    metadata = {} if names.end_to_end_id in ("", values.NOT_PROVIDED) else {values.END_TO_END_ID: names.end_to_end_id}
+    if names.uetr:
+        metadata[values.UETR] = names.uetr
+    return metadata
+
+
+def _credit_transfer(names: PaymentIdentifiers, debtor: str, fields: Fields, amount: int, currency: str) -> Transfer:
+    creditor = read_account(fields, "CdtrAcct")
+    metadata = _metadata(names)
+    reference = " ".join([fields[path] for path in REMITTANCE if fields.get(path)])
+    if len(reference) > REFERENCE_LENGTH_MAX:
+        metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
+        reference = reference[:REFERENCE_LENGTH_MAX]
+    read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
+    return transfer_of(read | {"debit_account": debtor, "credit_account": creditor})
+
+
+def _identity(kind: str, transfer: Transfer, names: PaymentIdentifiers) -> str:
+    """Return the identifier that must be unique among a message's payments, or "" if this payment has none."""
+    if kind != ORDER:
+        return transfer.id
+    return "" if names.end_to_end_id == values.NOT_PROVIDED else f"{transfer.debit_account} {names.end_to_end_id}"
+
+
+class _Repeats:
+    """Detects payments that occur twice in a message, using 8 bytes of memory for each payment.
+
+    Some programs give all payments the same EndToEndId. That is accepted as long as the payments' contents differ.
+    """
+
+    def __init__(self) -> None:
+        self._seen = SeenIds()
+        # The identifier that all payments so far share: None before the first payment, and "" once two differ.
+        self._constant: str | None = None
+        self._constant_count = 0
+
+    def see(self, identity: str, what: str) -> None:
+        """Add a payment by its identifier. Its content `what` is compared instead while all identifiers are equal."""
+        if not identity:
+            return
+        if self._constant is None or self._constant == identity:
+            self._constant = identity
+            self._constant_count = self._constant_count + 1
+            self._seen.add((what,))
+            return
+        if self._constant:
+            self._seen = SeenIds()
+            self._seen.add([self._constant] * min(self._constant_count, 2))
+            self._constant = ""
+        self._seen.add((identity,))
+
+    def is_repeated(self) -> bool:
+        return self._seen.is_repeated()
+
+
+def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdentifiers]]) -> None:
+    """Raise MessageError for the first two payments with the same identifier. Return normally if there are none."""
+    numbers: dict[str, int] = {}
+    for number, (transfer, names) in enumerate(payments, 1):
+        identity = _identity(kind, transfer, names)
+        if identity and (first := numbers.setdefault(identity, number)) != number:
+            what = f"EndToEndId, {names.end_to_end_id}" if kind == ORDER else "UETR or transaction id"
+            raise MessageError(
+                "DUPL", f"payments {first} and {number} have the same {what}: remove one, or give it its own"
+            )

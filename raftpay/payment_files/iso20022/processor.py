@@ -1,0 +1,91 @@
+"""Pays an ISO 20022 message that is held in memory and returns its status report, for the HTTP gateway."""
+
+import asyncio
+import io
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Literal
+
+from raftpay.app.bulk_sender import batches
+from raftpay.client import AsyncClient
+from raftpay.errors import ClientError, Rejected
+from raftpay.ledger import CreateTransferResult, Transfer
+from raftpay.payment_files.iso20022 import submission
+from raftpay.payment_files.iso20022.message import IsoMessage
+from raftpay.payment_files.iso20022.status import REFUSED, PaymentStatuses, answer_name, refusal
+from raftpay.payment_files.iso20022.xml_parser import MessageError
+from raftpay.payment_files.options import machine_clock
+from raftpay.payment_files.register import is_restored
+
+
+@dataclass(frozen=True, slots=True)
+class MessageAnswer:
+    """The status report for an ISO 20022 message, with a summary of the outcome."""
+
+    xml: bytes
+    # The type of the report: "pain.002.001.10" or "pacs.002.001.10".
+    name: str
+    # "refused": the whole message was refused. "final": each payment was accepted (ACSC) or rejected (RJCT). "pending":
+    # the outcome of some payments is open (PDNG), and the same message must be sent again.
+    state: Literal["refused", "final", "pending"]
+    # The ISO 20022 group status: ACSC, PART, RJCT or PDNG.
+    status: str
+    # The reason code, such as DU01, if the whole message was refused; or else "".
+    reason: str = ""
+    # The number of payments that this call is known to have made.
+    created: int = 0
+
+
+async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | None = None) -> MessageAnswer:
+    """Validate and pay a pain.001, pacs.008 or pacs.004, and return its status report. Resending it pays nothing twice.
+
+    `deadline_s` replaces the client's own deadline for each request. The XML is processed on a separate thread.
+
+    Raises Rejected if the client lacks the right to pay this message, or the cluster cannot take it yet. This call has
+    then sent nothing, but an earlier call may have paid the message. If the ledger was restored from a backup
+    meanwhile, it raises BooksRestored, or an error whose cause is BooksRestored.
+    """
+    clock_error = None
+    try:
+        clock = await client.clock(read="linearizable", deadline_s=deadline_s)
+    except ClientError as error:
+        # Validate by this machine's clock, so that the sender still gets a status report. No payment will be sent.
+        clock = machine_clock()
+        clock_error = error
+    message = IsoMessage(clock)
+    record = submission.MessageRecord()
+    created = 0
+    statuses = PaymentStatuses(message, io.BytesIO())
+    try:
+        numbers, parts = await asyncio.to_thread(_read, data, message, statuses)
+        if clock_error is not None:
+            raise clock_error
+        record = await submission.begin(client, message, deadline_s=deadline_s)
+        for batch in parts:
+            results = await submission.send(client, batch, deadline_s=deadline_s)
+            statuses.note([*islice(numbers, len(batch))], results)
+            created += results.count(CreateTransferResult.CREATED)
+        if statuses.is_final and not record.done_at:
+            record = record._replace(done_at=await submission.finish(client, message, deadline_s=deadline_s))
+    except MessageError as error:
+        return MessageAnswer(refusal(message, error), answer_name(message), "refused", REFUSED, error.code)
+    except ClientError as error:
+        if is_restored(error) or (isinstance(error, Rejected) and not record.begun_at):
+            raise
+    xml = io.BytesIO()
+    await asyncio.to_thread(statuses.write, xml, record.done_at or record.begun_at)
+    state: Literal["final", "pending"] = "final" if statuses.is_final else "pending"
+    return MessageAnswer(xml.getvalue(), answer_name(message), state, statuses.status, created=created)
+
+
+def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[Iterator[int], list[list[Transfer]]]:
+    """Parse the message. Return the positions (from 1) of the payments that are due, and those payments in batches."""
+    numbers = []
+    payments = []
+    for number, (payment, names) in enumerate(message.read(io.BytesIO(data)), 1):
+        statuses.add(names)
+        if not names.due:
+            numbers.append(number)
+            payments.append(payment)
+    return iter(numbers), batches(payments)

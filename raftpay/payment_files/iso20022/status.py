@@ -1,0 +1,236 @@
+"""Writes the status report that answers an ISO 20022 message: a pain.002 for a pain.001, and otherwise a pacs.002.
+
+The status ACSC means that a payment is in the ledger. RJCT means that it is not and never will be. Any doubt gives
+PDNG, because after RJCT the sender would pay again. The report carries the time at which the ledger recorded the
+message, not the current time, so repeating it gives the same bytes.
+"""
+
+import textwrap
+from array import array
+from collections.abc import Iterable, Iterator
+from functools import cache
+from hashlib import blake2b
+from typing import BinaryIO, Final
+
+import msgspec
+
+from raftpay.ledger import CreateTransferResult
+from raftpay.payment_files.forms import RejectionReason
+from raftpay.payment_files.ids import digest
+from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.message import IsoMessage, PaymentIdentifiers
+from raftpay.payment_files.iso20022.submission import EXPIRED
+from raftpay.payment_files.iso20022.values import optional
+from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
+
+PAID: Final = "ACSC"
+REFUSED: Final = "RJCT"
+PENDING: Final = "PDNG"
+MIXED: Final = "PART"
+NOT_DUE: Final = "not_due"
+
+_R: Final = CreateTransferResult
+# Status bytes for a payment whose outcome is unknown, and for one that is not yet due. No ledger result has them.
+_UNKNOWN = 255
+_NOT_DUE = 254
+_EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
+_INFORMATION_LENGTH_MAX: Final = 105
+_KEPT_AT_A_TIME: Final = 1000
+_NAMES: Final = msgspec.msgpack.Decoder(list[PaymentIdentifiers])
+_SEND_AGAIN: Final = "It may have been paid. Send this message again, unchanged: nothing is paid twice"
+# A recovery may have lost the payment that was sent in place of a refused one. `raftpay reconcile` brings that back.
+_IN_A_NEW_MESSAGE: Final = (
+    "If it is still owed, and was never sent under other ids, fix the cause and send this payment alone with a new "
+    "MsgId and new ids"
+)
+
+
+def rejection_reason(number: int) -> RejectionReason:
+    """Explain the ledger's result `number` to the message's sender, with an ISO 20022 status reason code and advice."""
+    result = _R(number)
+    if result is EXPIRED:
+        advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"
+        return RejectionReason("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
+    code = result.iso_status_reason or "NARR"
+    cause = result.cause
+    if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
+        return RejectionReason(
+            result.wire_name,
+            "DUPL",
+            "A payment with other details was made under this id, and stands. Only if this is another payment, give "
+            "it a new id",
+        )
+    if result is _R.ID_ALREADY_FAILED:
+        # Use NARR instead of the result's own code, AM05 (duplication), which senders would take to mean "paid".
+        code = "NARR"
+        cause = "The ledger refused this payment before"
+    elif result is _R.REVERSED_TRANSFER_NOT_FOUND:
+        code = "AG09"
+        cause = "No payment in the ledger, or more than one, has the original ids"
+    return RejectionReason(result.wire_name, code, f"{cause}. It was not paid. {_IN_A_NEW_MESSAGE}")
+
+
+def not_due_reason(due: str) -> RejectionReason:
+    return RejectionReason(
+        NOT_DUE, None, f"Not due until {due}, and not scheduled. Send this message again then, unchanged"
+    )
+
+
+def expired_reason(time_ns: int) -> RejectionReason:
+    """Return the reason that `--check` gives for an expired payment, which may have been paid before it expired."""
+    return RejectionReason(
+        "expired", "TM01", f"Expired at {values.time_text(time_ns)}: it will be refused, unless it was paid before"
+    )
+
+
+def answer_name(message: IsoMessage) -> str:
+    layout = message.parser.layout
+    return "pain.002.001.10" if layout is None or layout.kind == ORDER else "pacs.002.001.10"
+
+
+def refusal(message: IsoMessage, error: MessageError) -> bytes:
+    """Return the status report for a message that is refused as a whole.
+
+    The ledger has no record of the message, so the report is dated with the message's own creation time.
+    """
+    try:
+        time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm", message.clock.zone).timestamp()) * 10**9
+    except MessageError:
+        time_ns = message.clock.time
+    status = f"<GrpSts>{REFUSED}</GrpSts>{_reason(error.code, f'Nothing was paid now: {error.advice}')}"
+    head, tail = _frame(message, digest(f"{message.id} {error}"), max(time_ns, 0), status)
+    return (head + tail).encode()
+
+
+class PaymentStatuses:
+    """Tracks the status of each payment of a message, and writes the status report.
+
+    Payments are numbered from 1. Each takes one byte of memory, and its identifiers go to the temporary file `spool`.
+    """
+
+    def __init__(self, message: IsoMessage, spool: BinaryIO) -> None:
+        self._message = message
+        self._spool = spool
+        self._sizes = array("I")
+        self._latest: list[PaymentIdentifiers] = []
+        self._results = bytearray()
+        # The index in `_results` at which each PmtInf block of a pain.001 starts.
+        self._starts = array("I")
+
+    def add(self, names: PaymentIdentifiers) -> None:
+        if names.block > len(self._starts):
+            self._starts.append(len(self._results))
+        self._results.append(_NOT_DUE if names.due else _UNKNOWN)
+        self._latest.append(names)
+        if len(self._latest) == _KEPT_AT_A_TIME:
+            self._sizes.append(self._spool.write(msgspec.msgpack.encode(self._latest)))
+            self._latest.clear()
+
+    def note(self, numbers: Iterable[int], results: bytes) -> None:
+        """Store the ledger's `results` for the payments with these `numbers`."""
+        for number, result in zip(numbers, results.translate(_EXISTS_AS_CREATED), strict=True):
+            self._results[number - 1] = result
+
+    def forget(self) -> None:
+        """Reset all results to unknown, because the ledger may have been restored and lost what it confirmed."""
+        self._results = self._results.translate(bytes(each if each == _NOT_DUE else _UNKNOWN for each in range(256)))
+
+    @property
+    def is_final(self) -> bool:
+        return _UNKNOWN not in self._results and _NOT_DUE not in self._results
+
+    @property
+    def status(self) -> str:
+        """The ISO 20022 group status of the whole message."""
+        return _common_status(self._results)
+
+    def write(self, file: BinaryIO, time_ns: int) -> None:
+        """Write the status report to `file`, dated `time_ns`, or with the current ledger time if that is 0."""
+        message = self._message
+        own_id = blake2b(f"{message.record_ids[0]} {message.content}".encode() + self._results, digest_size=16)
+        counts = dict.fromkeys((PAID, REFUSED, PENDING), 0)
+        for result in set(self._results):
+            counts[_status_of(result)] += self._results.count(result)
+        status = f"<OrgnlNbOfTxs>{message.count}</OrgnlNbOfTxs><GrpSts>{self.status}</GrpSts>" + "".join(
+            f"\n<NbOfTxsPerSts><DtldNbOfTxs>{count}</DtldNbOfTxs><DtldSts>{each}</DtldSts></NbOfTxsPerSts>"
+            for each, count in counts.items()
+            if count
+        )
+        head, tail = _frame(message, own_id.hexdigest(), time_ns or message.clock.time, status)
+        file.write(head.encode())
+        block = 0
+        for names, result in zip(self._all_names(), self._results, strict=True):
+            if names.block != block:
+                block = names.block
+                file.write(self._block_start(names).encode())
+            file.write(_transaction(names, result).encode())
+        file.write((("</OrgnlPmtInfAndSts>\n" if block else "") + tail).encode())
+
+    def _all_names(self) -> Iterator[PaymentIdentifiers]:
+        self._spool.seek(0)
+        for size in self._sizes:
+            yield from _NAMES.decode(self._spool.read(size))
+        yield from self._latest
+
+    def _block_start(self, names: PaymentIdentifiers) -> str:
+        end = self._starts[names.block] if names.block < len(self._starts) else None
+        status = _common_status(self._results[self._starts[names.block - 1] : end])
+        close = "</OrgnlPmtInfAndSts>\n" if names.block > 1 else ""
+        return f"{close}<OrgnlPmtInfAndSts>{optional('OrgnlPmtInfId', names.block_id)}<PmtInfSts>{status}</PmtInfSts>\n"
+
+
+def _status_of(result: int) -> str:
+    if result == _R.CREATED:
+        return PAID
+    if result in (_UNKNOWN, _NOT_DUE):
+        return PENDING
+    return REFUSED
+
+
+def _common_status(results: bytearray) -> str:
+    statuses = {_status_of(result) for result in set(results)}
+    return statuses.pop() if len(statuses) == 1 else MIXED
+
+
+def _frame(message: IsoMessage, own_id: str, time_ns: int, status: str) -> tuple[str, str]:
+    """Return the XML that goes before and after the statuses of the individual payments."""
+    name = answer_name(message)
+    root = "CstmrPmtStsRpt" if name.startswith("pain") else "FIToFIPmtStsRpt"
+    head = (
+        f"{values.document_start(name)}<{root}>\n"
+        f"<GrpHdr><MsgId>{own_id}</MsgId><CreDtTm>{values.time_text(time_ns)}</CreDtTm></GrpHdr>\n"
+        f"<OrgnlGrpInfAndSts>{optional('OrgnlMsgId', message.id or values.NOT_PROVIDED)}"
+        f"{optional('OrgnlMsgNmId', message.parser.name or values.NOT_PROVIDED)}\n{status}\n</OrgnlGrpInfAndSts>\n"
+    )
+    return head, f"</{root}>\n</Document>\n"
+
+
+def _transaction(names: PaymentIdentifiers, result: int) -> str:
+    if result == _R.CREATED:
+        status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(names.id))}"
+    else:
+        status = _not_paid(result) if result != _NOT_DUE else _pending(not_due_reason(names.due).reason)
+    return (
+        f"<TxInfAndSts>{optional('OrgnlInstrId', names.instruction_id)}"
+        f"{optional('OrgnlEndToEndId', names.end_to_end_id)}"
+        f"{optional('OrgnlTxId', names.transaction_id)}"
+        f"{optional('OrgnlUETR', names.uetr, len(names.uetr))}{status}</TxInfAndSts>\n"
+    )
+
+
+@cache
+def _not_paid(result: int) -> str:
+    if result == _UNKNOWN:
+        return _pending(_SEND_AGAIN)
+    _, code, reason = rejection_reason(result)
+    return f"<TxSts>{REFUSED}</TxSts>{_reason(code or 'NARR', reason)}"
+
+
+def _pending(reason: str) -> str:
+    return f"<TxSts>{PENDING}</TxSts>{_reason('NARR', reason)}"
+
+
+def _reason(code: str, text: str) -> str:
+    lines = [text] if len(text) <= _INFORMATION_LENGTH_MAX else textwrap.wrap(text, _INFORMATION_LENGTH_MAX)
+    information = "".join(optional("AddtlInf", line, _INFORMATION_LENGTH_MAX) for line in lines)
+    return f"<StsRsnInf><Rsn><Cd>{code}</Cd></Rsn>{information}</StsRsnInf>"

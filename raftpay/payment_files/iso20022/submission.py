@@ -1,0 +1,215 @@
+"""Records an ISO 20022 message's MsgId in the ledger, so that the message is paid only once, and sends its payments.
+
+The records are transfers of amount 0 (register.py). Their ids contain a debtor account, so that even a client that is
+limited to that account may write them. DIGEST is a hash of the MsgId:
+
+    iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
+    iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
+
+The status RJCT tells the sender to pay in a new message, so a rejected payment must never succeed later. Therefore it
+is never retried under another id. And the id of an expired payment is made unusable, in case an earlier request with
+that payment is still in flight.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.client import AsyncClient, new_id
+from raftpay.errors import OutcomeUnknown, Rejected
+from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
+from raftpay.payment_files.iso20022 import values
+from raftpay.payment_files.iso20022.message import ID_PREFIX, TX_PREFIX, IsoMessage, message_digest
+from raftpay.payment_files.iso20022.xml_parser import ORDER, MessageError
+from raftpay.payment_files.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
+
+_DONE: Final = ":done"
+_DAY: Final = "execution_date"
+_R: Final = CreateTransferResult
+# The ledger's result for the id of an expired payment, which `_spend_expired` uses up by voiding a nonexistent hold.
+# Messages contain no holds, so this result always means that the payment expired.
+EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
+# The shortest deadline for a request, even if a payment is about to expire. With less, no answer could arrive in time.
+_ATTEMPT_S_MIN: Final = 1.0
+
+
+class MessageRecord(NamedTuple):
+    """The ledger times at which a message was first seen and at which all its payments were final; 0 means not yet."""
+
+    begun_at: int = 0
+    done_at: int = 0
+    is_new: bool = False
+
+
+async def open_register(client: AsyncClient, *, deadline_s: float | None = None) -> None:
+    await client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)], deadline_s=deadline_s)
+
+
+async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> MessageRecord:
+    """Record the message's MsgId in the ledger. Raises MessageError if another message has used it, or ClientError."""
+    try:
+        return await _record(client, message, deadline_s)
+    except Rejected as error:
+        if error.code != "role" or not message.returns:
+            raise
+        # The client's token is limited to certain accounts, so the record's id must contain one of them. A pacs.004
+        # names no account, so use the payee of the original payment, who now pays the money back.
+        aimed = await _with_originals(client, message.returns, deadline_s)
+        originals = await client.lookup_transfers([each.target_id for each in aimed], deadline_s=deadline_s)
+        if None in originals:
+            raise Rejected(
+                "this token may return only payments that its accounts have received", code="role"
+            ) from error
+        message.debtors = {each.credit_account: None for each in originals if each}
+        message.record_ids = [ID_PREFIX + next(iter(message.debtors)) + message.record_ids[0].removeprefix(ID_PREFIX)]
+        return await _record(client, message, deadline_s)
+
+
+async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> MessageRecord:
+    # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
+    await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
+    await open_register(client, deadline_s=deadline_s)
+    ids = message.record_ids
+    text = f"{message.content} {message.layout.kind} {message.id}"
+    # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
+    last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
+    chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
+    outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
+    done, *found = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
+    if found[0] is not None and found[0].reference == text:
+        if done is not None:
+            _check_day(message, done)
+        return MessageRecord(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
+    if other := next(filter(None, found), None):
+        raise MessageError(
+            "DU01",
+            f"the MsgId {message.id} was used at {moment(other.timestamp)} for other payments, which may have been "
+            "made. Send that message unchanged to learn which. Give a new MsgId only to payments that it rejects or "
+            "does not have",
+        )
+    if outcomes.are_ok:
+        raise OutcomeUnknown("the record of this message was in the ledger a moment ago", "Send the same again")
+    raise MessageError(
+        "NARR",
+        f"the ledger cannot record this MsgId: {FILES} and {RUNS} must be open accounts in {CURRENCY}. When an "
+        "operator has seen to that, send the payments that are still owed under a new MsgId",
+    )
+
+
+def _check_day(message: IsoMessage, done: TransferRecord) -> None:
+    """Raise MessageError if a message that was already completed is sent again with a later execution date.
+
+    It is probably next month's wages with a reused MsgId. They would be reported as paid, although no money moves.
+    """
+    # Older releases recorded no execution date. Use the day after completion, which is late enough in any time zone.
+    day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
+    if message.day > day:
+        raise MessageError(
+            "DU01",
+            f"the MsgId {message.id} was completed at {moment(done.timestamp)} with the same payments for an earlier "
+            "date. Send that message unchanged to learn which were made. Only if these are further payments, such as "
+            "next month's, give them a new MsgId",
+        )
+
+
+async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> int:
+    """Record that every payment has its final status. Return the ledger time of that record, or 0 if it was refused.
+
+    Raises ClientError, for instance if the ledger was restored meanwhile and may have lost some of the payments.
+    """
+    done_id = message.record_ids[0] + _DONE
+    metadata = {_DAY: message.day} if message.day else None
+    await client.create_transfer(replace(register_record(done_id), metadata=metadata), deadline_s=deadline_s)
+    (done,) = await client.lookup_transfers([done_id], read="linearizable", deadline_s=deadline_s)
+    return done.timestamp if done else 0
+
+
+async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s: float | None = None) -> bytes:
+    """Send the payments and return a result byte for each. One that was refused before gets its original result.
+
+    Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
+    """
+    if payments[0].target_id:
+        payments = await _with_originals(client, payments, deadline_s)
+    if any(each.timestamp for each in payments):
+        left_s = await _spend_expired(client, payments, deadline_s)
+        # Shorten the deadline, so that the client stops retrying when the next payment expires.
+        deadline_s = min(client._deadline(deadline_s), max(left_s, _ATTEMPT_S_MIN))
+        # Remove the expiry times. Expired payments are sent too, only to learn whether they were paid earlier.
+        payments = [replace(each, timestamp=0) for each in payments]
+    outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
+    if outcomes.are_ok:
+        return outcomes.numbers
+    numbers = bytearray(outcomes.numbers)
+    for place, outcome in outcomes.refused():
+        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[place].id.startswith(TX_PREFIX):
+            # Count this as paid: exporting a pain.001 again can change the UETRs in the metadata. That does not apply
+            # to ids derived from a TxId, because banks reuse TxIds for different payments.
+            numbers[place] = _R.EXISTS
+        elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
+            numbers[place] = outcome.reason
+    return bytes(numbers)
+
+
+async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
+    """Make the ids of expired, unpaid payments permanently unusable. Return the seconds until the next payment expires.
+
+    Each id is used to void a hold that does not exist. Any payer may try that, and the ledger remembers the refused id.
+    """
+    waiting = [each for each in payments if each.timestamp]
+    while waiting:
+        now = (await client.clock(read="linearizable", deadline_s=deadline_s)).time
+        expired = [each.id for each in waiting if each.timestamp < now]
+        if not expired:
+            return (min(each.timestamp for each in waiting) - now) / 1e9
+        voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in expired]
+        for void, outcome in zip(voids, await client.create_transfers(voids, deadline_s=deadline_s), strict=True):
+            name = outcome.result.wire_name
+            if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
+                raise Rejected(f"{void.id} has expired, but the ledger cannot record that: {name}")
+        waiting = [each for each in waiting if each.timestamp >= now]
+    return math.inf
+
+
+async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], deadline_s: float | None) -> list[Transfer]:
+    """Point each return at its original payment, and copy that payment's EndToEndId and UETR into its metadata.
+
+    A return whose original is not found is left unchanged, and the ledger will refuse it.
+    """
+    made = await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s)
+    named = await client.lookup_transfers(
+        [each.target_id for each in returns], read="linearizable", deadline_s=deadline_s
+    )
+    aimed = []
+    for each, earlier, original in zip(returns, made, named, strict=True):
+        if earlier is not None:
+            aimed.append(replace(each, target_id=earlier.target_id, metadata=None))
+        elif found := original or await _search(client, each, deadline_s):
+            ids = {key: text for key, text in found.metadata.items() if key in (values.END_TO_END_ID, values.UETR)}
+            aimed.append(replace(each, target_id=found.id, metadata=(each.metadata or {}) | ids))
+        else:
+            aimed.append(each)
+    return aimed
+
+
+async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | None) -> TransferRecord | None:
+    """Return the pain.001 payment that a payment return refers to, or None unless exactly one matches.
+
+    It is searched for by UETR, and then by MsgId and EndToEndId.
+    """
+    given = wanted.metadata or {}
+    searches = [(values.UETR, "")] if values.UETR in given else []
+    if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:
+        searches.append((values.END_TO_END_ID, f":{message_digest(ORDER, given[values.ORIGINAL_MESSAGE_ID])}:"))
+    for key, mark in searches:
+        query = TransferQuery(metadata={key: given[key]})
+        found = [
+            each
+            async for each in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s)
+            if each.id.startswith(ID_PREFIX) and mark in each.id
+        ]
+        if len(found) == 1:
+            return found[0]
+    return None

@@ -1,0 +1,169 @@
+"""Parses and formats single ISO 20022 values, such as ids, accounts, amounts and times.
+
+Each `read_…` function takes the parsed fields and an XML path, and raises MessageError for an invalid value.
+"""
+
+import datetime
+import re
+import string
+from fractions import Fraction
+from typing import Final, NoReturn
+
+from raftpay import money
+from raftpay.payment_files.ids import digest
+from raftpay.payment_files.iso20022.xml_parser import Fields, MessageError, agent_paths
+from raftpay.times import utc_text
+
+ID_LENGTH_MAX: Final = 35
+ACCOUNT_LENGTH_MAX: Final = 34
+AMOUNT_DIGITS_MAX: Final = 18
+# Senders write this placeholder for an id that they do not have.
+NOT_PROVIDED: Final = "NOTPROVIDED"
+# ISO 20022 values are stored in a transfer's metadata under these keys.
+END_TO_END_ID: Final = "end_to_end_id"
+UETR: Final = "uetr"
+RETURN_REASON: Final = "return_reason"
+REFERENCE_CONTINUED: Final = "reference_continued"
+ORIGINAL_MESSAGE_ID: Final = "original_message_id"
+
+UUID4: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
+_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+_IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}[a-zA-Z0-9]{1,30}")
+_OTHER_ACCOUNT: Final = re.compile(rf"[!-~]{{1,{ACCOUNT_LENGTH_MAX}}}")
+_LETTERS_AS_DIGITS: Final = {ord(each): str(int(each, 36)) for each in string.ascii_letters + string.digits}
+_DECIMAL: Final = re.compile(r"\+?(?=\.?[0-9])([0-9]{0,40})(?:\.([0-9]{0,40}))?")
+_DATE: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(?:(T[0-9:.]+(?:Z|[+-][0-9:]+)?)|Z|[+-][0-9]{2}:[0-9]{2})?")
+_SPECIAL: Final = re.compile('[&<>"\x00-\x1f\ud800-\udfff\ufffe\uffff]')
+_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\t": "&#9;", "\n": "&#10;", "\r": "&#13;"}
+
+
+def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
+    found = fields.get(path)
+    if found is None:
+        shown = "missing"
+    elif found:
+        shown = repr(found[:50])
+    else:
+        shown = "empty"
+    raise MessageError(code, f"{path} is {shown}: expected {expected}")
+
+
+def read_id(fields: Fields, path: str, *, is_required: bool = False) -> str:
+    """Return the id at `path`, checking its length. Return "" if an optional id is missing."""
+    found = fields.get(path, "")
+    if len(found) > ID_LENGTH_MAX or (is_required and not found):
+        refuse("FF01" if found else "CH21", fields, path, f"1 to {ID_LENGTH_MAX} characters")
+    return found
+
+
+def read_uetr(fields: Fields, path: str) -> str:
+    """Return the UETR (a payment's UUID) at `path` in lower case, or "" if there is none."""
+    found = fields.get(path, "").lower()
+    if found and not UUID4.fullmatch(found):
+        refuse("FF01", fields, path, "a UUID of version 4")
+    return found
+
+
+def read_agent(fields: Fields, *elements: str) -> str:
+    """Return the identifier of the bank in the first of the XML `elements` that has one, or "" if none has.
+
+    A BIC of 8 characters is padded with XXX, because both forms name the same head office.
+    """
+    paths = (path for element in elements for path in agent_paths(element))
+    path = next((path for path in paths if fields.get(path)), "")
+    return fields[path].ljust(11, "X") if path.endswith("BICFI") else fields.get(path, "")
+
+
+def is_iban(text: str) -> bool:
+    """Return whether the text has the form of an IBAN and correct ISO 13616 check digits."""
+    return bool(_IBAN.fullmatch(text)) and int((text[4:] + text[:4]).translate(_LETTERS_AS_DIGITS)) % 97 == 1
+
+
+def read_account(fields: Fields, element: str) -> str:
+    """Return the IBAN or other id of the account in the XML `element`, which is used unchanged as its ledger id."""
+    iban = f"{element}/Id/IBAN"
+    other = f"{element}/Id/Othr/Id"
+    if iban in fields:
+        if other in fields:
+            refuse("FF01", fields, other, "either that or an IBAN")
+        if not is_iban(fields[iban]):
+            refuse("AC01", fields, iban, "an IBAN with the right check digits, without spaces")
+        return fields[iban]
+    if other not in fields:
+        refuse("CH21", fields, element, "an IBAN or Othr/Id")
+    if not _OTHER_ACCOUNT.fullmatch(fields[other]):
+        refuse("AC01", fields, other, f"1 to {ACCOUNT_LENGTH_MAX} printable ASCII characters without spaces")
+    return fields[other]
+
+
+def read_amount(fields: Fields, path: str) -> tuple[int, str]:
+    """Return the amount at `path` in minor units, and its currency. Trailing zeros are allowed: 18.150 EUR is 18.15."""
+    found = _DECIMAL.fullmatch(fields.get(path, ""))
+    if found is None:
+        refuse("AM12", fields, path, "an amount like 1234.50")
+    currency = fields.get(path + "@Ccy", "")
+    places = money.EXPONENTS.get(currency)
+    if places is None:
+        refuse("AM03", fields, path + "@Ccy", "an ISO 4217 currency such as EUR")
+    decimals = (found[2] or "").rstrip("0")
+    if len(decimals) > places:
+        refuse("AM12", fields, path, f"at most {places} decimals in {currency}")
+    amount = int(f"0{found[1]}{decimals.ljust(places, '0')}")
+    if amount >= 10**AMOUNT_DIGITS_MAX:
+        refuse("AM12", fields, path, f"at most {AMOUNT_DIGITS_MAX} digits")
+    return amount, currency
+
+
+def read_number(fields: Fields, path: str) -> Fraction | None:
+    """Return a count or a control sum as an exact fraction, or None if the value is not a number."""
+    return Fraction(fields[path]) if _DECIMAL.fullmatch(fields.get(path, "")) else None
+
+
+def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.datetime:
+    """Parse the time or date at `path`. A date means the start of that day. `zone` is the default time zone."""
+    found = _DATE.fullmatch(fields.get(path, ""))
+    written = found[1] + (found[2] or "") if found else ""
+    try:
+        # XML Schema allows 24:00:00 and Python does not, so parse it as 00:00:00 and add a day.
+        time = datetime.datetime.fromisoformat(written.replace("T24:00:00", "T00:00:00"))
+        return time.replace(tzinfo=time.tzinfo or zone) + datetime.timedelta(days="T24:00:00" in written)
+    except (ValueError, OverflowError):
+        refuse("DT01", fields, path, "a date like 2026-12-31, or a time like 2026-12-31T09:30:00")
+
+
+def text(value: str, length_max: int = ID_LENGTH_MAX) -> str:
+    """Truncate and escape a string for use in an XML element. Characters that XML cannot carry become U+FFFD."""
+    return _SPECIAL.sub(_escape, value[:length_max])
+
+
+def _escape(found: re.Match[str]) -> str:
+    return _ESCAPED.get(found[0], "\ufffd")
+
+
+def optional(element: str, value: str, length_max: int = ID_LENGTH_MAX) -> str:
+    """Return an XML element with this value, or "" if the value is empty, since ISO 20022 allows no empty text."""
+    return f"<{element}>{text(value, length_max)}</{element}>" if value else ""
+
+
+def short_id(ledger_id: str) -> str:
+    """Fit a ledger id into 34 characters: keep it if it is short, drop the hyphens of a UUID, or else hash it."""
+    if len(ledger_id) <= ACCOUNT_LENGTH_MAX:
+        return ledger_id
+    return ledger_id.replace("-", "") if _UUID.fullmatch(ledger_id) else digest(ledger_id)
+
+
+def account_id(account: str) -> str:
+    """Return the XML Id element for an account, as an IBAN if the account's id is one."""
+    if is_iban(account):
+        return f"<Id><IBAN>{account}</IBAN></Id>"
+    return f"<Id><Othr><Id>{text(short_id(account))}</Id></Othr></Id>"
+
+
+def time_text(time_ns: int) -> str:
+    """Format a time in UTC to the second, like 2026-12-31T09:30:00Z."""
+    return utc_text(time_ns, "T") + "Z"
+
+
+def document_start(name: str) -> str:
+    """Return the XML declaration and the opening Document tag for the message type `name`."""
+    return f'<?xml version="1.0" encoding="UTF-8"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}">\n'

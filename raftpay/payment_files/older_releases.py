@@ -1,0 +1,390 @@
+"""Keeps `raftpay pay` from paying again what an older release of raftpay has paid. intake.py calls this module.
+
+| release | what it did differently |
+| --- | --- |
+| a4edf80, the first | recorded no files in the ledger, and derived ids from the content of the lines (`LegacyIds`) |
+| up to 0.2.0 | read only one dialect of CSV, and took ="101" literally as an id (`LineSource.legacy_reading`) |
+| up to 0.3.0 | stored no checksum of each payment (`Sketch`), and recognised a copy only by its `MinHashes` |
+
+To find what a4edf80 has paid, its ids are computed and looked up. If some exist, its work is *adopted*: the file is
+recorded in the ledger and sent with those same ids. So no line is paid twice, even if an old request is still in
+flight.
+"""
+
+import shlex
+import unicodedata
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
+from typing import Final, NamedTuple, cast
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError
+from raftpay.ledger import CreateTransferResult, Transfer, TransferRecord
+from raftpay.payment_files.formats.source import LineSource
+from raftpay.payment_files.forms import Form, MakeId, PaymentForm
+from raftpay.payment_files.ids import LegacyIds, content_of, contents_of, digest
+from raftpay.payment_files.lines import LineBatch
+from raftpay.payment_files.overlap import lookup_payments
+from raftpay.payment_files.register import (
+    FILES,
+    ITEMS_PER_REQUEST,
+    FileRegister,
+    FileRun,
+    before_payments,
+    moment,
+    recorded_name,
+)
+from raftpay.payment_files.spool import CheckedBatches
+from raftpay.payment_files.submitter import id_probe, is_same_payment
+from raftpay.payment_files.versions import SHOWN_MAX, MinHashes, RunChoice, VersionDifference, describe_payment
+
+# A function that reads the file's batches from the start. Lines that have no id in the file get "" or a generated id.
+ReadBatches = Callable[[], Iterable[LineBatch]]
+
+_KEY_DIGITS: Final = 8
+
+
+class _Line(NamedTuple):
+    batch: int
+    number: int
+    payment: Transfer
+    id: str
+
+
+@dataclass(slots=True)
+class LegacyProgress:
+    """What raftpay's first release (a4edf80) has paid of a file. It derived the payments' ids from `name`."""
+
+    name: str
+    # How many lines were paid, how many were refused, and how many were never sent.
+    paid: int = 0
+    refused: int = 0
+    unsent: int = 0
+    # The ledger time of the last payment.
+    paid_at: int = 0
+    has_pending: bool = False
+    # Whether a line was sent although an earlier line was not.
+    has_gap: bool = False
+    # Whether some batch has both sent and unsent lines.
+    has_split_batch: bool = False
+    # Messages for the user about the first unsent lines.
+    shown: list[str] = field(default_factory=list)
+
+    @property
+    def sentence(self) -> str:
+        return (
+            f"An early release of raftpay has paid {self.paid:,} of these lines under the name {self.name!r}, the last "
+            f"at {moment(self.paid_at)}"
+        )
+
+
+def key_of(name: str) -> str:
+    """Return a short hash of a name. The ledger's record of a file stores it, because the name itself may not fit."""
+    return digest(name)[:_KEY_DIGITS]
+
+
+class LegacyAdoption:
+    """Finds out what release a4edf80 has paid of one file, and registers a run that continues with the same ids."""
+
+    def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
+        self._options = source.options
+        self._client = client
+        self._register = register
+        self._has_ids = source.has_ids
+        self._line_count = source.lines
+        name = source.options.run_name.encode(errors="backslashreplace").decode()
+        # The old ids depend on the name's exact characters. Try both Unicode forms, since macOS splits up accents.
+        self._names = list(
+            dict.fromkeys([name, unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name)])
+        )
+
+    def is_own(self, run: FileRun) -> bool:
+        """Return whether `run` continues payments that release a4edf80 began under this command's file or run name."""
+        return run.adopted in map(key_of, self._names)
+
+    def name_of(self, run: FileRun) -> str | None:
+        """Return the name from which release a4edf80 derived the ids that `run` uses, or None if it uses no such ids.
+
+        The run stores only a hash of the name. Raises ConfigError if none of the known names matches that hash.
+        """
+        if not run.adopted:
+            return None
+        for name in (*self._names, run.name, run.file):
+            if key_of(name) == run.adopted:
+                return name
+        raise ConfigError(
+            f"an early release of raftpay began this file as {run.name or run.file}, and the ids of its payments "
+            "depend on that name in full. Nothing was sent. Run it with the file name and the --run that it had then"
+        )
+
+    async def find(self, read: ReadBatches) -> LegacyProgress | None:
+        """Return how far release a4edf80 got with the file, or None if it paid none of the lines."""
+        for name in self._names:
+            ids = LegacyIds(name, self._line_count)
+            events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
+            derived = map(ids.id_of, (each for each in events if not each.id) if self._has_ids else events)
+            while some := list(islice(derived, ITEMS_PER_REQUEST)):
+                with before_payments():
+                    found = await self._client.lookup_transfers(some)
+                if any(found):
+                    return await self._measure_progress(read, name)
+        return LegacyProgress(self._names[0]) if self._options.is_lenient else None
+
+    def was_interrupted(self, progress: LegacyProgress) -> bool:
+        """Return whether the unsent lines are explained by an interruption of the old command.
+
+        An interruption never splits a batch. With a single worker, it also leaves unsent lines only at the end.
+        """
+        return not progress.has_split_batch and (self._options.workers > 1 or not progress.has_gap)
+
+    async def check(self, progress: LegacyProgress, run: FileRun) -> None:
+        """Raise ConfigError if the user has to confirm that this is the file that release a4edf80 began to pay.
+
+        It could be next month's file, with some equal lines. Those lines would wrongly count as paid.
+        """
+        answer = f"{progress.unsent}-{run.content[:4]}"
+        if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(progress):
+            return
+        if not progress.has_gap and progress.paid_at > await self._register.fetch_recent_cutoff_ns():
+            return
+        more = progress.unsent - len(progress.shown)
+        parts = [
+            f"{run.file}: {progress.sentence}; {progress.unsent:,} are left. Nothing was sent.",
+            *(f"  {text}" for text in [*progress.shown, *([f"and {more:,} more"] if more else [])]),
+            f"If it is the same file, interrupted, corrected or extended: --rest {answer} pays what is left. A line "
+            "that was edited after it was paid counts as left: restore it first, or it is paid again.",
+            "Only if all of these are new payments, such as next month's: --run NAME pays all of them, under a new "
+            "name of your choice, also those that this or another file has paid.",
+        ]
+        raise ConfigError("\n".join(parts))
+
+    async def adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
+        """Record that `run` continues the work of release a4edf80, unless another command records a run first."""
+        run = replace(run, base=run.number, adopted=key_of(progress.name))
+        await self._register.record_ids(run, (line.id for line in self._lines(read, progress.name)))
+        begun = await self._register.begin(run)
+        # If every line was already sent, record that too. A file with an id column has to be sent again instead,
+        # because only the ledger's answers show whether its ids were used for different payments.
+        if begun is not None and progress.paid and not (progress.unsent or self._has_ids):
+            has_refused = progress.refused > 0 or any(batch.rejections for batch in read())
+            with before_payments():
+                await self._register.finish(begun, has_refused=has_refused, has_pending=progress.has_pending)
+
+    async def _measure_progress(self, read: ReadBatches, name: str) -> LegacyProgress:
+        progress = LegacyProgress(name)
+        before = (0, True)
+        async for lines, found in self._look_up(self._lines(read, name)):
+            unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
+            for line, record in zip(lines, found, strict=True):
+                is_sent = line.id not in unused
+                progress.has_gap |= is_sent and progress.unsent > 0
+                progress.has_split_batch |= before == (line.batch, not is_sent)
+                before = (line.batch, is_sent)
+                if record is not None and record.debit_account != FILES:
+                    progress.paid += 1
+                    progress.paid_at = max(progress.paid_at, record.timestamp)
+                    progress.has_pending |= bool(record.flags)
+                elif is_sent:
+                    progress.refused += 1
+                else:
+                    progress.unsent += 1
+                    if len(progress.shown) < SHOWN_MAX:
+                        text = describe_payment(line.payment, "", self._options.exponents)
+                        progress.shown.append(f"line {line.number}, not paid: {text}")
+        return progress
+
+    async def _unused(self, ids: list[str]) -> set[str]:
+        """Return those `ids` that the ledger has never seen. An id that it has refused does not count as unused."""
+        if not ids:
+            return set()
+        with before_payments():
+            numbers = (await self._client.create_transfers([id_probe(each) for each in ids])).numbers
+        unused = CreateTransferResult.AMOUNT_INVALID
+        return {each for each, number in zip(ids, numbers, strict=True) if number == unused}
+
+    async def _look_up(self, lines: Iterator[_Line]) -> AsyncIterator[tuple[list[_Line], list[TransferRecord | None]]]:
+        while some := list(islice(lines, ITEMS_PER_REQUEST)):
+            with before_payments():
+                found = await self._client.lookup_transfers([line.id for line in some])
+            yield some, found
+
+    def _lines(self, read: ReadBatches, name: str) -> Iterator[_Line]:
+        ids = LegacyIds(name, self._line_count)
+        for batch in read():
+            for number, payment in zip(batch.lines, batch.events, strict=True):
+                assert isinstance(payment, Transfer)
+                given = payment.id if self._has_ids else ""
+                yield _Line(batch.number, number, payment, given or ids.id_of(payment))
+
+
+class OlderReleases:
+    """Finds out what older releases of raftpay have paid of one file, and how they parsed it.
+
+    `given` reads the file as the current release does. `form` turns its lines into transfers, for comparison only.
+    """
+
+    def __init__(
+        self,
+        given: LineSource,
+        form: Form,
+        client: AsyncClient,
+        register: FileRegister,
+        on_notice: Callable[[str], None],
+    ) -> None:
+        self._given = given
+        self._form = form
+        self._options = given.options
+        self._client = client
+        self._register = register
+        self._on_notice = on_notice
+        self._adoption = LegacyAdoption(given, client, register)
+        # Set if a line of the file is in the ledger with the id and content that releases up to 0.2.0 parsed from it.
+        self._was_paid_as_before = False
+        # An extra sentence for the confirmation message, set if release a4edf80 may have begun this file.
+        self.hint = ""
+
+    async def is_known_by_min_hashes(self, run: FileRun) -> bool:
+        """Return whether one shared payment hash is enough to treat this file as a version of the file that `run` paid.
+
+        It is enough if no exact comparison is possible: an older release began `run`, and either did not record its
+        unpaid lines or parsed the file differently.
+        """
+        if run.adopted or not (run.sketch or run.done_at):
+            return True
+        return self._given.is_read_differently and not await self._register.reads_dialects(run)
+
+    async def reading(self, choice: RunChoice) -> LineSource:
+        """Return the parser to use for the file. If an older release began to pay the file, that release's is used."""
+        given = self._given
+        before = self._given.legacy_reading()
+        if before is None:
+            return given
+        if choice.run.begun_at:
+            return given if await self._register.reads_dialects(choice.run) else before
+        if choice.earlier and not given.has_ids and not await self._register.reads_dialects(choice.earlier[-1]):
+            # An old release began the previous version. Read this one to the end to learn whether the two parsers
+            # disagree on it. If they do, use the old parser, or unchanged lines would seem to have been edited.
+            deque(given.read(self._form), maxlen=0)
+            return before if given.is_read_differently else given
+        return before if self._was_paid_as_before else given
+
+    async def paid_ids(self, source: LineSource) -> dict[str, str]:
+        """Return {id in `source`: paid id} for the lines that were paid under the id that the other parser reads.
+
+        The current parser and that of release 0.2.0 can read different ids from a line. A file may have been paid
+        partly with each, before and after an upgrade. Call this after `source` has been read.
+        """
+        given = self._given
+        before = self._given.legacy_reading()
+        if not (before and given.has_ids and (given.is_read_differently or source is not given)):
+            return {}
+        ids = dict[str, str]()
+        changed = self._changed(before)
+        while some := list(islice(changed, ITEMS_PER_REQUEST // 2)):
+            found = await lookup_payments(
+                self._client, [one.id for pair in some for one in pair], self._options.patience_s
+            )
+            for (then, now), old, new in zip(some, found[::2], found[1::2], strict=True):
+                self._was_paid_as_before |= old is not None and content_of(old) == content_of(then)
+                own, other, paid = (now, then, old) if source is given else (then, now, new)
+                if paid and is_same_payment(paid, other) and own.id != other.id:
+                    ids[own.id] = other.id
+        return ids
+
+    def _changed(self, before: LineSource) -> Iterator[tuple[Transfer, Transfer]]:
+        """Yield (old, new) transfers for each line whose id or content differs between the old and new parser."""
+        number = 0
+        now = None
+        today = self._given.read(self._form)
+        for line, then in before.read(self._form):
+            while number < line:
+                number, now = next(today, (line, None))
+            if isinstance(then, Transfer) and isinstance(now, Transfer):  # noqa: SIM102 - too long for one line
+                if (then.id, content_of(then)) != (now.id, content_of(now)):
+                    yield then, now
+
+    async def spend_ids(self, ids: Iterable[str]) -> None:
+        """Make the ledger refuse these ids from now on. They belong to lines that other files have already paid.
+
+        Otherwise the old release ca7468e would pay those lines again if it were given this file.
+        """
+        await self._register.record((each, "paid by another file") for each in ids)
+
+    def marks(self) -> MinHashes:
+        """Return the smallest hashes of the payments as older releases parsed them; none if today's parser agrees."""
+        marks = MinHashes()
+        for batch in self._read_leniently() if self._given.is_read_differently else ():
+            marks.see(contents_of(cast("list[Transfer]", batch.events)))
+        return marks
+
+    def make_id(self, run: FileRun) -> MakeId | None:
+        """Return release a4edf80's id generator if `run` continues that release's work, or else None.
+
+        Raises ConfigError if the name from which the ids derive is not known.
+        """
+        name = self._adoption.name_of(run)
+        return None if name is None else LegacyIds(name, self._given.lines).id_of
+
+    async def adopts(
+        self, choice: RunChoice, difference: VersionDifference, checked: CheckedBatches | None, marks: MinHashes
+    ) -> bool:
+        """If release a4edf80 began to pay the file, record that the chosen run continues that work, and return True.
+
+        Raises ConfigError if the user must confirm that first. `checked` is None if malformed lines were found.
+        """
+        has_ids = self._given.has_ids
+        is_lenient = self._options.is_lenient
+        # Release a4edf80 generated ids only for lines without one, so skip the search if every line has an id. An empty
+        # id counts as malformed today, but that release may have paid the line.
+        if not (has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient):
+            return False
+        read: ReadBatches = self._read_leniently
+        if checked is not None and not (checked.malformed or self._given.is_read_differently):
+            read = checked.__iter__
+        progress = await self._adoption.find(read)
+        if progress is None:
+            return False
+        if difference.paid and not has_ids:
+            if not all(run.adopted for run in choice.earlier):
+                # The current ids have already paid some lines, and switching to the old ids would pay those again.
+                if progress.paid and not any(map(self._adoption.is_own, choice.earlier)):
+                    option = shlex.join(["--run", progress.name])
+                    self.hint = f"{progress.sentence}. If that was this file: {option} pays only what it left."
+                return False
+            if progress.paid <= difference.paid and not is_lenient:
+                # The recorded versions cover all these payments, and comparing with them also reveals edited lines.
+                return False
+        await self._adoption.check(progress, choice.run)
+        if not has_ids:
+            # The result is not needed. The call notes which hashes in `marks` are new, so that they get recorded.
+            await self._register.runs_like(marks)
+        await self._adopt(progress, choice.run, read)
+        return True
+
+    async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
+        """Record a second run if release a4edf80 also began this file under its present name. Return whether it did.
+
+        That release treated the same bytes under two names as two separate files. `run` is the run that was recorded
+        under the other name, and `number` is the number for the second run.
+        """
+        is_lenient = self._options.is_lenient
+        if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
+            return False
+        progress = await self._adoption.find(self._read_leniently)
+        if progress is None or not (is_lenient or (progress.unsent and self._adoption.was_interrupted(progress))):
+            return False
+        duplicate = replace(run, number=number, name=recorded_name(self._options.run), file=self._given.name)
+        await self._adopt(progress, duplicate, self._read_leniently)
+        return True
+
+    async def _adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
+        await self._adoption.adopt(progress, run, read)
+        if progress.paid:
+            self._on_notice(f"{progress.sentence}. They are not paid again")
+
+    def _read_leniently(self) -> Iterator[LineBatch]:
+        """Read the file's batches as release a4edf80 parsed them. A line that has no id gets the id ""."""
+        form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
+        return (self._given.legacy_reading() or self._given).batches(form)

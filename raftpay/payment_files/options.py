@@ -1,0 +1,134 @@
+"""Defines the options of `raftpay pay` and `raftpay account load`, and the clocks by which dates are checked."""
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, Self
+
+from raftpay import money
+from raftpay.errors import ConfigError
+from raftpay.former_pickles import loads_older_pickles
+from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.money.units import Units, check_agree
+from raftpay.payment_files.layout import Layout
+from raftpay.payment_files.spool import is_stream
+from raftpay.payment_files.worker_pool import WORKERS_MAX
+from raftpay.protocol import LedgerClock
+
+BATCH_DEFAULT: Final = 1000
+PATIENCE_DEFAULT_S: Final = 60.0
+DEADLINE_DEFAULT_S: Final = 10.0
+
+
+class Noun(StrEnum):
+    """What a file contains: payments or accounts."""
+
+    PAYMENTS = "payments"
+    ACCOUNTS = "accounts"
+
+
+@loads_older_pickles
+@dataclass(frozen=True, slots=True)
+class PayOptions:
+    """Says which file to send to the ledger, to which cluster, and how."""
+
+    # The file, or - for standard input.
+    path: Path
+    # The cluster's addresses, as for `raftpay.Client`.
+    addresses: Sequence[str] = ()
+    noun: Noun = Noun.PAYMENTS
+    # The number of worker processes. With one, the lines take effect in the order of the file.
+    workers: int = 1
+    # The number of lines per request.
+    batch: int = BATCH_DEFAULT
+    # The time limit for one attempt to send a batch.
+    deadline_s: float = DEADLINE_DEFAULT_S
+    # How long to keep retrying while the cluster gives no answer at all.
+    patience_s: float = PATIENCE_DEFAULT_S
+    # A name of your choice that marks the payments as new, even if the file or its name was paid before; "" for none.
+    run: str = ""
+    # To pay only the unpaid lines of a changed file, give the confirmation code from the error message; "" for none.
+    rest: str = ""
+    # Whether to try refused payments again.
+    is_retry: bool = False
+    # Where rejected lines are written. None means NAME.rejected.csv next to NAME.csv.
+    report: Path | None = None
+    # Currency codes to accept although they are not in ISO 4217. Their amounts are whole numbers.
+    own_currencies: Collection[str] = ()
+    # Whether to send the other lines even if some are malformed.
+    skips_malformed: bool = False
+    # Whether to ignore unknown columns.
+    may_ignore_columns: bool = False
+    # The certificate for the cluster, as for `raftpay.Client`.
+    certificate: Path | None = None
+    # The number of decimals of your own currencies, such as {"BTC": 8}. The decimals recorded in the ledger are added
+    # when the file is paid. If they contradict these, the file is refused.
+    exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
+    # Set if "" was given on purpose as the name in `run`, which the first release (a4edf80) allowed.
+    is_run_empty: bool = False
+    # Whether to read the file as `raftpay.payment_files.legacy_api` does, for programs written for release a4edf80.
+    is_lenient: bool = False
+    # Instructions for reading a CSV file or workbook where detection is not enough, such as which column is which.
+    layout: Layout = field(default_factory=Layout, hash=False)
+    # The clock against which `check_file` checks dates, or None for this machine's. Paying uses the ledger's clock.
+    clock: LedgerClock | None = None
+
+    @property
+    def run_name(self) -> str:
+        """The value of `run` if one was given, or else the file's name."""
+        return self.run if self.run or self.is_run_empty else self.path.name
+
+    @property
+    def report_path(self) -> Path:
+        path = Path("stdin") if is_stream(self.path) else self.path
+        return self.report or path.with_name(
+            (path.stem if path.suffix.lower() == ".csv" else path.name) + ".rejected.csv"
+        )
+
+    def with_units(self, recorded: Units) -> Self:
+        """Return the options plus the currency decimals `recorded` in the ledger. Raises ConfigError on a conflict.
+
+        With `is_lenient` nothing is added: old programs give amounts in minor units unless they declare the decimals.
+        """
+        check_agree({**dict.fromkeys(self.own_currencies, 0), **self.exponents}, recorded)
+        return self if self.is_lenient else replace(self, exponents={**self.exponents, **recorded})
+
+    def check(self) -> None:
+        """Raise ConfigError if an option is out of range."""
+        self.layout.check()
+        if not 1 <= self.batch <= BATCH_EVENTS_MAX:
+            raise ConfigError(f"batch is {self.batch}: expected 1 to {BATCH_EVENTS_MAX} lines")
+        if not 1 <= self.workers <= WORKERS_MAX:
+            raise ConfigError(f"workers is {self.workers}: expected 1 to {WORKERS_MAX}")
+        if not (self.deadline_s > 0 and self.patience_s > 0):
+            raise ConfigError(f"deadline {self.deadline_s} s and patience {self.patience_s} s must be above 0")
+        for code, places in self.exponents.items():
+            if not 0 <= places <= money.EXPONENT_MAX:
+                raise ConfigError(f"the exponent of {code} is {places}: expected 0 to {money.EXPONENT_MAX}")
+            if money.EXPONENTS.get(code, places) != places:
+                raise ConfigError(
+                    f"ISO 4217 gives {code} {money.EXPONENTS[code]} decimals, not {places}: leave out its exponent"
+                )
+        for code in self.own_currencies:
+            if code in money.EXPONENTS:
+                raise ConfigError(
+                    f"{code} is an ISO 4217 currency, with {money.EXPONENTS[code]} decimals, and not your own"
+                )
+
+
+def machine_clock() -> LedgerClock:
+    """Return this machine's time and zone, to validate a file while no node answers. Paying never relies on it."""
+    return LedgerClock(time.time_ns(), time.localtime().tm_gmtoff // 60)
+
+
+def due_clock(clock: LedgerClock) -> LedgerClock:
+    """Return the ledger's `clock` in the zone whose dates decide whether a payment is due.
+
+    That is the zone of the ledger's days. Until the ledger has one, a day has begun once it has in UTC or on this
+    machine. The time is the ledger's in both cases.
+    """
+    if clock.has_offset:
+        return clock
+    return LedgerClock(clock.time, max(0, time.localtime(clock.time // 10**9).tm_gmtoff // 60))

@@ -1,0 +1,152 @@
+"""Writes the report of rejected lines: a CSV file with each line's number, id, result, ISO 20022 code and advice.
+
+Rejections are appended to REPORT.partial as they arrive, so they can be read even if the command is killed. Once the
+whole file is processed, they replace the previous report. The partial file may also have lines of other runs, which
+were interrupted or run at the same time. So each run makes its report from a private copy of its own lines.
+
+The ledger has kept no reason for a line that an early release refused, and answers only `id_already_failed`. The reason
+is then copied from the previous report. Losing a report never affects what is paid.
+"""
+
+import contextlib
+import csv
+import os
+import shutil
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, TextIO
+
+from raftpay.atomic_file import replace_atomically
+from raftpay.errors import ConfigError
+from raftpay.ledger import CreateTransferResult
+from raftpay.payment_files import csv_writer
+from raftpay.payment_files.lines import Rejection
+
+COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
+# At most this many rejections are loaded from earlier reports.
+EARLIER_MAX: Final = 100_000
+# This many bytes at the end of a report are searched for the last line break. Every line is shorter than this.
+_TAIL_BYTES: Final = 64 * 1024
+
+_FAILED_BEFORE: Final = CreateTransferResult.ID_ALREADY_FAILED.wire_name
+
+
+class RejectionReport:
+    """Writes the rejected lines of one run to `path`. Raises ConfigError if a file there is not such a report."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.partial_path = path.with_name(path.name + ".partial")
+        # The rejections in earlier reports, by id, except those that say only `id_already_failed`.
+        self._earlier: dict[str, Rejection] = {}
+        if not os.access(path.parent, os.W_OK):
+            raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
+        for found in (self.path, self.partial_path):
+            # The new report will replace this path, which must not happen to a link or to a device like /dev/null.
+            if found.is_symlink() or (found.exists() and not found.is_file()):
+                raise ConfigError(f"the report {found} is not a regular file: name another with --report")
+            self._read_earlier(found)
+        # The partial file and then the private copy, once there is a rejection.
+        self._files: list[TextIO] = []
+        self.count = 0
+        # The error that stopped the report from being written, or "". It is not raised, because a full disk must not
+        # stop payments.
+        self.trouble = ""
+
+    def explain(self, rejection: Rejection) -> Rejection:
+        """Return the rejection, taking its reason from an earlier report if the ledger only says "refused before"."""
+        if rejection.result != _FAILED_BEFORE:
+            return rejection
+        earlier = self._earlier.get(rejection.id)
+        return rejection if earlier is None else earlier._replace(line=rejection.line)
+
+    def add(self, rejections: Iterable[Rejection]) -> None:
+        """Append rejections to the partial report, which is created when the first one arrives."""
+        rows = [row._replace(iso_reason=row.iso_reason or "") for row in rejections]
+        if not rows or self.trouble:
+            return
+        try:
+            for file in self._open():
+                csv_writer.CsvWriter(file).writerows(rows)
+                file.flush()
+        except OSError as error:
+            self.trouble = f"{self.partial_path} cannot be written: {error.strerror}"
+            return
+        self.count += len(rows)
+
+    def _open(self) -> list[TextIO]:
+        if not self._files:
+            _cut_torn_line(self.partial_path)
+            self._files.append(self.partial_path.open("a", encoding="utf-8", newline=""))
+            own = tempfile.TemporaryFile("w+", encoding="utf-8", newline="", dir=self.path.parent)  # noqa: SIM115 - see close
+            self._files.append(own)
+            for file in self._files:
+                if file.tell() == 0:
+                    csv_writer.CsvWriter(file).writerow(COLUMNS)
+        return self._files
+
+    def finish(self) -> Path | None:
+        """Replace the old report with the new one. Return its path, or None if no line was rejected."""
+        try:
+            if not self.trouble:
+                return self._replace()
+        except OSError as error:
+            self.trouble = f"{self.path} cannot be written: {error.strerror}"
+        finally:
+            self.close()
+        return self.partial_path if self.count else None
+
+    def _replace(self) -> Path | None:
+        if self.count == 0:
+            self.path.unlink(missing_ok=True)
+            self.partial_path.unlink(missing_ok=True)
+            return None
+        _, own = self._files
+        own.seek(0)
+        with replace_atomically(self.path) as new:
+            shutil.copyfileobj(own.buffer, new)
+        self.partial_path.unlink(missing_ok=True)
+        return self.path
+
+    def close(self) -> None:
+        while self._files:
+            # Ignore errors: closing flushes the buffer, which repeats any write error that was already noted.
+            with contextlib.suppress(OSError):
+                self._files.pop().close()
+
+    def _read_earlier(self, path: Path) -> None:
+        try:
+            file = path.open(encoding="utf-8", errors="replace", newline="")
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise ConfigError(
+                f"the report {path} cannot be read: {error.strerror}; name another with --report"
+            ) from error
+        with file:
+            rows = csv.reader(file)
+            # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
+            if tuple(next(rows, COLUMNS)) != COLUMNS:
+                message = f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)})"
+                advice = "move it to a fresh name, or name another with --report"
+                raise ConfigError(f"{message} and is left as it is: {advice}")
+            # If the old report is damaged, stop reading it. That loses only the reasons for earlier rejections.
+            with contextlib.suppress(csv.Error):
+                for row in rows:
+                    # Rows with missing cells are skipped, since a killed command may have left a truncated line.
+                    if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX and row[2] != _FAILED_BEFORE:
+                        _, given_id, result, iso_reason, reason = map(csv_writer.unescape_cell, row)
+                        self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
+
+
+def _cut_torn_line(path: Path) -> None:
+    """Remove an incomplete last line, which a killed command may have left, so that new lines can be appended."""
+    if not path.exists():
+        return
+    with path.open("r+b") as file:
+        size = file.seek(0, os.SEEK_END)
+        start = file.seek(max(0, size - _TAIL_BYTES))
+        end = file.read().rfind(b"\r\n")
+        if end >= 0:
+            file.truncate(start + end + 2)

@@ -1,0 +1,448 @@
+"""Sends one file of payments or accounts to the ledger, each line once, and summarises the results.
+
+This is the library behind `raftpay pay`, `raftpay account load` and the demo. intake.py validates the file and decides
+what is left to pay, the worker pool sends it, and this module counts the results in the order of the file.
+"""
+
+import asyncio
+import signal
+import subprocess
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from operator import attrgetter
+from types import FrameType
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
+from raftpay.futures import cancel_and_wait
+from raftpay.ledger.flags import PENDING
+from raftpay.money.units import FIXED, Units
+from raftpay.payment_files.formats import source_of
+from raftpay.payment_files.formats.source import LineSource
+from raftpay.payment_files.forms import PaymentForm
+from raftpay.payment_files.ids import SeenIds
+from raftpay.payment_files.intake import PreparedFile, copy_of, form_of, prepare_file, refuse_repeated
+from raftpay.payment_files.iso20022 import status
+from raftpay.payment_files.iso20022.source import MessageSource
+from raftpay.payment_files.lines import LineBatch, Rejection
+from raftpay.payment_files.options import Noun, PayOptions
+from raftpay.payment_files.register import FileRegister, data_loss_error, is_restored
+from raftpay.payment_files.report import RejectionReport
+from raftpay.payment_files.submitter import MESSAGE, WorkerSetup
+from raftpay.payment_files.summary import Acknowledgement, Summary
+from raftpay.payment_files.worker_pool import NOTICE_INTERVAL_S, PoolEnding, WorkerPool, WorkerPoolOptions
+from raftpay.protocol import LedgerClock
+
+_OPTIONAL_QUERY_S_MAX: Final = 3.0
+_OPEN_LOSS: Final = (
+    "Do not retry the rejected lines or pay them in another way yet: a recovery may have lost these very payments. "
+    "Wait until `raftpay reconcile` has listed those, or their senders have repeated them"
+)
+_flags_of: Final = attrgetter("flags")
+
+
+async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] | None:
+    """Return the ledger's currency decimals and its clock, or None if the cluster does not answer within a few seconds.
+
+    The wait is short so that errors in the file are reported promptly even if the cluster is down.
+    """
+    deadline_s = min(options.deadline_s, options.patience_s, _OPTIONAL_QUERY_S_MAX)
+    with suppress(ClientError):
+        async with AsyncClient(options.addresses, deadline_s=deadline_s, certificate=options.certificate) as client:
+            return await client.units(), await client.clock()
+    return None
+
+
+def check_file(options: PayOptions) -> Summary:
+    """Validate a file without a cluster. The summary counts valid lines as `created` and malformed ones as `rejected`.
+
+    The malformed lines are written to a file only if `options.report` is set. Raises ConfigError if the file as a whole
+    or the report's location is unusable, or if an id is repeated.
+    """
+    options.check()
+    summary = Summary()
+    form = form_of(options)
+    seen = SeenIds()
+    with copy_of(options) as copy:
+        report = RejectionReport(options.report) if options.report else None
+        source = source_of(copy, options)
+        summary.understood = source.understood
+        summary.has_ids = source.has_ids
+        summary.is_message = source.is_message
+        for batch in source.batches(form):
+            if source.has_ids and options.noun is Noun.PAYMENTS:
+                seen.add(event.id for event in batch.events)
+            summary.created += len(batch.events)
+            summary.note_first(batch)
+            summary.count_rejections(batch.rejections)
+            summary.count_totals(form, batch.events)
+            if report is not None:
+                report.add(batch.rejections)
+        summary.not_due = source.not_due if isinstance(source, MessageSource) else {}
+        summary.report = report.finish() if report else None
+        summary.report_trouble = report.trouble if report else ""
+        summary.ending = "done"
+        # Repeated ids are reported only if no malformed line would stop the file first. Paying uses the same order.
+        if (options.skips_malformed or not summary.rejected) and seen.is_repeated():
+            refuse_repeated(source.batches(form), options)
+    return summary
+
+
+def pay_file(
+    options: PayOptions,
+    *,
+    on_acknowledged: Callable[[Acknowledgement], None] | None = None,
+    on_notice: Callable[[str], None] | None = None,
+) -> Summary:
+    """Send a whole file to the ledger and return the summary. This is the blocking form of `PayRun.pay`."""
+
+    async def pay() -> Summary:
+        return await PayRun(options, on_acknowledged=on_acknowledged, on_notice=on_notice).pay()
+
+    with _interrupts_deferred():
+        # Ctrl-C is deferred here, because a half-created Runner prints a traceback when it is garbage collected.
+        runner = asyncio.Runner()
+        runner.get_loop()
+    with runner:
+        return runner.run(pay())
+
+
+@contextmanager
+def _interrupts_deferred() -> Iterator[None]:
+    """Postpone Ctrl-C until the `with` block ends. This does nothing off the main thread, which receives no signals."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.getsignal(signal.SIGINT)
+    came = False
+
+    def note(_number: int, _frame: FrameType | None) -> None:
+        nonlocal came
+        came = True
+
+    signal.signal(signal.SIGINT, note)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, before)
+    if came:
+        signal.raise_signal(signal.SIGINT)
+
+
+async def _finish(recording: Awaitable[None]) -> None:
+    """Await the write that marks the file as done in the ledger, and turn its errors into advice for the user."""
+    try:
+        await recording
+    except ClientError as error:
+        # The ledger was restored from a backup, so it may have lost payments that it confirmed. This client notices
+        # that because it has been connected from the start, whereas a worker that started later cannot.
+        if is_restored(error):
+            raise data_loss_error(error.args[0]) from error
+        raise OutcomeUnknown(
+            f"every line was answered, but the ledger does not confirm that this file is done: {error.args[0]}. "
+            "Run the same command again: what is missing is paid, and nothing twice"
+        ) from error
+
+
+class PayRun:
+    """Sends one file to the ledger. Call `pay` to run it, and `stop` to end it early.
+
+    `on_acknowledged` is called for each batch when its answer arrives. `on_notice` is called with messages for the
+    user, such as that a worker was replaced or that there is no majority.
+    """
+
+    def __init__(
+        self,
+        options: PayOptions,
+        *,
+        on_acknowledged: Callable[[Acknowledgement], None] | None = None,
+        on_notice: Callable[[str], None] | None = None,
+    ) -> None:
+        options.check()
+        self._options = options
+        self._knows_units = False
+        self._form = form_of(options)
+        self._on_acknowledged = on_acknowledged
+        self._on_notice = on_notice or (lambda _: None)
+        self._opening: asyncio.Task[PreparedFile] | None = None
+        self._pool: WorkerPool | None = None
+        # Set by `stop`, which may be called before the worker pool exists.
+        self._is_stopping = False
+        self._report = RejectionReport(options.report_path)
+        self.summary = Summary()
+        # This is set only if the file is an ISO 20022 message, whose status report needs the result of every payment.
+        self._message: MessageSource | None = None
+        # Answered batches wait here for earlier ones, so that the report is in the order of the file.
+        self._unordered: dict[int, tuple[LineBatch, list[Rejection]]] = {}
+        self._next_number = 1
+        # For the progress bar: the byte offset in the file up to which all lines are answered, and the file's size.
+        self._position = 0
+        self._size = 0
+        # The event loop's times at which sending began and at which the last answer came.
+        self._started_at = 0.0
+        self._answered_at = 0.0
+
+    @property
+    def options(self) -> PayOptions:
+        """The run's options, which include the ledger's currency units once `pay` has fetched them."""
+        return self._options
+
+    @property
+    def processes(self) -> Sequence[subprocess.Popen[bytes]]:
+        """The worker processes that are running now. Any of them may safely be killed at any moment."""
+        return () if self._pool is None else self._pool.processes
+
+    def stop(self) -> None:
+        """Stop soon: send nothing more, and wait a few seconds for outstanding answers."""
+        self._is_stopping = True
+        if self._pool is not None:
+            self._pool.stop()
+        elif self._opening is not None:
+            self._opening.cancel()
+
+    async def pay(self) -> Summary:
+        """Send the file to the ledger and return the summary, whose `ending` says whether the whole file was processed.
+
+        Raises ConfigError, and pays nothing, if the file is unusable, the cluster takes no payments from this client,
+        or a person has to decide. Raises OutcomeUnknown if there is no majority at the very start or end, the ledger
+        was restored meanwhile, or workers keep dying.
+
+        After an error or an early ending, it is safe to run the same file again: nothing is done twice.
+        """
+        units, clock = await try_units_and_clock(self._options) or (None, None)
+        self._options = replace(self._options, clock=clock)
+        if units is not None:
+            self._options = self._options.with_units(units)
+            self._knows_units = True
+            for code, places in self._options.exponents.items():
+                if places and code not in units and code not in FIXED:
+                    self._on_notice(
+                        f"{code} has {places} decimals in this file only; other commands count it in minor units. "
+                        f"To record them for all: raftpay unit set {code} {places}"
+                    )
+        with copy_of(self._options) as copy:
+            source = source_of(copy, self._options)
+            self.summary.understood = source.understood
+            if isinstance(source, MessageSource):
+                await self._pay_message(source)
+            else:
+                await self._open_and_pay(source)
+        return self.summary
+
+    async def _pay_message(self, source: MessageSource) -> None:
+        """Pay an ISO 20022 message, and write a status report with whatever is known, however the run ends."""
+        self._message = source
+        with source.answering(self.summary, self._on_notice):
+            await self._open_and_pay(source)
+
+    async def _open(self, source: LineSource, client: AsyncClient) -> PreparedFile:
+        if not self._knows_units and (self._options.exponents or self._options.own_currencies):
+            try:
+                self._options.with_units(await client.units())
+            except Rejected as error:
+                raise ConfigError(f"nothing was sent to the ledger: {error}") from error
+            except ClientError as error:
+                raise OutcomeUnknown(
+                    error.args[0], "An earlier run may have paid: run the same command again"
+                ) from error
+        return await prepare_file(source, client, self._on_notice)
+
+    async def _open_and_pay(self, source: LineSource) -> None:
+        options = self._options
+        async with AsyncClient(
+            options.addresses, deadline_s=options.patience_s, certificate=options.certificate
+        ) as client:
+            self._opening = asyncio.ensure_future(self._open(source, client))
+            if self._is_stopping:
+                self._opening.cancel()
+            try:
+                await asyncio.wait([self._opening], timeout=NOTICE_INTERVAL_S)
+                if not self._opening.done():
+                    self._on_notice("still checking the file, and asking the ledger what it knows of it")
+                opened = await self._opening
+            except asyncio.CancelledError:
+                await cancel_and_wait(self._opening)
+                if not self._is_stopping:
+                    raise
+                return
+            try:
+                await self._pay(opened, client)
+                if options.noun is Noun.PAYMENTS and self.summary.ending == "done" and self.summary.rejected:
+                    await self._warn_of_open_loss(client)
+            finally:
+                opened.batches.close()
+                self._report.close()
+
+    async def _pay(self, opened: PreparedFile, client: AsyncClient) -> None:
+        summary = self.summary
+        run = opened.run
+        summary.made_ids = opened.batches.made_ids
+        is_lenient = self._options.is_lenient
+        if run is not None:
+            summary.file = run.file
+            summary.has_ids = run.has_ids
+            summary.is_adopted = bool(run.adopted)
+            summary.begun_at = run.begun_at
+            summary.done_at = run.done_at
+            if run.is_over and not is_lenient:
+                summary.ending = "done_before"
+                # Remove any old report, because the lines that it lists may have been paid from another machine since.
+                self._close_report(is_whole=True)
+                return
+        self._size = opened.size
+        await self._work(opened)
+        if self._message is not None:
+            await self._end_message(self._message, client)
+            return
+        if run is not None:
+            # This command is a repeat if an earlier one paid every line, or had every line answered and some are still
+            # rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
+            was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
+            summary.is_repeat = was_through and not summary.created and not self._options.is_retry
+            if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
+                summary.ending = "done_before"
+        if run is not None and summary.ending == "done":
+            register = FileRegister(client, content=run.content, name=run.file)
+            await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
+        elif summary.ending == "done" and summary.workers_replaced:
+            await self._check_accounts(opened, client)
+
+    async def _warn_of_open_loss(self, client: AsyncClient) -> None:
+        """A line may be refused only because a recovery has lost its funding, and have been paid before that loss."""
+        with suppress(ClientError):
+            if any(loss.is_open for loss in await client.losses(deadline_s=_OPTIONAL_QUERY_S_MAX)):
+                self._on_notice(_OPEN_LOSS)
+
+    async def _end_message(self, message: MessageSource, client: AsyncClient) -> None:
+        summary = self.summary
+        summary.file = f"MsgId {message.message.id}"
+        summary.is_message = True
+        summary.begun_at, summary.done_at, _ = message.record
+        summary.is_repeat = summary.done_at > 0 and not summary.created
+        if summary.ending == "done":
+            await _finish(message.finish(client))
+            if summary.is_repeat and not summary.rejected:
+                summary.ending = "done_before"
+
+    async def _check_accounts(self, opened: PreparedFile, client: AsyncClient) -> None:
+        """Check that the accounts which the ledger confirmed still exist.
+
+        They may be gone if the ledger was restored from a backup, which a worker that started afterwards cannot notice.
+        """
+        count = 0
+        confirmed = self.summary.created + self.summary.exists
+        try:
+            for batch in opened.batches:
+                found = await client.lookup_accounts([event.id for event in batch.events])
+                count += sum(account is not None for account in found)
+        except ClientError as error:
+            raise OutcomeUnknown(
+                f"every line was answered, but the accounts cannot be looked up: {error.args[0]}. "
+                "Run the same command again"
+            ) from error
+        if count < confirmed:
+            raise data_loss_error(f"{confirmed - count:,} accounts are gone")
+
+    async def _work(self, opened: PreparedFile) -> None:
+        options = self._options
+        summary = self.summary
+        certificate = "" if options.certificate is None else str(options.certificate)
+        noun = MESSAGE if self._message else options.noun.value
+        may_differ = bool(opened.run and opened.run.listed)
+        start = WorkerSetup(noun, list(options.addresses), opened.since, options.is_retry, certificate, may_differ)
+        loop = asyncio.get_running_loop()
+        self._started_at = self._answered_at = loop.time()
+        self._pool = WorkerPool(
+            WorkerPoolOptions(start, options.workers, deadline_s=options.deadline_s, patience_s=options.patience_s),
+            iter(opened.batches),
+            on_answer=self._answered,
+            on_notice=self._on_notice,
+        )
+        if self._is_stopping:
+            self._pool.stop()
+        try:
+            ending = await self._pool.run()
+        except asyncio.CancelledError:
+            summary.ending = PoolEnding.STOPPED.name.lower()
+            summary.may_have_happened = True
+            raise
+        finally:
+            summary.seconds = loop.time() - self._started_at
+            summary.workers_replaced = self._pool.replaced
+        summary.ending = ending.name.lower()
+        # If we resumed a file and stopped early, requests of the earlier command may still take effect.
+        is_resumed = opened.is_resumed and ending is not PoolEnding.DONE
+        summary.may_have_happened = self._pool.may_have_happened or is_resumed
+        summary.trouble = self._pool.trouble_at_end
+        self._close_report(is_whole=ending is PoolEnding.DONE)
+        if ending is PoolEnding.REFUSED and not (summary.created or summary.exists or summary.may_have_happened):
+            raise ConfigError(f"nothing was sent to the ledger: the cluster refused {summary.trouble}")
+
+    def _close_report(self, *, is_whole: bool) -> None:
+        # After an early ending, some answered batches may still be waiting for an earlier one. Report them too.
+        for number in sorted(self._unordered):
+            self._report.add(self._unordered[number][1])
+        self._unordered.clear()
+        if is_whole:
+            self.summary.report = self._report.finish()
+        elif self._report.count:
+            self.summary.report = self._report.partial_path
+        self.summary.report_trouble = self._report.trouble
+
+    def _answered(self, batch: LineBatch, results: bytes) -> None:
+        now = asyncio.get_running_loop().time()
+        summary = self.summary
+        form = self._form
+        created = results.count(form.created)
+        exists = results.count(form.exists)
+        summary.created += created
+        summary.exists += exists
+        rejections = batch.rejections
+        paid = batch.events
+        if created + exists < len(results):
+            pairs = list(zip(batch.events, batch.lines, results, strict=True))
+            in_ledger = (form.created, form.exists)
+            why = status.rejection_reason if self._message else form.why
+            paid = [event for event, _, number in pairs if number in in_ledger]
+            refused = [
+                self._report.explain(Rejection(line, event.id, *why(number)))
+                for event, line, number in pairs
+                if number not in in_ledger
+            ]
+            rejections = sorted([*rejections, *refused])
+        summary.count_totals(form, paid)
+        summary.count_rejections(rejections)
+        summary.has_pending |= isinstance(form, PaymentForm) and any(
+            flags & PENDING for flags in {*map(_flags_of, paid)}
+        )
+        if self._message is not None:
+            self._message.note(batch.lines, results)
+        summary.longest_gap_s = max(summary.longest_gap_s, now - self._answered_at)
+        self._answered_at = now
+        self._unordered[batch.number] = (batch, rejections)
+        self._settle()
+        if self._on_acknowledged is not None:
+            latency_s = 0.0 if batch.given_at is None else now - batch.given_at
+            self._on_acknowledged(
+                Acknowledgement(
+                    seconds=now - self._started_at,
+                    latency_s=latency_s,
+                    lines=len(batch),
+                    created=created,
+                    exists=exists,
+                    rejected=len(rejections),
+                    position=self._position,
+                    size=self._size,
+                )
+            )
+
+    def _settle(self) -> None:
+        """Write the rejections of answered batches to the report in file order, up to the first unanswered batch."""
+        while self._next_number in self._unordered:
+            batch, rejections = self._unordered.pop(self._next_number)
+            self._report.add(rejections)
+            self._position = batch.position
+            self._next_number += 1

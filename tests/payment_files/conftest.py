@@ -1,0 +1,3 @@
+from tests.payment_files import back_office
+
+office = back_office.office

@@ -1,0 +1,241 @@
+"""What a person sees in a table is what is paid, or else `pay` says why not.
+
+workbooks/ has `bills()` as LibreOffice saves it: `soffice --headless --convert-to xls bills.xlsx`, and so for ods.
+"""
+
+import io
+import re
+import struct
+import zipfile
+from pathlib import Path
+
+import msgspec
+import pytest
+import xlsxwriter
+
+from raftpay.errors import ConfigError
+from raftpay.ledger import (
+    Account,
+    Command,
+    CreateAccountResult,
+    CreateAccounts,
+    CreateTransferResult,
+    CreateTransfers,
+    Ledger,
+    ResultClass,
+    Transfer,
+)
+from raftpay.payment_files import Layout, Noun, PayOptions, check_file
+from raftpay.payment_files.formats.cell_display import ERROR, formatted
+from raftpay.payment_files.formats.workbook_styles import read_displays
+from tests.payment_files.dialects import edited, workbook
+from tests.payment_files.file_reader import events, read
+from tests.payment_files.formats.table_reader import CELLS, FIRM, HEADER, payments
+
+
+def bills():
+    data = io.BytesIO()
+    with xlsxwriter.Workbook(data, {"in_memory": True}) as book:
+        sheet = book.add_worksheet("Bills")
+        sheet.write_row("A1", [*CELLS, "pending", "code"])
+        for row in range(1, 12):
+            sheet.write_row(row, 0, ["firm", "ann", row + 1, "EUR"])
+        for cell, value, code in [
+            ("C2", 1234.5, "#,##0.00\\ [$€-407]"),
+            ("E2", 4711, '"R-"000000'),
+            ("C3", 1050.10 - 1000, "0.00"),
+            ("C5", 500, "[$USD] #,##0.00"),
+            ("C6", 100.4, "0"),
+            ("B7", 12345, "00000000"),
+            ("C8", 8, ";;;"),
+        ]:
+            sheet.write(cell, value, book.add_format({"num_format": code}))
+        sheet.set_row(3, options={"hidden": True})
+        sheet.write("C9", 9, book.add_format({"font_strikeout": True}))
+        sheet.merge_range("F10:F11", "true", book.add_format())
+        sheet.write_formula("F12", "=NA()", None, "#N/A")
+        sheet.set_column("G:G", options={"hidden": True})
+        book.add_worksheet("Old").hide()
+    return data.getvalue()
+
+
+@pytest.mark.parametrize("kind", ["xlsx", "xls", "ods"])
+def test_a_workbook_is_read_as_it_is_shown(processes, kind, tmp_path):
+    path = tmp_path / "bills"
+    path.write_bytes(bills() if kind == "xlsx" else (Path(__file__).parent / f"workbooks/bills.{kind}").read_bytes())
+
+    summary = check_file(PayOptions(path, layout=Layout(hidden="read")))
+
+    paid = [(each.amount, each.reference) for _, each in summary.first_events]
+    assert paid == [(123450, "R-004711"), (5010, ""), (400, ""), (1000, "")]
+    causes = ["shown in USD", "shown as '100'", "shown as '00012345'", "shown as ''", "struck", "merged", "#n/a|error"]
+    assert [
+        cause for cause, each in zip(causes, summary.first_rejections, strict=True) if not re.search(cause, each.reason)
+    ] == []
+    assert summary.understood[-3:] == [
+        "hidden rows read: 4",
+        "hidden columns read: 'code'",
+        "sheets not read: 'Old' (hidden)",
+    ]
+
+
+TWO = workbook([CELLS, ["a", "b", 77, "EUR"], ["a", "c", 88, "EUR"]])
+FILTERED = edited(TWO, b'<row r="2"', b'<row r="2" hidden="1"')
+UNSEEN = {
+    "filtered": (FILTERED, "hidden or filtered out: 2"),
+    "a hidden column": (
+        edited(TWO, b"<sheetData>", b'<cols><col min="3" max="3" width="0"/></cols><sheetData>'),
+        "hidden columns",
+    ),
+    "0 for a result": (edited(TWO, b"<v>88</v>", b"<f>8*11</f><v>0</v>"), "line 3: amount is a formula"),
+    "a row without results": (
+        edited(TWO, b"</sheetData>", b'<row r="4"><c r="C4"><f>1</f><v/></c></row></sheetData>'),
+        "line 4: amount is a",
+    ),
+    "continued on another sheet": (workbook([CELLS], [["a", "b", 1, "EUR"]]), "--sheet"),
+    "a tenth of a cent": (HEADER + "a,b,50.101000000000001,EUR,\n", "EUR has at most 2"),
+    "a cent in billions": (HEADER + "a,b,9000000000.00,EUR,\nTotal,,9000000000.01,,\n", "the total is"),
+}
+
+
+@pytest.mark.parametrize(("data", "cause"), UNSEEN.values(), ids=UNSEEN)
+def test_nothing_is_paid_or_skipped_in_silence(processes, data, cause):
+    with pytest.raises(ConfigError, match=cause):
+        payments(data)
+
+
+@pytest.mark.parametrize(("hidden", "also"), [("", "hidden columns 'code'"), ("skip", "hidden rows: 4")])
+def test_advice_to_read_what_is_hidden_names_both_rows_and_columns(processes, hidden, also):
+    with pytest.raises(ConfigError, match=f"--hidden read .*{also}"):
+        payments(bills(), hidden=hidden)
+
+
+def test_hidden_rows_can_be_left_out_and_a_formula_with_a_result_counts(processes):
+    data = edited(FILTERED, b"<v>88</v>", b"<f>8*11</f><v>88</v>")
+
+    assert payments(data, hidden="skip") == [("a", "c", 8800, "EUR", "")]
+
+
+def test_the_records_of_xlsb_tell_what_is_hidden():
+    def record(kind, layout, *values):
+        return kind + bytes([struct.calcsize(layout)]) + struct.pack(layout, *values)
+
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "w") as archive:
+        archive.writestr("_rels/.rels", '<Relationship Id="r" Type="officeDocument" Target="xl/workbook.bin"/>')
+        archive.writestr("xl/_rels/workbook.bin.rels", '<Relationship Id="r" Type="worksheet" Target="1.bin"/>')
+        archive.writestr("xl/workbook.bin", record(b"\x9c\x01", "<8xI2s", 1, b"r\0"))
+        columns, row = record(b"\x3c", "<IIIIH", 1, 2, 2304, 0, 1), record(b"\0", "<IIHH5x", 7, 0, 300, 1 << 12)
+        archive.writestr("xl/1.bin", columns + row + record(b"\3", "<IIB", 4, 0, 0x2A))
+
+    (look,) = read_displays(data)
+
+    assert (look.hidden_rows, look.hidden_columns, look.flaws) == ({7}, {1, 2}, {7: {4: ERROR}})
+
+
+@pytest.mark.parametrize(
+    ("digits", "code", "shown"),
+    [
+        ("1234.5", '_("$"* #,##0.00_);_("$"* \\(#,##0.00\\);_("$"* "-"??_);_(@_)', "$1234.50"),
+        ("0", '0.00;-0.00;"-"??', "-"),
+        ("-5", "0.00;[Red]\\(0.00\\)", "(5.00)"),
+        ("-5", "0.00", "-5.00"),
+        ("2.5", "0", "3"),
+        ("12345", "#,##0,", "12"),
+        ("0.5", "0%", "50%"),
+        ("12345", "000-000", "012-345"),
+        ("123456", "[>=100000]##\\,##\\,##0;##,##0", "1,23,456"),
+        ("7.25", 'General" EUR"', "7.25 EUR"),
+    ],
+)
+def test_a_number_format_shows(digits, code, shown):
+    assert formatted(digits, code) == shown
+
+
+ORDINARY = {
+    "bob": ("payee,amount,currency\nann,1.00,EUR\nbob,1.00,EUR\n", [100, 100]),
+    "a currency beside a total": ("payee,amount,currency\nann,1.00,EUR\nEUR,1.00,\n", [100]),
+    "Total Ltd": ("name,payee,amount,currency\n" + "Total Ltd,t,1.00,EUR\n" * 2, [100, 100]),
+    "noise": (f"payee,amount,currency\nann,{1050.10 - 1000},EUR\nTotal,50.1000000000033,\n", [5010]),
+    "PayPal": ("Email/Phone,Amount,Currency code,Holler URL (deprecated)\na@example.com,1.00,EUR,\n", [100]),
+    "Wise": ("recipientId,sourceCurrency,targetCurrency,amount,referenceNumber\nr1,EUR,EUR,1.00,\n", [100]),
+}
+
+
+@pytest.mark.parametrize(("data", "amounts"), ORDINARY.values(), ids=ORDINARY)
+def test_an_ordinary_list_is_read(data, amounts):
+    assert [each[2] for each in payments(data, **FIRM)] == amounts
+
+
+PROFILE = {"map": {"credit_account": "Konto", "amount": "Netto"}, "set": {"debit_account": "firm", "currency": "EUR"}}
+
+
+@pytest.mark.parametrize(
+    ("column", "good", "bad"),
+    [
+        ("Status", "offen", "geprüft"),
+        ("Hinweis", "", "storniert"),
+        ("Soll/Haben", "S", "H"),
+        ("Payment date", "2020-01-31", "2099-01-31"),
+        ("Datum", "31.01.20", "31.01.2099"),
+        ("WKZ", "EUR", "HUF"),
+        ("From account", "firm", "eve"),
+    ],
+)
+def test_a_profile_waives_only_the_columns_that_it_names(column, good, bad):
+    text = f"Konto;Netto;{column}\nann;1,00;{good}\ncho;2,00;{{}}\n"
+
+    assert len(payments(text.format(good), **PROFILE)) == 2
+    assert len(payments(text.format(bad), **PROFILE, ignore=(column,))) == 2
+    with pytest.raises(ConfigError, match=f"line 3: the column '{column}' is not read, and has '{bad}'"):
+        payments(text.format(bad), **PROFILE)
+
+
+def test_with_a_list_of_what_to_ignore_any_other_column_is_refused():
+    with pytest.raises(ConfigError, match="--ignore Team"):
+        payments("Konto;Netto;Brutto;Team\nann;1,00;2,00;x\n", **PROFILE, ignore=("Brutto",))
+
+
+LINES = {
+    Noun.PAYMENTS: dict(zip(CELLS, ["a", "b", "1", "EUR", ""], strict=True))
+    | {"id": "t", "pending": "true", "timeout_s": ""},
+    Noun.ACCOUNTS: {"id": "c", "currency": "EUR", "reference": "", "flags": "", "overdraft_limit": "5"},
+}
+ODD = [
+    "",
+    "0",
+    "-1",
+    "9" * 17,
+    "9" * 40,
+    "65536",
+    "316224000",
+    "a",
+    "ü" * 140,
+    "\udce4",
+    "'␦d800",
+    "\0",
+    "closed",
+    "debits_must_not_exceed_credits",
+]
+
+
+@pytest.mark.parametrize("noun", Noun)
+def test_what_a_check_accepts_can_be_sent_and_is_well_formed_to_the_ledger(noun):
+    kind, request, results = (
+        (Transfer, CreateTransfers, CreateTransferResult)
+        if noun is Noun.PAYMENTS
+        else (Account, CreateAccounts, CreateAccountResult)
+    )
+    plain, answers = LINES[noun] | {"code": "", "metadata.k": ""}, []
+    lines = [",".join((plain | {name: odd}).values()) + "\n" for name in plain for odd in ODD]
+    data = (",".join(plain) + "\n" + "".join(lines)).encode(errors="surrogateescape")
+
+    for event in events(read(data, noun=noun, layout=Layout(encoding="utf-8"))):
+        sent = msgspec.msgpack.decode(msgspec.msgpack.encode(event), type=kind)
+        accounts = CreateAccounts(
+            [Account("a", "EUR"), Account("b", "EUR")] if kind is Transfer else [Account("x", "EUR")]
+        )
+        answers.append((results(Ledger().apply(Command(1000, [accounts, request([sent])]))[1].results[0]), event))
+
+    assert len(answers) > 30
+    assert [each for each in answers if each[0] and each[0].result_class is not ResultClass.STATE] == []

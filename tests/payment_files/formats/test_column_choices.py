@@ -1,0 +1,67 @@
+"""Each field may come from a column, from --set, from both or from neither."""
+
+from itertools import product
+
+import pytest
+
+from raftpay.errors import ConfigError
+from raftpay.payment_files import Layout, PayOptions
+from raftpay.payment_files.formats import source_of
+from raftpay.payment_files.intake import copy_of
+from raftpay.payment_files.options import Noun
+from tests.payment_files.file_reader import events, read, rejections
+
+PAYMENT = {"debit_account": "firm", "credit_account": "ann", "currency": "EUR", "amount": "10.00"}
+PAYMENT_OPTIONS = {"id": "p1", "code": "7", "reference": "rent", "pending": "true", "metadata.order": "o1"}
+HOLD = PAYMENT | {"pending": "true", "timeout_s": "60"}
+ACCOUNT = {"id": "ann", "currency": "EUR"}
+ACCOUNT_OPTIONS = {"code": "7", "reference": "Ann", "flags": "closed", "overdraft_limit": "5.00", "metadata.a": "b"}
+FIXED = {"debit_account": "firm", "credit_account": "ann", "currency": "EUR"}
+SOURCES = [(), ("column",), ("set",), ("column", "set")]
+
+
+def result(noun, columns, settings):
+    """Return the events of a file with one line, or None if the file or the line is refused."""
+    text = f"{','.join(columns)}\n{','.join(columns.values())}\n"
+    try:
+        batches = read(text.encode(), noun=noun, layout=Layout(set=settings))
+    except ConfigError:
+        return None
+    return None if rejections(batches) else events(batches)
+
+
+@pytest.mark.parametrize(
+    ("noun", "fields"),
+    [
+        (Noun.PAYMENTS, PAYMENT),
+        (Noun.PAYMENTS, FIXED | {"amount_minor": "1000"}),
+        *[(Noun.ACCOUNTS, ACCOUNT | {name: value}) for name, value in ACCOUNT_OPTIONS.items()],
+        *[
+            pytest.param(Noun.PAYMENTS, {name: value} | PAYMENT, marks=pytest.mark.long)
+            for name, value in PAYMENT_OPTIONS.items()
+        ],
+        pytest.param(Noun.PAYMENTS, HOLD, marks=pytest.mark.long),
+    ],
+)
+def test_a_field_means_the_same_from_a_column_and_from_set(noun, fields):
+    assert result(noun, fields, {})
+    for sources in product(SOURCES, repeat=len(fields)):
+        chosen = dict(zip(fields, sources, strict=True))
+        columns = {name: value for name, value in fields.items() if "column" in chosen[name]}
+        settings = {name: value for name, value in fields.items() if "set" in chosen[name]}
+        is_forbidden = settings.keys() & {"id", "amount", "amount_minor"}
+        expected = None if is_forbidden else result(noun, columns | settings, {})
+
+        assert result(noun, columns, settings) == expected, chosen
+
+
+def test_ignored_columns_beyond_the_first_twenty_are_counted(tmp_path):
+    others = ",".join(f"extra{number}" for number in range(23))
+    path = tmp_path / "wide.csv"
+    path.write_text(f"id,debit_account,credit_account,amount,currency,{others}\np1,a,b,1.00,EUR,{others}\n")
+    options = PayOptions(path, layout=Layout(ignore_columns=True))
+
+    with copy_of(options) as copy:
+        understood = source_of(copy, options).understood
+
+    assert understood[-1].endswith("'extra19' and 3 more")

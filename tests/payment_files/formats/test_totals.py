@@ -1,0 +1,182 @@
+"""No payment is left out and no total is paid, unless the user is told that line's number."""
+
+import random
+import re
+
+import pytest
+
+from raftpay.errors import ConfigError
+from raftpay.payment_files import Layout, PayOptions
+from raftpay.payment_files.formats import source_of
+from raftpay.payment_files.intake import copy_of, form_of
+from tests.payment_files.back_office import HEADER
+from tests.payment_files.file_reader import read, rejections
+from tests.payment_files.formats.awkward_tables import GIVEN, AwkwardTable, Kind
+from tests.payment_files.formats.table_reader import payments
+
+
+def check_reading(table, path):
+    """Assert that the file is read truthfully. Return whether all its payments are sent, or its total is wrong."""
+    options = PayOptions(path, layout=Layout(set=table.settings))
+    with copy_of(options) as copy:
+        try:
+            source = source_of(copy, options)
+        except ConfigError as error:
+            refusal = str(error)
+            assert any(f"line {line}: the total is" in refusal for line in table.lines(Kind.WRONG_TOTAL)), refusal
+            return True
+        (batch,) = source.batches(form_of(options))
+    sent = {line: payment.amount for line, payment in zip(batch.lines, batch.events, strict=True)}
+    named = {rejection.line for rejection in rejections([batch])}
+    shown = {int(line) for line in re.findall(r"line ([0-9]+) \(", " ".join(source.understood))}
+
+    assert sent.items() <= table.lines(Kind.PAYMENT).items()
+    assert table.lines(Kind.PAYMENT, Kind.CREDIT_NOTE, Kind.WRONG_TOTAL).keys() <= sent.keys() | named
+    assert table.lines(Kind.TOTAL).keys() <= shown | named
+    return sent == table.lines(Kind.PAYMENT)
+
+
+@pytest.mark.parametrize(
+    ("save", "seeds"),
+    [
+        pytest.param(AwkwardTable.with_decimal_points, range(10)),
+        pytest.param(AwkwardTable.with_decimal_points, range(10, 300), marks=pytest.mark.medium),
+        pytest.param(AwkwardTable.with_decimal_commas, range(500, 900), marks=pytest.mark.medium),
+        pytest.param(AwkwardTable.as_workbook, range(900, 908), marks=pytest.mark.medium),
+        pytest.param(AwkwardTable.as_workbook, range(908, 960), marks=pytest.mark.long),
+        pytest.param(AwkwardTable.with_decimal_commas, range(1000, 4000), marks=pytest.mark.long),
+    ],
+)
+def test_each_row_of_an_awkward_table_is_read_rightly_or_named(tmp_path, save, seeds):
+    path = tmp_path / "table"
+    without_needless_question = 0
+    for seed in seeds:
+        table = AwkwardTable(random.Random(seed))
+        path.write_bytes(save(table))
+        without_needless_question += check_reading(table, path)
+
+    assert without_needless_question >= 0.8 * len(seeds)
+
+
+def euros(rows):
+    """Return what a table pays. Its rows are separated by " / ", and --set gives what its header lacks."""
+    settings = {name: value for name, value in GIVEN.items() if name not in rows}
+    return [cents // 100 for _, _, cents, _, _ in payments(rows.replace(" / ", "\n") + "\n", set=settings)]
+
+
+@pytest.mark.parametrize(
+    ("rows", "paid"),
+    [
+        ("amount / 1 / 1 / 2", [1, 1, 2]),
+        ("reference,amount / May,1 / ,2", [1, 2]),
+        ("reference,amount / Oil,9 / Wax,1 / Total Fuels Ltd,6 / Tyres,2", [9, 1, 6, 2]),
+        ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2 / Total,9", [1, 6, 2]),
+        ("credit_account,reference,amount / ann,Wage,9 / ann,Lump sum,3 / bob,Wage,1", [9, 3, 1]),
+        ("credit_account,reference,amount / ann,Wage,1 / bob,Total Fuels,3 / cho,Wage,1", [1, 3, 1]),
+        ("reference,amount / Total Fuels Ltd,6 / Oil,1 / Total,7", [6, 1]),
+        ("id,amount / sum:1,1 / sum:2,1", [1, 1]),
+        ("id,reference,amount / p1,Oil,1 / p2,Total Energies,1", [1, 1]),
+        ("credit_account,reference,amount / ann,May,5 / suma,May,5", [5, 5]),
+        ("credit_account,reference,amount / ann,Total Fuels 17,5 / ann,Total Fuels 18,5", [5, 5]),
+        ("debit_account,amount / total,1 / total,1", [1, 1]),
+    ],
+)
+def test_a_payment_that_only_resembles_a_total_is_paid(rows, paid):
+    assert euros(rows) == paid
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "amount / 1 / 2 / Total 3",
+        "amount / 1 / 2 / Total May 3.00",
+        "reference,amount / May,1 / June,2 / Total due,3",
+        "reference,amount / Oil,1 / Total Sales,1 / Tyres,2 / Grand total,3",
+        "credit_account,amount / ann,1 / bob,2 / Total(2),3",
+        "id,amount / p1,1 / p2,2 / Total,3",
+        "debit_account,amount / ann,1 / bob,2 / Total,3",
+        "credit_account,amount / ann,1 / bob,2 / ,3",
+        "name,credit_account,amount / Ann,ann,1 / Bob,bob,2 / Total Sales,,3",
+        "Fees,2026 / id,amount / p1,1.00 / p2,2.00",
+        "Membership fees,2026 / debit_account,amount / ann,1 / bob,2",
+        "Batch no,17 / credit_account,amount / ann,1 / bob,2",
+        "Currency,EUR / credit_account,amount / ann,1 / bob,2",
+    ],
+)
+def test_a_clear_total_or_title_is_left_out_without_a_question(rows):
+    assert euros(rows) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("rows", "advice"),
+    [
+        ("reference,amount / Oil,5 / Total Hygiene,5 / Tyres,2", "reword that cell"),
+        ("reference,amount / Mon,10 / Tue,22 / Total week 1,30 / Mon,15 / Total week 2,15", "'Total week 1'"),
+        ("reference,amount / Mon,10 / Tue,22 / Week total,30 / Signed,Ann", "'Week total'"),
+        ("reference,amount / Total Sales,30 / Mon,10 / Tue,20", "'Total Sales'"),
+        ("debit_account,credit_account,amount,reference / ann,c,1, / bob,c,2, / bank,c,3,Total", "move it to the top"),
+        ("id,credit_account,amount / 1,ann,10 / 2,bob,22 / 3,Total,30", "does not add up"),
+        ("Ann Lee,500 / credit_account,amount / bob,2.00", "line 1 is above the header"),
+        ("reference,amount / Oil,5 / Tyres,2 / ,9", "does not add up"),
+        ("name,reference,amount / Shell,Oil,5 / Total,Oil,5", "if it is a payment, reword that cell"),
+        ("credit_account,amount / ann,5 / suma,5", "move it to the top"),
+        ("name,credit_account,amount / Ann,ann,5 / Total Hygiene,,5", "fill in the id, account or currency"),
+        ("credit_account,reference,amount / ann,,5 / bob,,1 / bob,,2 / bob,Bob Total,3", "it is a total, remove it"),
+        ("p1,1.00 / id,amount / p2,2.00", "line 1 is above the header"),
+        ("ann,2026 / credit_account,amount / bob,2.00", "line 1 is above the header"),
+    ],
+)
+def test_a_row_that_may_be_a_payment_or_not_is_named_with_advice(rows, advice):
+    with pytest.raises(ConfigError, match=advice):
+        euros(rows)
+
+
+@pytest.mark.parametrize(
+    ("rows", "lines"),
+    [
+        ("reference,amount / Oil,1 / Total Fuels Ltd,6 / Tyres,2", [3]),
+        ("reference,amount / Rent,500 / Parking,50 / Total payments,650 / Fee,2", [4]),
+        ("reference,amount / Rent,500 / Parking,50 / Week total,551 / Fee,2", [4]),
+        ("reference,amount / Rent,500 / Parking,50 / ,551 / Fee,2", [4]),
+        ("reference,amount / Rent,500 / Total payments,499 / Fee,2", [3]),
+        (
+            "reference,amount / Gas,400 / Oil,300 / Summe Juni,701 / Miete,50 / Strom,6 / Summe Juli,56 / Porto,1",
+            [4, 7],
+        ),
+        ("reference,amount / Rent,50 / Oil,5 / Total,55 / Total payments,56 / Fee,2 / Total,58", [5]),
+        ("reference,amount / Rent,500 / Credit,-400 / Total payments,101 / Fee,2", [3, 4]),
+        ("currency,reference,amount / JPY,Rent,9000 / EUR,Oil,5 / EUR,Total payments,6 / EUR,Fee,2", [4]),
+        ("credit_account,amount,reference / ann,100,May / dev,75,May / dev,176,Total", [4]),
+        ("credit_account,amount,reference / ann,100,May / dev,75,May / dev,17,Total / bank,2,Fee", [4]),
+        ("credit_account,amount,reference / ann,900,May / dev,7,May / dev,5,June / dev,13,Dev total / bank,2,Fee", [5]),
+        ("id,reference,amount / p1,Oil,1 / p2,Wax,2 / p3,Total payments,4 / p4,Fee,1", [4]),
+    ],
+)
+def test_a_row_that_may_be_a_wrong_total_is_named_and_not_paid(rows, lines):
+    settings = {name: value for name, value in GIVEN.items() if name not in rows}
+
+    named = rejections(read((rows.replace(" / ", "\n") + "\n").encode(), layout=Layout(set=settings)))
+
+    assert [rejection.line for rejection in named] == lines
+    assert "If it is a total, check those, and remove it; if it is a payment," in named[-1].reason
+
+
+def test_a_total_with_the_account_of_set_is_doubtful_below_a_row_without_it():
+    with pytest.raises(ConfigError, match="it may be a total"):
+        payments("debit_account,reference,amount\nfirm,Oil,1\n,Tyres,2\nfirm,Total,3\n", set=GIVEN)
+
+
+def test_a_payment_that_only_its_amount_tells_from_a_total_is_pointed_out(office):
+    settings = [f"--set={name}={value}" for name, value in GIVEN.items()]
+
+    assert office.pay("reference,amount\nOil,9\nTotal Fuels,6\nTyres,2\n", "--check", *settings) == 0
+    assert "although worded like a total: line 3" in office.said
+
+
+@pytest.mark.parametrize("flags", [["--check"], []])
+def test_rows_that_are_left_out_are_shown_and_many_are_summed_up(office, flags):
+    assert office.pay("Budget,,99.00\n" + HEADER + "firm,ann,2.00,EUR,\nSubtotal,,2.00,,\n" * 23, *flags) == 0
+
+    assert "left out as a title: line 1 (99.00)" in office.said
+    assert "left out as a total: line 4 ('Subtotal' 2.00), line 6" in office.said
+    assert "and 3 more from line 44 to line 48, which add up to 6.00" in office.said

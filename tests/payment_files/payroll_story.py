@@ -1,0 +1,122 @@
+"""A story for the judge: monthly wages, and in each month one event that has led to a wrong payment before.
+
+The clerk follows the advice. After each command nobody has more than is meant, and at each month's end all have it.
+"""
+
+import contextlib
+import re
+import threading
+from dataclasses import dataclass
+
+from raftpay.errors import RaftpayError
+from raftpay.payment_files import PayOptions, pay_file
+from tests.payment_files.pay_judge import COMMANDS_MAX, HEADER, MONTH_NS, PAYEES, Injustice, Line, Story, main
+from tests.payment_files.scripted_node import Fate
+from tests.releases.table import Release, unpack
+
+DAY_NS = 24 * 3600 * 10**9
+EVENTS = ("two_runs_at_once", "lazy_restore", "upgrade_in_the_middle", "correction_after_a_week")
+
+
+@dataclass(slots=True)
+class PayrollStory(Story):
+    def wages(self):
+        """Begin a month, with a file of its own."""
+        self.month += 1
+        self.node.ahead_ns = self.month * MONTH_NS
+        self.path = self.folder / f"wages {self.month}.csv"
+        self.has_ids = False
+        self.file = [Line("firm", payee, 100000, [f"Wage {self.month}"]) for payee in PAYEES]
+        for line in self.file:
+            self.mean(line)
+
+    def pay(self):
+        self.flags.clear()
+        for number in range(COMMANDS_MAX):
+            self.is_calm = number > 4
+            told = self.command()
+            self.check()
+            if told.code in (0, 6) or told.says("nothing is left to pay"):
+                return
+            if answer := re.search(r"(--retry-refused )?--rest (\S+) pays", told.text):
+                self.flags["--rest"] = answer[2]
+                self.flags |= {"--retry-refused": ""} if answer[1] else {}
+            elif told.code not in (4, 5, 130):
+                raise Injustice(f"what now? {told.text}")
+        raise Injustice(f"{COMMANDS_MAX} commands, and no end")
+
+    def run_twin(self, path):
+        """The events bring their own second runs."""
+
+    def two_runs_at_once(self):
+        """Two jobs export the wages with fresh ids, or one of the exports loses its leading zeros."""
+        has_zeros = self.dice.random() < 0.5
+        self.has_ids = True
+        paths = []
+        for job in ("a", "b"):
+            for number, line in enumerate(self.file, 100 * self.month):
+                line.id = str(number).zfill(6 if job == "a" else 0) if has_zeros else f"{job}{number}"
+            self.path = self.folder / job / f"wages {self.month}{job if has_zeros else ''}.csv"
+            self.path.parent.mkdir(exist_ok=True)
+            self.write()
+            paths.append(self.path)
+
+        def run_job(path):
+            with contextlib.suppress(RaftpayError):
+                pay_file(PayOptions(path, [self.node.address], batch=2))
+
+        self.mishaps = 0
+        jobs = [threading.Thread(target=run_job, args=[path]) for path in paths]
+        for job in jobs:
+            job.start()
+        for job in jobs:
+            job.join()
+
+    def lazy_restore(self):
+        self.node.lacks_history = True
+        self.write()
+        self.pay()
+        self.node.lacks_history = False
+
+    def upgrade_in_the_middle(self):
+        """An earlier release pays a row that is doubtful today, and is then interrupted."""
+        bonus = Line("firm", self.file[0].payee, 150000, ["Lump sum"])
+        self.mean(bonus)
+        self.file.insert(1, bonus)
+        self.path.write_text("".join(",".join(row) + "\n" for row in [HEADER, *(line.cells() for line in self.file)]))
+        release = Release(self.dice.choice(["d9bd1bd", "7e2534e"]))
+        stop_at = len(self.node.created) + self.dice.randint(2, len(self.file) - 1)
+        self.node.script = lambda _: Fate.ANSWER if len(self.node.created) < stop_at else Fate.INVALID
+        command = f"--address {self.node.address} pay '{self.path.name}' --batch 1"
+        unpack(release, self.folder / release.commit).run(self.folder, ["commands", [command]])
+        self.node.script = self.fate
+        assert len(self.node.created) == stop_at
+        self.pay()
+
+    def correction_after_a_week(self):
+        self.dice.choice(self.file).is_malformed = True
+        self.write()
+        self.flags = {"--skip-malformed": ""}
+        self.is_calm = True
+        while self.command().code != 1:
+            self.check()
+        self.node.ahead_ns += self.dice.randint(7, 20) * DAY_NS
+        self.node.lacks_history = self.dice.random() < 0.3
+        self.path = self.path.with_stem(f"{self.path.stem} corrected")
+        self.dice.shuffle(self.file)
+        self.correct()
+        self.pay()
+        self.node.lacks_history = False
+
+    def live(self):
+        self.open_books()
+        for event in self.dice.sample(EVENTS, len(EVENTS)):
+            self.tell(event)
+            self.wages()
+            getattr(self, event)()
+            self.node.deliver()
+            self.check(is_all=True)
+
+
+if __name__ == "__main__":
+    main(PayrollStory)

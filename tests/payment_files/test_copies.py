@@ -1,0 +1,331 @@
+"""A renamed and re-saved copy of a file without ids is recognised at any age, however its rows are judged."""
+
+import pytest
+import xlsxwriter
+
+from raftpay.ledger import Account, CreateAccounts
+from raftpay.payment_files.fingerprints import fingerprint_rows
+from raftpay.payment_files.formats import totals
+from raftpay.payment_files.formats.row_rule import Verdict
+from raftpay.payment_files.formats.wrong_totals import WrongTotalWatch
+from tests.payment_files.back_office import DAY_NS, HEADER, bills, paid, pay
+
+SKIP = "--skip-malformed"
+SOUND = "firm,ann,1.00,EUR,rent\nfirm,bob,2.00,EUR,fuel\n"
+MALFORMED = "firm,cho,open,EUR,tyres\n"
+JUNE = SOUND + MALFORMED
+
+
+def take_every_row_for_a_payment(monkeypatch):
+    monkeypatch.setattr(totals, "verdict_of", lambda _: Verdict.PAYMENT)
+    monkeypatch.setattr(WrongTotalWatch, "may_be_total", lambda *_: False)
+
+
+def pay_a_month_later(office, lines, *flags):
+    """Run the lines under another name, and with another separator."""
+    office.node.ahead_ns += 30 * DAY_NS
+    office.path = office.path.with_name(f"later-{office.node.ahead_ns}.csv")
+    return office.pay((HEADER + lines).replace(",", ";"), *flags)
+
+
+@pytest.mark.parametrize(
+    "copy",
+    [
+        pytest.param(JUNE, id="the same cells"),
+        pytest.param(JUNE.replace(".00", " €"), id="amounts in another format"),
+        pytest.param(JUNE + "Checked by Ann\n", id="with a footnote"),
+        pytest.param(SOUND, id="without the malformed line"),
+    ],
+)
+def test_a_copy_of_a_file_with_a_malformed_line_pays_nothing(office, copy):
+    pay(office, "june", JUNE, SKIP)
+
+    assert pay_a_month_later(office, copy, SKIP) == 2
+    assert "shares payments with june.csv" in office.said
+    assert paid(office) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("lines", "flags"),
+    [
+        pytest.param(JUNE.replace("EUR,", "EUR,July "), [], id="other references"),
+        pytest.param(JUNE, ["--set", "metadata.month=7"], id="other metadata"),
+        pytest.param(JUNE, ["--run", "july"], id="a new run"),
+    ],
+)
+def test_next_months_file_is_paid_without_a_question(office, lines, flags):
+    pay(office, "june", JUNE, SKIP)
+
+    pay_a_month_later(office, lines, SKIP, *flags)
+
+    assert paid(office) == [1, 1, 2, 2]
+
+
+@pytest.mark.parametrize("flags", [[], [SKIP]])
+def test_whoever_corrects_the_malformed_line_of_a_copy_pays_only_that(office, flags):
+    pay(office, "june", JUNE, SKIP)
+    pay_a_month_later(office, JUNE, "--check")
+    assert "run it once before you edit it" in office.said
+    office.pay(None, *flags)
+
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("lacks_history", [False, True])
+def test_a_copy_is_recognised_although_its_malformed_line_can_now_be_read(office, lacks_history):
+    office.apply(CreateAccounts([Account("pool", "PTS"), Account("member", "PTS")]))
+    lines = SOUND + "pool,member,300,PTS,bonus\n"
+    pay(office, "june", lines, SKIP)
+    office.node.ahead_ns = 400 * DAY_NS
+    office.node.lacks_history = lacks_history
+
+    assert pay_a_month_later(office, lines, "--own-currency", "PTS") == 2
+    assert office.pay(None, "--own-currency", "PTS", *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_a_copy_of_a_mostly_malformed_file_is_recognised_by_its_rows_while_history_is_missing(office):
+    """So many lines can now be read that the one paid line is not among the copy's 16 smallest hashes."""
+    office.apply(CreateAccounts([Account("pool", "PTS"), Account("member", "PTS")]))
+    lines = "firm,ann,1.00,EUR,rent\n" + "".join(f"pool,member,7,PTS,bonus {number}\n" for number in range(400))
+    pay(office, "june", lines, SKIP)
+    office.node.lacks_history = True
+
+    assert pay_a_month_later(office, lines, "--own-currency", "PTS") == 2
+    assert office.has("ann") == [1]
+
+
+@pytest.mark.parametrize("case", ["old", "corrected since", "other spelling"])
+def test_a_copy_without_its_malformed_line_pays_nothing_while_history_is_missing(office, case):
+    pay(office, "june", JUNE, SKIP)
+    if case == "corrected since":
+        office.pay(HEADER + JUNE.replace("open", "3.00"))
+        assert office.pay(None, *office.answer()) == 0
+    office.node.ahead_ns = 100 * DAY_NS if case == "old" else 0
+    office.node.lacks_history = True
+
+    assert pay_a_month_later(office, SOUND.replace("EUR,", "EUR,0") if case == "other spelling" else SOUND) == 2
+    assert office.has("ann", "bob") == [1, 2]
+
+
+def test_wages_that_differ_only_in_metadata_do_not_wait_for_history(office):
+    pay(office, "june", SOUND, "--set", "metadata.month=6")
+    office.node.lacks_history = True
+
+    assert pay_a_month_later(office, SOUND, "--set", "metadata.month=7") == 0
+
+
+def test_an_old_copy_is_recognised_although_its_doubtful_row_is_a_payment_now(office):
+    lines = "firm,ann,10.00,EUR,rent\nfirm,bob,20.00,EUR,fuel\nfirm,bob,{},EUR,Lump sum\n"
+    assert pay(office, "june", lines.format("30.00"), SKIP) == 1
+    office.node.ahead_ns = 100 * DAY_NS
+
+    assert pay_a_month_later(office, lines.format("3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [3, 10, 20]
+
+
+@pytest.mark.parametrize("more", [pytest.param("", id="a copy"), pytest.param("firm,cho,9,EUR,\n", id="extended")])
+def test_a_line_that_only_a_resumed_run_took_for_a_payment_counts_as_paid(office, monkeypatch, more):
+    lines = SOUND + "firm,bob,3.00,EUR,Total Fuels\n"
+    pay(office, "june", lines, SKIP)
+    assert paid(office) == [1, 2]
+    take_every_row_for_a_payment(monkeypatch)
+    office.pay()
+
+    assert pay(office, "copy", f"\n{lines}{more}") == 2
+    assert "Payments already made: 3" in office.said
+
+
+@pytest.mark.parametrize("flags", [[], [SKIP]])
+def test_a_recognised_copy_is_known_under_its_new_name_at_any_age(office, flags):
+    pay(office, "june", JUNE, SKIP)
+    assert pay_a_month_later(office, JUNE, *flags) == 2
+    assert "june.csv, started at" in office.said
+    office.node.ahead_ns += 100 * DAY_NS
+
+    assert office.pay(HEADER + JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_a_copy_of_an_earlier_month_does_not_become_a_version_of_the_latest(office):
+    pay(office, "wages", JUNE, SKIP, "--run", "june")
+    pay(office, "wages", "poor,cho,9.00,EUR,oil\n", "--run", "july")
+    assert pay_a_month_later(office, JUNE, SKIP) == 2
+    office.node.ahead_ns += 7 * DAY_NS
+
+    assert office.pay(HEADER + JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_a_copy_under_a_known_name_stays_a_version_of_that_file(office):
+    pay(office, "june", JUNE, SKIP)
+    pay(office, "list", "firm,cho,9.00,EUR,oil\n")
+
+    assert [pay(office, "list", "\n" + JUNE, SKIP), office.pay(None, SKIP)] == [2, 2]
+    assert "is another version of list.csv" in office.said
+
+
+@pytest.mark.parametrize("lacks_history", [False, True])
+@pytest.mark.parametrize("unpaid", [MALFORMED, "firm,nobody,3.00,EUR,tyres\n"])
+@pytest.mark.parametrize("days", [7, 89])
+def test_a_corrected_copy_of_an_unsettled_file_pays_only_the_correction(office, days, unpaid, lacks_history):
+    pay(office, "june", SOUND + unpaid, SKIP)
+    office.node.ahead_ns = days * DAY_NS
+    office.node.lacks_history = lacks_history
+
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_the_few_paid_lines_of_a_mostly_malformed_file_are_found_in_its_correction(office):
+    pay(office, "june", SOUND + bills(3, 200).replace("EUR", "Euros"), SKIP)
+    office.node.ahead_ns = 7 * DAY_NS
+
+    assert pay(office, "corrected", SOUND + bills(3, 200)) == 2
+    assert "Payments already made: 2;" in office.said
+
+
+@pytest.mark.parametrize("ending", ["retried", "corrected", "91 days"])
+def test_a_file_that_is_settled_or_old_no_longer_stops_similar_ones(office, ending):
+    pay(office, "june", SOUND + "poor,cho,3.00,EUR,tyres\n")
+    if ending == "retried":
+        office.fund()
+        office.pay(None, "--retry-refused")
+    elif ending == "corrected":
+        pay(office, "corrected", SOUND + "firm,cho,3.00,EUR,tyres\n")
+        office.pay(None, *office.answer())
+    office.node.ahead_ns = (91 if ending == "91 days" else 30) * DAY_NS
+
+    assert pay(office, "july", SOUND + "firm,cho,4.00,EUR,tyres\n") == 0
+    assert office.has("ann", "bob") == [2, 4]
+
+
+def test_paying_one_refused_line_in_another_file_does_not_settle_the_rest(office):
+    lines = JUNE + "poor,ann,5.00,EUR,bill 5\n"
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
+    office.node.ahead_ns = 7 * DAY_NS
+
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    assert paid(office) == [1, 2, 5]
+
+
+def test_next_months_file_leaves_a_wholly_refused_one_alone(office):
+    rent = HEADER.replace("\n", ",metadata.month\n") + "poor,ann,5.00,EUR,rent,{}\n"
+    assert office.pay(rent.format("January")) == 1
+    january = office.path
+    office.fund()
+    office.node.ahead_ns = 31 * DAY_NS
+
+    office.path = january.with_name("february.csv")
+    assert office.pay(rent.format("February")) == 2
+    assert office.pay(None, "--run", "February") == 0
+    office.path = january
+    assert office.pay(rent.format("January").replace("5.00", "6.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [5, 6]
+
+
+@pytest.mark.parametrize(("days", "correction"), [(7, "poor,cho,3.00,EUR,tyres\n"), (100, "")])
+def test_a_corrected_copy_of_a_wholly_refused_file_and_its_retry_pay_once(office, days, correction):
+    lines = SOUND.replace("firm", "poor")
+    pay(office, "june", lines + MALFORMED, SKIP)
+    office.fund()
+    office.node.ahead_ns = days * DAY_NS
+
+    assert pay(office, "corrected", lines + correction) == 2
+    assert office.pay(None, *office.answer()) == 0
+    pay(office, "june", None, SKIP, "--retry-refused")
+    assert office.has("ann", "bob") == [1, 2]
+
+
+def test_the_same_rows_take_over_an_old_refused_file_only_when_told_to(office):
+    lines = "poor,ann,5.00,EUR,rent\n" + MALFORMED
+    pay(office, "january", lines, SKIP)
+    office.fund()
+
+    assert pay_a_month_later(office, lines, SKIP) == 2
+    assert office.pay(None, SKIP, *office.answer()) == 1
+    assert paid(office) == [5]
+
+
+def test_one_more_line_that_is_worded_like_a_total_does_not_make_a_copy(office):
+    wages = "firm,ann,20.00,EUR,Wage\nfirm,bob,15.00,EUR,Wage\n"
+    pay(office, "january", wages + ",,35.00,EUR,Total\n")
+
+    assert pay_a_month_later(office, wages + "firm,bob,3.00,EUR,Lump sum\n,,38.00,EUR,Total\n") == 0
+    assert office.has("ann", "bob") == [40, 33]
+
+
+@pytest.mark.parametrize("kind", ["without ids", "with ids", "a second version"])
+def test_a_doubtful_row_that_was_paid_is_not_reported_as_rejected(office, monkeypatch, kind):
+    rows = ["firm,ann,1,EUR,Oil\n", "firm,ann,6,EUR,Lump sum\n", "poor,bob,2,EUR,Rent\n"]
+    text = HEADER + "".join(rows)
+    if kind == "with ids":
+        text = "id," + HEADER + "".join(f"p{number},{row}" for number, row in enumerate(rows))
+    with monkeypatch.context() as as_an_earlier_release:
+        take_every_row_for_a_payment(as_an_earlier_release)
+        assert office.pay(text) == 1
+    if kind == "a second version":
+        assert office.pay(HEADER + "firm,cho,3,EUR,Wax\n" + "".join(rows)) == 2
+        assert office.pay(None, *office.answer()) == 1
+    office.fund()
+
+    assert office.pay(None, "--retry-refused") == 0
+    assert office.has("ann", "bob") == [7, 2]
+    assert not list(office.path.parent.glob("*.rejected.csv"))
+
+
+def test_a_doubtful_row_that_was_not_paid_stays_doubtful_in_a_resumed_run(office):
+    assert pay(office, "june", "firm,ann,1,EUR,Oil\nfirm,ann,6,EUR,Lump sum\n", SKIP) == 1
+
+    assert [office.pay(None, "--retry-refused"), office.pay(None, SKIP, "--retry-refused")] == [2, 1]
+    assert paid(office) == [1]
+
+
+def test_a_resumed_run_still_says_which_sheets_are_not_read(processes, office):
+    book = xlsxwriter.Workbook(office.path)
+    sheet = book.add_worksheet()
+    for number, row in enumerate((HEADER + SOUND + "firm,bob,3.00,EUR,Lump sum").splitlines()):
+        sheet.write_row(number, 0, row.split(","))
+    book.add_worksheet("More").write(0, 0, "notes")
+    book.close()
+
+    assert [office.pay(None, SKIP), office.pay(None, SKIP)] == [1, 1]
+    assert "sheets not read: 'More'" in office.said
+
+
+def test_a_check_without_a_cluster_does_not_advise_running_the_file(office):
+    office.node.clock_refusals = 1
+
+    assert pay(office, "draft", JUNE, "--check") == 1
+    assert "may only seem malformed" in office.said
+    assert "run it once" not in office.said
+
+
+def test_the_digest_of_rows_is_the_one_that_ledgers_store():
+    rows = [[" ann", "5,50"], ["Total"], *[["bob", "100"]] * 300]
+
+    fingerprint = fingerprint_rows(iter(rows), {"credit_account": 0, "amount": 1}, {"currency": "EUR"})
+
+    assert fingerprint == ("a7be15c4ac0afa93294f005a141c0d0d", 302)
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+def test_a_subtotal_that_equals_a_paid_line_does_not_count_as_paid(office, has_ids):
+    rows = ["p1,Ann,firm,ann,5,EUR,\n", "p1,Total,firm,ann,5,EUR,\n", "p2,Ann,firm,ann,5,EUR,\n"]
+    text = "id,name," + HEADER + "".join(rows)
+    text = text if has_ids else text.replace("id,", "row,", 1)
+    flags = [SKIP, "--ignore-columns"]
+    assert office.pay(text, *flags) == 1
+
+    assert office.pay(text + "p3,Bob,firm,bob,1,EUR,\n", *flags) == 2
+    assert office.pay(None, *flags, *office.answer()) == 1
+    assert paid(office) == [1, 5, 5]

@@ -1,0 +1,43 @@
+"""Some stories of the judge. `make test-payment-stories` plays fresh ones."""
+
+import pytest
+
+from tests.payment_files.clerk_story import ClerkStory
+from tests.payment_files.iso20022.message_story import MessageStory
+from tests.payment_files.pay_judge import judge
+from tests.payment_files.payroll_story import EVENTS, PayrollStory
+
+pytestmark = pytest.mark.medium
+
+
+# Commands interrupted at once, and killed workers, leave sockets behind until their process ends, which is this one.
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("first", range(0, 24, 8))
+def test_a_payer_who_follows_the_advice_pays_everybody_once(first: int) -> None:
+    stories = [judge(seed) for seed in range(first, first + 8)]
+
+    assert all(story.month for story in stories)
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_payer_who_follows_the_answers_to_messages_pays_everybody_once() -> None:
+    stories = [judge(seed, MessageStory) for seed in range(12)]
+
+    assert all(story.month for story in stories)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_clerk_who_merges_splits_and_corrects_files_pays_every_invoice_once() -> None:
+    told = " ".join(text for seed in range(10) for text in judge(seed, ClerkStory).told)
+
+    assert "shares payments with" in told
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_each_months_wages_are_paid_once_whatever_happens_in_that_month() -> None:
+    told = {text for seed in range(4) for text in judge(seed, PayrollStory).told}
+
+    assert told >= set(EVENTS)

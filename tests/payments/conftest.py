@@ -1,3 +1,0 @@
-from tests.payments import back_office
-
-office = back_office.office
