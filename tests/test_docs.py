@@ -42,7 +42,8 @@ SOURCES: Final = [
     ROOT / "cluster.example.toml",
 ]
 JSON_PAGE: Final = ROOT / "docs/reference/json.md"
-# What a newcomer types, in the order of the table of contents. tests/systemd does the same for an operator's pages.
+# What a newcomer types, in the order of the table of contents.
+# tests/campaigns/systemd does the same for an operator's pages.
 FIRST_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "docs/start.md",

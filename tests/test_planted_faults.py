@@ -11,7 +11,7 @@ The other checks have their planted faults beside their tests:
 | drills: lost, altered and doubled payments; linearizability; `gray`; a damaged backup | raftpay_lab/drills/ |
 | `bench`: wrong results | cli/testing/test_bench.py |
 | `status`, `doctor`, probes, alerts | health/, server/test_monitoring.py, test_prometheus.py |
-| the simulator's invariants | raftpay_lab/sim/mutations/ |
+| the simulator's invariants | campaigns/mutations/ |
 """
 
 import json

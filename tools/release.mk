@@ -40,7 +40,7 @@ soak: .venv .venv/test ## Run the simulator and the ledger's model with fresh se
 # What unauthenticated clients may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
 fuzz: .venv .venv/test ## Fuzz what unauthenticated clients can send
 	test -d .venv/fuzz || $(INSTALL) --target .venv/fuzz 'atheris>=3,<4'
-	PYTHONPATH=.venv/fuzz $(BIN)/python -m tests.fuzz --inputs $(INPUTS)
+	PYTHONPATH=.venv/fuzz $(BIN)/python -m tests.campaigns.fuzz --inputs $(INPUTS)
 
 # The gateway's parser against h11, its API against the OpenAPI document as each role, then its payers while leaders and gateways are killed.
 fuzz-http: .venv .venv/dev ## Fuzz the gateway's parser and API
@@ -70,10 +70,10 @@ spark: .venv .venv/dev ## Read an export with Spark
 # Real processes under faults for so long, and after that an hour of kills at each step of what changes the disk, and of upkeep. As root all kinds of faults.
 faults: .venv .venv/dev ## Run real processes under faults
 	$(BIN)/raftpay drill faults --minutes $(FAULT_MINUTES)
-	$(BIN)/python -m tests.failpoints
-	$(BIN)/python -m tests.failpoints.recoveries
-	$(BIN)/python -m tests.faults.upkeep
-	$(BIN)/python -m tests.faults.changes
+	$(BIN)/python -m tests.campaigns.failpoints
+	$(BIN)/python -m tests.campaigns.failpoints.recoveries
+	$(BIN)/python -m tests.campaigns.faults.upkeep
+	$(BIN)/python -m tests.campaigns.faults.changes
 
 # The files in deploy/, each by its own tool. The first run fetches two of them; systemd-analyze comes with systemd.
 check-deploy: .venv/installed ## Lint the files in deploy/
@@ -125,4 +125,4 @@ test-payment-stories: .venv .venv/test ## Test the paying of files with fresh ra
 
 # The Promela model of a takeover: every interleaving, then a counterexample without each safeguard. It needs a C compiler.
 check-takeover-model: .venv .venv/programs ## Check the Promela model of a takeover
-	$(BIN)/python -m pytest $(SPREAD) tests/model
+	$(BIN)/python -m pytest $(SPREAD) tests/campaigns/model

@@ -8,7 +8,7 @@
    and closes its ledger with a last entry, which is backed up like any other.
 
 `LeasedFence` and `UnleasedFence` say what a leader does when it gets no answer. The words in capitals name the steps of
-tests/model/takeover.pml.
+tests/campaigns/model/takeover.pml.
 """
 
 import logging

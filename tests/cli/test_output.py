@@ -95,7 +95,7 @@ ALIKE = {
     *(("standby", verb) for verb in ("arm", "disarm", "rejoin")),
     # It needs a synchronous backup, and is tried in tests/failover.
     ("backup", "synchronous"),
-    # It needs a hold, and is tried in tests/releases.
+    # It needs a hold, and is tried in tests/campaigns/releases.
     ("upgrade", "finish"),
     # These need a relay, and are tried in tests/relay.
     *(("relay", verb) for verb in ("skip", "replay", "resume", "forget")),

@@ -13,8 +13,8 @@ from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.routes import ApiCall, route
 from tests import hosts
+from tests.campaigns.systemd import debian
 from tests.gateway.web import Http, certify, in_thread
-from tests.systemd import debian
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

@@ -9,7 +9,7 @@ from raftpay.raft.configurations import Member, encode_members, new_member
 from raftpay.raft.rules.history_copies import HistoryCopies
 from raftpay.raft.rules.member_changes import MemberChanges
 from raftpay.raft.rules.spares import SparePolicy
-from tests.lab.sim.mutations.operators import Around, Instead, Returns, taken_out
+from tests.campaigns.mutations.operators import Around, Instead, Returns, taken_out
 from tests.raft.engine_group import Lab
 from tests.raft.group_steps import AFTER_S, cluster, members, nothing, voters
 

@@ -23,7 +23,7 @@ from raftpay.raft.leadership import reasons
 from raftpay.raft.rules.member_changes import MemberChanges
 from raftpay.server.node import HOLD_VARIABLE, Node
 from raftpay.storage.snapshots import has_summaries
-from tests.lab.sim.mutations.operators import Returns, taken_out
+from tests.campaigns.mutations.operators import Returns, taken_out
 from tests.server.joining import with_n4
 from tests.server.rotting_files import IDLE, bytes_of
 from tests.server.sealed_history import EXISTS, SIZES, pay, results_of, sealed, statement

@@ -1,4 +1,4 @@
-"""RAFTPAY_HOLD_UPGRADE. tests/releases goes back to the old release itself."""
+"""RAFTPAY_HOLD_UPGRADE. tests/campaigns/releases goes back to the old release itself."""
 
 import pytest
 

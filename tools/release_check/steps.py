@@ -32,16 +32,19 @@ SIMULATOR = [
     simulator("sim-damage", "--faults damage", 1),
 ]
 # A shorter `make faults`, and the upgrades.
-FAILPOINTS = Step("failpoints", f"{PYTHON} -m tests.failpoints", 30, totals(kills=r"^(\d+) steps, "))
+FAILPOINTS = Step("failpoints", f"{PYTHON} -m tests.campaigns.failpoints", 30, totals(kills=r"^(\d+) steps, "))
 FAULTS = [
-    Step("upgrades", f"{PYTHON} -m tests.releases.upgrade_under_faults --minutes 2", 5, counts.of_upgrades),
+    Step("upgrades", f"{PYTHON} -m tests.campaigns.releases.upgrade_under_faults --minutes 2", 5, counts.of_upgrades),
     Step(
-        "recoveries", f"{PYTHON} -m tests.failpoints.recoveries --every 5", 6, totals(kills=r": killed at (\d+) steps")
+        "recoveries",
+        f"{PYTHON} -m tests.campaigns.failpoints.recoveries --every 5",
+        6,
+        totals(kills=r": killed at (\d+) steps"),
     ),
     # Without root it would leave out some kinds, unless they are named.
     Step("faults", f"{RAFTPAY} drill faults --minutes 3 --kinds {','.join(KINDS)} --json", 4, counts.of_fault_drill),
-    Step("changes", f"{PYTHON} -m tests.faults.changes", 2, totals(faults=r" events over (\d+) kills")),
-    Step("upkeep", f"{PYTHON} -m tests.faults.upkeep", 2, totals(payments=r"^([\d,]+) acknowledged, lost 0")),
+    Step("changes", f"{PYTHON} -m tests.campaigns.faults.changes", 2, totals(faults=r" events over (\d+) kills")),
+    Step("upkeep", f"{PYTHON} -m tests.campaigns.faults.upkeep", 2, totals(payments=r"^([\d,]+) acknowledged, lost 0")),
 ]
 # What no tier runs is most likely to fail, so it comes first.
 # The steps for one core stand together. The searches with fresh inputs run beside the longest, so that they fail early.
@@ -62,12 +65,17 @@ STEPS = [
     Step("versions", "make test-versions ARGS='--tier fast'", 20, totals(tests=r"^=+ .*?(\d+) passed"), cores=2),
     FAILPOINTS,
     *SIMULATOR,
-    Step("disk-faults", f"{PYTHON} -m tests.disk_faults --jobs 1", 140, totals(cases=r"^([\d,]+) cases, 0 failed$")),
+    Step(
+        "disk-faults",
+        f"{PYTHON} -m tests.campaigns.disk_faults --jobs 1",
+        140,
+        totals(cases=r"^([\d,]+) cases, 0 failed$"),
+    ),
     Step("judge", "make test-payment-stories SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",
-        f"{PYTHON} -m tests.lab.sim.mutations --control 0 --seeds 100",
+        f"{PYTHON} -m tests.campaigns.mutations --control 0 --seeds 100",
         15,
         totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
     ),

@@ -24,9 +24,9 @@ from raftpay_lab.sim.simulation import FAULTS_MIN_S, SimPlan, Simulation, simula
 from raftpay_lab.sim.world.cluster import restored_cluster
 from raftpay_lab.sim.world.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
 from raftpay_lab.sim.world.runtime import SimScheduler
-from tests.lab.sim.mutations import backups, standbys
-from tests.lab.sim.mutations.mutant import Mutant
-from tests.lab.sim.mutations.search import search
+from tests.campaigns.mutations import backups, standbys
+from tests.campaigns.mutations.mutant import Mutant
+from tests.campaigns.mutations.search import search
 
 URL = "s3://sim/backup"
 

@@ -4,9 +4,9 @@ import pytest
 
 from raftpay_lab.sim.scenarios.damage_everywhere import KIND, MET, _Scatterer
 from raftpay_lab.sim.simulation import SimPlan, check_kinds, simulate
-from tests.lab.sim.mutations.damage import MUTANTS
-from tests.lab.sim.mutations.mutant import Mutant
-from tests.lab.sim.mutations.search import search
+from tests.campaigns.mutations.damage import MUTANTS
+from tests.campaigns.mutations.mutant import Mutant
+from tests.campaigns.mutations.search import search
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

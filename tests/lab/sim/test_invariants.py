@@ -29,8 +29,8 @@ from raftpay_lab.sim.simulation import SimPlan, Simulation, check_kinds, shrink,
 from raftpay_lab.sim.trace import SimTrace, ViolationError
 from raftpay_lab.sim.world.disk import SimDisk
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.mutations.catalogue import WITHOUT_NODE_INVARIANTS
-from tests.lab.sim.mutations.operators import taken_out
+from tests.campaigns.mutations.catalogue import WITHOUT_NODE_INVARIANTS
+from tests.campaigns.mutations.operators import taken_out
 from tests.lab.sim.runs import first_failure
 
 

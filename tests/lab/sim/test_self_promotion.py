@@ -29,8 +29,8 @@ from raftpay_lab.sim.scenarios.backup_scenario import (
 from raftpay_lab.sim.settings import CLUSTER
 from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
 from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
+from tests.campaigns.mutations.operators import Instead, ReadAs, Returns, Skipped, taken_out
 from tests.lab.sim.armed_sites import ARMED, HOUR_NS, LONG_S, SILENCE_S, logged_pause, two_sites
-from tests.lab.sim.mutations.operators import Instead, ReadAs, Returns, Skipped, taken_out
 
 
 def paying(sites):

@@ -25,8 +25,8 @@ from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.object_store import EVERYONE, SimRequests, StoreCondition
 from raftpay_lab.sim.world.runtime import SimSteps
+from tests.campaigns.mutations.operators import Around, Skipped, taken_out
 from tests.lab.sim.armed_sites import ARMED, Sites
-from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -15,7 +15,7 @@ from raftpay_lab.sim.settings import SpareLayout
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.node import leader_of
-from tests.lab.sim.mutations.operators import Instead, Returns, taken_out
+from tests.campaigns.mutations.operators import Instead, Returns, taken_out
 from tests.lab.sim.runs import FIRST_SEED, explain
 
 pytestmark = pytest.mark.usefixtures("simulator")

@@ -13,8 +13,8 @@ from raftpay_lab.sim.world.cluster import program_for
 from raftpay_lab.sim.world.node import leader_of
 from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
+from tests.campaigns.mutations.operators import Instead, taken_out
 from tests.lab.sim.armed_sites import SILENCE_S, two_sites
-from tests.lab.sim.mutations.operators import Instead, taken_out
 
 MONOTONIC_ONLY = Instead(NodeLoop.boot_clock_ns, lambda self: int(self.time() * 1e9))
 NO_WALL_CLOCK = Instead(LeaseClock.now_s, lambda self: self._boot_ns() / 1e9)

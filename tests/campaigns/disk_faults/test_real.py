@@ -1,0 +1,134 @@
+"""A sample of the table with real files and power cuts."""
+
+from contextlib import closing
+
+import pytest
+
+from raftpay.errors import StorageError
+from raftpay.storage.directory import DataDirectory
+from tests.campaigns.disk_faults.damage import NO_FAULT, Damage, Fault, kind_of
+from tests.campaigns.disk_faults.real import (
+    BEHIND,
+    DAMAGED,
+    INTACT,
+    PAID,
+    SETTINGS,
+    after_power_cut,
+    check_paid,
+    pay,
+    read_files,
+    write_files,
+)
+from tests.campaigns.disk_faults.simulated import Stop, stopped_cluster
+from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Nodes, unpack
+
+pytestmark = pytest.mark.long
+
+SEGMENT = "journal/00000001.seg"
+# A simulated node is given its disk and takes no measurements, so these files are damaged only here.
+UNSIMULATED = ("identity", "lock", "indicators")
+
+
+@pytest.fixture(scope="module")
+def cut(processes, tmp_path_factory):
+    return after_power_cut(tmp_path_factory.mktemp("cut"))
+
+
+@pytest.fixture
+def nodes(processes, tmp_path):
+    made = Nodes(tmp_path / "cluster", SETTINGS)
+    yield made
+    made.kill_all()
+
+
+def put(nodes, files):
+    for name in nodes.names:
+        write_files(nodes.config.node(name).data, files[name])
+
+
+def wait_logged(nodes, name, words):
+    nodes.wait(lambda: words in nodes.log_path(name).read_text() or None, DEADLINE_S, f"no {words!r}", watched=[])
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        NO_FAULT,
+        Fault("journal/marks", Damage.MISSING),
+        Fault("journal-marks", Damage.EMPTY),
+        *(Fault("indicators", damage) for damage in Damage if damage is not Damage.NONE),
+    ],
+    ids=str,
+)
+def test_after_a_power_cut_a_majority_with_its_entries_is_enough(cut, nodes, fault):
+    put(nodes, cut | {DAMAGED: fault.strike(cut[DAMAGED], cut["older"])})
+
+    nodes.run(PRESENT, DAMAGED, BEHIND)
+
+    check_paid(nodes, PAID)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(Fault(SEGMENT, Damage.LAST_PAGE), marks=pytest.mark.medium),
+        Fault(SEGMENT, Damage.CUT),
+        Fault(SEGMENT, Damage.MISSING),
+        Fault("journal/", Damage.MISSING),
+        Fault("journal/", Damage.OLDER),
+    ],
+    ids=str,
+)
+def test_a_node_that_has_lost_entries_waits_for_the_intact_one(cut, nodes, fault):
+    put(nodes, cut | {DAMAGED: fault.strike(cut[DAMAGED], cut["older"])})
+
+    nodes.run(PRESENT, DAMAGED, BEHIND)
+    wait_logged(nodes, DAMAGED, "asking the peers")
+    nodes.run(PRESENT, INTACT)
+
+    wait_logged(nodes, DAMAGED, "repaired at the start")
+    nodes.kill(INTACT)
+    check_paid(nodes, PAID)
+
+
+def test_a_node_with_an_older_hard_state_does_not_start(cut, nodes):
+    put(nodes, cut | {DAMAGED: Fault("hard_state", Damage.OLDER).strike(cut[DAMAGED], cut["older"])})
+
+    nodes.run(PRESENT)
+
+    wait_logged(nodes, DAMAGED, "hard_state: it is an older version")
+    check_paid(nodes, PAID)
+
+
+def test_the_simulator_has_every_other_kind_of_file(cut, simulator):
+    simulated = {kind_of(name) for files in stopped_cluster(3, Stop.KILL).files.values() for name in files}
+
+    assert {kind_of(name) for name in cut[DAMAGED]} - simulated == set(UNSIMULATED)
+
+
+@pytest.mark.parametrize("damage", [Damage.MISSING, Damage.EMPTY, Damage.CUT, Damage.FIRST_PAGE])
+def test_a_damaged_identity_is_refused_and_a_damaged_lock_is_harmless(cut, tmp_path, damage):
+    def open_after(name):
+        write_files(tmp_path, Fault(name, damage).strike(cut[DAMAGED], {}))
+        return DataDirectory.open(tmp_path, cluster_id="test", node_name=DAMAGED)
+
+    with pytest.raises(StorageError, match="identity"):
+        open_after("identity")
+    with closing(open_after("lock")):
+        assert read_files(tmp_path)[SEGMENT] == cut[DAMAGED][SEGMENT]
+
+
+@pytest.mark.parametrize("is_old_first", [True, False], ids=["cut under 0.6.0", "cut under this release"])
+def test_after_a_power_cut_the_two_releases_open_each_others_data(earlier_releases, nodes, tmp_path, is_old_first):
+    old = unpack(next(release for release in RELEASES if release.hold == "0.6.0"), tmp_path / "old")
+    first, second = (old, PRESENT) if is_old_first else (PRESENT, old)
+    put(nodes, after_power_cut(tmp_path, first))
+    paid = list(PAID)
+
+    for code in (second, first, second):
+        nodes.run(code, DAMAGED, BEHIND)
+        paid.append(f"more-{len(paid)}")
+        pay(nodes, paid[-1:])
+        check_paid(nodes, paid)
+        nodes.kill(DAMAGED)
+        nodes.kill(BEHIND)

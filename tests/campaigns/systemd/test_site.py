@@ -1,0 +1,67 @@
+"""A site runs under a real systemd, installed by the manual's own commands. story.py says what happens to it."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftpay import native
+from tests.campaigns.systemd import debian, guide
+from tests.campaigns.systemd.debian import ROOT, run
+from tests.campaigns.systemd.machines import new_cgroups
+from tests.releases.table import RELEASES, unpack
+
+TIMEOUT_S = 1800
+
+
+def build_wheels(folder: Path) -> None:
+    """Of the present code, with the modules that are compiled already; and of the last release, in Python."""
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
+    run(*build, folder / "present", cwd=ROOT)
+    source = unpack(RELEASES[-1], folder / "source").root
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    run(*build, folder / "last", cwd=source, HATCH_BUILD_NO_HOOKS="true")
+
+
+def test_the_manual_has_the_commands_that_the_hosts_are_given() -> None:
+    assert "n2" not in guide.init()
+    assert "for n in 1 3 4;" in guide.install(*guide.NODES)
+    assert "host3" in guide.renew("n3")
+    assert "raftpay@n3" in guide.upgrade("n3")
+    assert all([guide.bootstrap(), guide.check(), guide.status_on_a_host(), guide.quota_queries(), guide.restore()])
+    assert all([guide.access_page(), guide.backup_upkeep(), guide.rebuild_n3(), guide.pause()])
+    assert "old.whl host3:" in guide.offer_old_wheel("n3", "old.whl")
+    assert "new.whl[server]" in guide.set_up_verify_host("new.whl")
+    assert "data-n3" in guide.delete_journal_marks("n3")
+    assert "in 3 4;" in guide.restore_on_the_other_hosts("ticket")
+    assert "in 1 3 4;" in guide.start_restored_nodes()
+    assert "host3" in guide.read_restore_log("n3", "0")
+    for step in (guide.move_data_aside, guide.fetch_old_data, guide.copy_restored_data):
+        assert "host3" in step("n3")
+
+
+def test_a_site_under_systemd_keeps_each_payment_once_through_upkeep_and_faults(
+    outside_programs, earlier_releases, tmp_path: Path
+) -> None:
+    if reason := debian.obstacle():
+        pytest.skip(f"a site under systemd {reason}")
+    if not os.access("/sys/fs/cgroup", os.W_OK) or not native.IS_COMPILED:
+        pytest.skip("a site under systemd needs control groups that it can change, and the compiled ledger")
+    debian.install({"systemd-nspawn": "systemd-container", "ssh": "openssh-client", "curl": "curl"})
+    # The story has no network to fetch them with.
+    debian.root()
+    debian.wheels()
+    build_wheels(tmp_path)
+    log = tmp_path / "story.log"
+    unshare = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
+
+    with new_cgroups() as cgroups, log.open("w") as file:
+        command = [*unshare, sys.executable, "-u", "-m", "tests.campaigns.systemd.story", tmp_path, *cgroups]
+        ended = subprocess.run(command, cwd=ROOT, stdout=file, stderr=file, timeout=TIMEOUT_S)
+
+    journals = f"journalctl --directory {tmp_path}/host1/var/log/journal"
+    assert ended.returncode == 0, f"{log.read_text()[-8000:]}\nFor a host's log, run: {journals}"
