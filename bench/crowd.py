@@ -20,7 +20,6 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bench.accounts import account_id
 from bench.cluster import processor_s
 from raftpay import Account, AccountsQuery, Client, Transfer, new_id
 from raftpay.backup.repository import BackupRepository
@@ -32,6 +31,11 @@ from raftpay.local.ports import free_pairs
 
 LONG_S: Final = 3600.0
 _PATIENT: Final = "[raft]\nelection_timeout_min_s = 5.0\nelection_timeout_max_s = 7.0\n"
+
+
+def account_id(number: int) -> str:
+    """Return an id of 36 characters. The multiplier scatters the ids, so that their order is not that of `number`."""
+    return f"users:{number * 2_654_435_761 % 2**32:08x}-{number:021d}"
 
 
 def report(what: str, figures: str) -> None:

@@ -18,13 +18,14 @@ from itertools import count
 from math import inf
 from pathlib import Path
 from random import sample
+from typing import cast
 
 import aiohttp
+import msgspec
 import nats
 from aiohttp import web
 
 from bench.cluster import ACCOUNTS, loaded_cluster
-from bench.gateway import _Http
 from raftpay import AsyncClient, Transfer, TransferFlag, new_id
 from raftpay.app.requests import transfer_of
 from raftpay.local.cluster import LocalCluster
@@ -57,6 +58,33 @@ RATIOS = {
     "http_capture": "http_transfer",
     "http_last_20": "http_balance",
 }
+
+
+class _Http(asyncio.Protocol):
+    """One connection, with one request at a time. An HTTP library would take more of the machine than the gateway."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport, self._received = cast(asyncio.Transport, transport), b""
+
+    def call(self, line: str, value: object, key: str = "") -> "asyncio.Future[tuple[bytes, bytes]]":
+        """Return a future for the status and the body of the reply."""
+        body = msgspec.json.encode(value)
+        head = f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        head += f"\r\nIdempotency-Key: {key}" if key else ""
+        self.transport.write(f"{head}\r\n\r\n".encode() + body)
+        self._reply: asyncio.Future[tuple[bytes, bytes]] = asyncio.get_running_loop().create_future()
+        return self._reply
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        head, end, body = self._received.partition(b"\r\n\r\n")
+        if end and len(body) == int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0]):
+            self._received = b""
+            self._reply.set_result((head[9:12], body))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._reply.done():
+            self._reply.set_exception(ConnectionError("the gateway has hung up"))
 
 
 def leg(n: int) -> dict[str, str]:
