@@ -27,6 +27,8 @@ pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compil
 TIME = 10**18
 # As a msgpack header, these announce the longest texts, arrays, maps and numbers, or nothing at all.
 ODD_BYTES = b"\x00\x7f\x8f\x90\x9f\xa0\xbf\xc0\xcf\xd3\xd9\xdb\xdd\xdf\xff"
+# The key of the hash function. Any key will do here.
+HASH_KEY = (1, 3, 0)
 LEG = Transfer("", "a", "b", 300, metadata={"é": 'a"'})
 REQUESTS = {
     "accounts": CreateAccounts([Account("c", "EUR", reference="ü", metadata={"k": "v"})]),
@@ -118,10 +120,25 @@ def test_a_damaged_snapshot_is_refused_or_loaded_as_in_python(monkeypatch: pytes
 
 @pytest.mark.parametrize(("debit", "credit"), [(2, 0), (0, 2), (-3, 0), (0, 2**31 - 1)])
 def test_a_row_from_disk_with_an_unknown_account_is_not_reversed(debit: int, credit: int) -> None:
+    """The ledger has only the accounts with the numbers 0 and 1."""
     ledger, refund = a_ledger(), Transfer("refund", "", "", 0, flags=REVERSAL, target_id="old")
     command = read_command(logged(Command(TIME, [CreateTransfers([refund])])))
     run_slices(ledger.prepare(command))
-    ledger._tables.transfers.prefetched["old"] = LedgerRow(0, "old", debit, credit, 5, 1, 0, 0, "", NO_LINK, "", 0, 0)
+    ledger._tables.transfers.prefetched["old"] = LedgerRow(
+        row=0,
+        id="old",
+        debit=debit,
+        credit=credit,
+        amount=5,
+        timestamp=1,
+        code=0,
+        flags=0,
+        reference="",
+        link=NO_LINK,
+        target_id="",
+        target_amount=0,
+        timeout_s=0,
+    )
 
     with pytest.raises(IndexError, match="unknown account"):
         ledger.apply(command)
@@ -129,10 +146,10 @@ def test_a_row_from_disk_with_an_unknown_account_is_not_reversed(debit: int, cre
 
 @pytest.mark.parametrize("is_compiled", [True, False])
 @pytest.mark.parametrize(
-    "span", [(-1, 8), (8, -1), (1, 3 * CONTENT_BYTES), (2**32, 0), (CONTENT_BYTES, 2**63 - 2), (8, 2**64)]
+    ("size", "offset"), [(-1, 8), (8, -1), (1, 3 * CONTENT_BYTES), (2**32, 0), (CONTENT_BYTES, 2**63 - 2), (8, 2**64)]
 )
 def test_a_piece_outside_its_file_is_damage(
-    span: tuple[int, int], is_compiled: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    size: int, offset: int, is_compiled: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
     (tmp_path / "file").write_bytes(b"".join(PagedContent(b"x" * 2 * CONTENT_BYTES)))
@@ -141,7 +158,7 @@ def test_a_piece_outside_its_file_is_damage(
     try:
         assert pages.pieces([(2, CONTENT_BYTES - 1)]) == [b"xx"]
         with pytest.raises(PageDamagedError):
-            pages.pieces([(1, 0), span])
+            pages.pieces([(1, 0), (size, offset)])
     finally:
         file.close()
 
@@ -155,14 +172,17 @@ def test_impossible_offsets_and_sizes_are_not_gathered(offsets: list[int], size:
 
 @pytest.mark.parametrize("ends", [[9, 4], [-1, 4], [3, 2, 4], [2, 5]])
 def test_texts_that_end_outside_their_data_are_refused(ends: list[int]) -> None:
-    data, cells = b"abcd", array("q", ends)
+    """Texts are packed as their bytes and the offsets at which they end. Valid offsets ascend from 0 to 4."""
+    data, offsets = b"abcd", array("q", ends)
     for read in (
-        lambda: native.sealing.fingerprints(data, None, cells, (1, 3, 0)),
-        lambda: native.sealing.pairs(data, cells),
-        lambda: native.sealing.bounds_of(data, cells),
-        lambda: native.sealing.within(data, cells, None, {}),
-        lambda: native.searching.search_entries(0, data, b"", cells, array("q")),
-        lambda: native.TextColumn().extend_utf8(data, cells),
+        lambda: native.sealing.fingerprints(data, starts=None, ends=offsets, key=HASH_KEY),
+        lambda: native.sealing.pairs(data, ends=offsets),
+        lambda: native.sealing.bounds_of(data, ends=offsets),
+        lambda: native.sealing.within(data, ends=offsets, places=None, bounds={}),
+        lambda: native.searching.search_entries(
+            first=0, names=data, name_ends=offsets, texts=b"", text_ends=array("q")
+        ),
+        lambda: native.TextColumn().extend_utf8(data, offsets),
     ):
         with pytest.raises(ValueError, match="outside of the data"):
             read()
@@ -171,32 +191,59 @@ def test_texts_that_end_outside_their_data_are_refused(ends: list[int]) -> None:
 @pytest.mark.parametrize("start", [-1, 5])
 def test_a_text_that_starts_outside_its_data_is_refused(start: int) -> None:
     with pytest.raises(ValueError, match="outside of the data"):
-        native.sealing.fingerprints(b"abcd", array("q", [start]), array("q", [4]), (1, 3, 0))
+        native.sealing.fingerprints(b"abcd", starts=array("q", [start]), ends=array("q", [4]), key=HASH_KEY)
 
 
 @pytest.mark.parametrize(
-    "odd", [{2: (b"", b"zzz")}, {-1: (b"", b"")}, {200: (b"a" * 200, b"z" * 200)}, {2**64 - 1: (b"", b"")}]
+    "odd",
+    [
+        pytest.param({2: (b"", b"zzz")}, id="bounds of another length than their family's"),
+        pytest.param({-1: (b"", b"")}, id="a negative family"),
+        pytest.param({200: (b"a" * 200, b"z" * 200)}, id="bounds that are longer than any id"),
+        pytest.param({2**64 - 1: (b"", b"")}, id="a family that does not fit into 63 bits"),
+    ],
 )
 def test_odd_bounds_and_overlong_ids_give_what_python_gives(odd: keys.Bounds) -> None:
-    ids, bounds = keys.PackedKeys.of(["b", "bb", "b" * 200]), {1: (b"a", b"c"), **odd}
+    """Bounds come from a file. They give the smallest and the largest id of each family of ids."""
+    ids = keys.PackedKeys.of(["b", "bb", "b" * 200])
+    bounds = {1: (b"a", b"c"), **odd}
+    places_in_python = keys.within(ids.data, ids.ends, None, bounds)
+    bounds_in_python = keys.bounds_of(ids.data, ids.ends)
 
-    assert keys.places_within(ids, None, bounds) == keys.within(ids.data, ids.ends, None, bounds)
-    assert keys.id_bounds(ids) == keys.bounds_of(ids.data, ids.ends)
+    assert keys.places_within(ids, None, bounds) == places_in_python
+    assert keys.id_bounds(ids) == bounds_in_python
 
 
 def test_damaged_deltas_fill_only_their_cells_and_end_within_their_page() -> None:
+    # A block holds 128 deltas, so these fill one block and begin a second.
     numbers = np.arange(140, dtype=np.int64) ** 2
+    guard_cells, untouched = 40, -7
     for page in damaged(bytes(native.sealing.packed_deltas(numbers))):
-        cells = np.full(len(numbers) + 40, -7, np.int64)
+        cells = np.full(len(numbers) + guard_cells, untouched, np.int64)
         with suppress(ValueError):
             assert native.sealing.unpack_deltas(page, 0, cells[: len(numbers)]) <= len(page)
-        assert (cells[len(numbers) :] == -7).all()
+        assert (cells[len(numbers) :] == untouched).all()
 
 
-@pytest.mark.parametrize(("entries", "starts"), [([0, 2], [0, 1, 2]), ([0, 1], [0, 3, 2]), ([0, 1], [-1, 1, 2])])
+@pytest.mark.parametrize(
+    ("entries", "starts"),
+    [
+        pytest.param([0, 2], [0, 1, 2], id="an entry of a second row"),
+        pytest.param([0, 1], [0, 3, 2], id="a start beyond the entries"),
+        pytest.param([0, 1], [-1, 1, 2], id="a negative start"),
+    ],
+)
 def test_moves_outside_their_segment_are_not_replayed(entries: list[int], starts: list[int]) -> None:
-    moves, amounts = (np.array(entries, np.uint32), np.array(starts, np.int64)), np.ones(1, np.int64)
-    balances, after = np.zeros((4, 2), np.int64), np.zeros((8, 1), np.int64)
+    """The segment has one row between two accounts. Its valid entries are [0, 1], and its valid starts [0, 1, 2]."""
+    rows, accounts, balances_of_an_account = 1, 2, 4
 
     with pytest.raises(AssertionError):
-        native.sealing.replay(*moves, np.zeros(1, np.uint16), amounts, amounts, balances, after)
+        native.sealing.replay(
+            entries=np.array(entries, np.uint32),
+            starts=np.array(starts, np.int64),
+            flags=np.zeros(rows, np.uint16),
+            amounts=np.ones(rows, np.int64),
+            target_amounts=np.ones(rows, np.int64),
+            balances=np.zeros((balances_of_an_account, accounts), np.int64),
+            after=np.zeros((2 * balances_of_an_account, rows), np.int64),
+        )

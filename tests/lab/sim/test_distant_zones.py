@@ -1,4 +1,4 @@
-"""Whole nodes in simulated time, at three sites with unequal links."""
+"""Whole nodes in simulated time, in zones with unequal links."""
 
 import itertools
 import random
@@ -22,17 +22,26 @@ from tests.raft.leadership.policies import return_to_preferred_after
 pytestmark = pytest.mark.usefixtures("simulator")
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
-FAR = {"n4", "n5"}
+FAR_ZONE = {"n4", "n5"}
+NEAR_ROUND_TRIP_S = 0.002
+FAR_ROUND_TRIP_S = 0.08
+# The near majority commits up to 40 payments during one round trip to the far zone. This lag is well below that.
+LAG_ENTRIES_MIN = 16
 
 
-def three_sites() -> Simulation:
-    links = {
-        (one, other): LinkProfile(0.08 if (one in FAR) != (other in FAR) else 0.002, 1e8, 1e8, is_deep=False)
-        for one, other in itertools.permutations(NAMES, 2)
-    }
+def link_between(one: str, other: str) -> LinkProfile:
+    is_far = (one in FAR_ZONE) != (other in FAR_ZONE)
+    round_trip_s = FAR_ROUND_TRIP_S if is_far else NEAR_ROUND_TRIP_S
+    return LinkProfile(round_trip_s=round_trip_s, bytes_s=1e8, narrow_bytes_s=1e8, is_deep=False)
+
+
+def cluster_with_a_far_zone() -> Simulation:
+    """Return five nodes whose disks and clients are so fast that only the links between nodes delay a payment."""
+    links = {pair: link_between(*pair) for pair in itertools.permutations(NAMES, 2)}
     replica = ReplicaOptions(JournalOptions(cluster_id=CLUSTER), scrub=ScrubConfig(rate_bytes_max=0))
-    plan = SimPlan(1, nodes=5, requests=0, kinds=())
-    simulation = Simulation(plan, links=links, settings=SimSettings(0.05, replica, CommitConfig()))
+    plan = SimPlan(seed=1, nodes=5, requests=0, kinds=())
+    settings = SimSettings(heartbeat_s=0.05, replica=replica, commit=CommitConfig())
+    simulation = Simulation(plan, links=links, settings=settings)
     simulation.sockets.delays_s = (0.00005, 0.00005)
     for member in simulation.members:
         member.sync_s = (0.0002, 0.0004)
@@ -40,11 +49,12 @@ def three_sites() -> Simulation:
 
 
 @pytest.mark.parametrize("preferred", ["n1", "n4"])
-def test_leadership_returns_under_load_although_the_far_site_always_lags(monkeypatch, preferred) -> None:
+def test_leadership_returns_under_load_although_the_far_zone_always_lags(monkeypatch, preferred) -> None:
     return_to_preferred_after(monkeypatch, 0.5)
-    with closing(three_sites()) as simulation, without_logs_and_gc():
+    with closing(cluster_with_a_far_zone()) as simulation, without_logs_and_gc():
         simulation.begin()
-        _, _, near, far, _ = simulation.members
+        members = {member.name: member for member in simulation.members}
+        near, far, wanted = members["n3"], members["n4"], members[preferred]
         leader_of(simulation.members).hand_over(near.name)
         simulation._wait(1)
         assert leader_of(simulation.members) is near
@@ -64,9 +74,8 @@ def test_leadership_returns_under_load_although_the_far_site_always_lags(monkeyp
         shop.begin(pay)
         simulation._wait(0.2)
         raft = near.process.raft
-        assert raft.last_index - raft._engine.match_index(far.name) > 16
+        assert raft.last_index - raft._engine.match_index(far.name) > LAG_ENTRIES_MIN
         configure(simulation, preferred_leaders=(preferred,))
-        wanted = simulation.members[NAMES.index(preferred)]
 
         simulation._pass_time(simulation.schedule.now_s + 2, lambda: leader_of(simulation.members) is wanted)
 
