@@ -399,7 +399,7 @@ def test_a_standby_is_not_restored_to_an_earlier_point(tmp_path: Path, target: P
 
 
 def test_a_backup_with_nothing_but_the_entry_of_empty_disks_is_not_restored() -> None:
-    """Seed 3031: a node that lost its disk got the log after that entry, and not the ledger's epoch."""
+    """A node that has lost its disk would get the log after that entry, but not the ledger's epoch."""
     nothing = RebuiltLedger("test", 1, BOOTSTRAP_INDEX, 0, 0, None)  # type: ignore[arg-type]  # it is not looked at
 
     with pytest.raises(Rejected, match="nothing to restore"):

@@ -171,7 +171,7 @@ async def test_closing_does_not_deny_what_waits_behind_an_attempt_with_the_same_
 
 
 async def test_closing_ends_requests_in_the_order_of_sending(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seed 136005094 ran in two ways, by where the requests lay in memory. Here the later one lies first."""
+    """The order must not depend on where the requests lie in memory. Here the later request lies first."""
     places: dict[int, int] = {}
     monkeypatch.setattr(SharedRequest, "__hash__", lambda shared: 7 - places.setdefault(id(shared), len(places)))
 
@@ -189,7 +189,7 @@ async def test_closing_ends_requests_in_the_order_of_sending(monkeypatch: pytest
 
 
 async def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_their_ids() -> None:
-    """Seed 110005121: the deadline and the next attempt came in one turn of the event loop."""
+    """The deadline and the next attempt come in the same turn of the event loop."""
     async with node_and_client() as (node, client):
         node.usual = carry_out_in_silence
         call = asyncio.create_task(client.create_transfer(transfer("t1")))

@@ -207,7 +207,7 @@ def test_a_lookup_file_that_is_not_the_segments_own_is_made_again(harm: str) -> 
 
 
 def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
-    """Seed 120020084 of the simulator: the node stopped at the entry that needed it."""
+    """Otherwise the node would stop at the entry that needs the file."""
     pair = SideBySide(Random(4))
     pair.seal(3, 200)
     told: list[str] = []
@@ -226,7 +226,7 @@ def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
 
 @pytest.mark.long
 def test_a_read_may_make_a_lookup_file_again_at_any_step_of_a_scrub_that_does() -> None:
-    """Seed 120112531 of the simulator: both wrote the same temporary file."""
+    """The read and the scrub must not write the same temporary file."""
     for steps in itertools.count():
         pair = SideBySide(Random(4))
         pair.seal(1, 200)
@@ -244,7 +244,7 @@ def test_a_read_may_make_a_lookup_file_again_at_any_step_of_a_scrub_that_does() 
 
 
 def test_a_lookup_file_that_cannot_be_read_is_made_again_from_its_segment() -> None:
-    """Seed 536864343 of the simulator: a node stopped at the row that it could not read, at each start."""
+    """Otherwise the node would stop at the unreadable row after each start."""
     pair = SideBySide(Random(4))
     pair.seal(3, 200)
     lookups = [name for name in pair.disk.list("index") if name.endswith(".lookup")]

@@ -143,7 +143,7 @@ def test_no_snapshot_is_made_while_it_may_hold_a_diverged_ledger(clock: Clock) -
 
 
 def test_the_clock_of_a_member_that_is_gone_counts_no_longer(clock: Clock) -> None:
-    """Seed 52000556: it was wrong, and has been set right since; then the leader's own went wrong in the same way."""
+    """The clock of such a member may have been corrected since, so it must not confirm the leader's clock."""
     lab = Lab(clock)
     leader = lab.elect("n1")
     lab.run_s(1)

@@ -392,7 +392,7 @@ def test_9_6_a_leader_whose_long_entry_is_still_on_its_way_is_not_deposed(lab: L
 
 
 def test_3_10_a_follower_that_cannot_take_over_at_once_does_not_do_it_later(lab: Lab) -> None:
-    """Seed 2190 of the simulator: it was cut off, kept the wish, and deposed the leader when it was back."""
+    """Otherwise a follower that was cut off would depose the leader when it returns."""
     engine = lab.elect("n1")
     lab.propose(b"a")
     lab.settle()

@@ -73,7 +73,7 @@ def test_a_peer_that_has_none_or_is_silent_is_passed_over() -> None:
 
 @pytest.mark.parametrize(("late_s", "expected"), [(0.01, ["n2"]), (TIMEOUT_S + 1, [])])
 def test_a_request_waits_for_the_way_back_unless_it_has_been_given_up(late_s: float, expected: list[str]) -> None:
-    """Seed 137005218: the answer was dropped, and the follower waited five seconds for it, and five more to retry."""
+    """A reply that cannot be sent yet is sent on reconnection, unless the request has timed out."""
     peers, reached = Peers("n1", "n2"), set[str]()
     peers.give("n2")
     peers.files["n2"].is_reached = reached.__contains__

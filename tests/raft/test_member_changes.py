@@ -287,7 +287,7 @@ def test_a_node_that_is_removed_disturbs_nobody(lab: Lab) -> None:
 
 
 def test_a_member_is_heard_until_its_removal_is_committed(lab: Lab) -> None:
-    """Seed 900149 of the simulator: the removal was undone, by the removed node as leader, and one node never heard."""
+    """The removed node may become leader and undo its removal, and every other node must then hear it."""
     engine = lab.elect("n1")
     lab.join("n4")
     add(lab, "n4")
@@ -426,7 +426,7 @@ def test_s20_new_commands_wait_until_the_last_member_knows_them(lab: Lab) -> Non
 
 
 def test_a_learner_leads_if_its_newer_log_keeps_every_voter_from_winning(lab: Lab) -> None:
-    """Seed 110020652. Only n1 takes n4 for a voter, and needs its vote; n2 has less than n1; n3 is dead."""
+    """Only n1 counts n4 as a voter, and needs its vote. The log of n2 is shorter than that of n1, and n3 is dead."""
     lab.elect("n1")
     lab.propose(b"before")
     add(lab, "n4")

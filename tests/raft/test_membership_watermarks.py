@@ -87,7 +87,7 @@ def test_what_a_leader_knew_of_a_disk_outlives_the_leader(lab: Lab) -> None:
 
 
 def test_an_older_copy_on_a_machine_that_lost_its_power_is_noticed(lab: Lab) -> None:
-    """Seed 92000026: nobody hung up, so that the leader still took the old connection for a good one."""
+    """Nobody closes the old connection, so the leader still takes it for a working one."""
     lab.elect("n1")
     backup = copy_of(lab, "n2")
     lab.propose(b"money")

@@ -191,7 +191,7 @@ def test_7_a_node_that_goes_on_does_not_ask_to_be_rebuilt(lab: Lab, caplog: pyte
 
 
 def test_7_a_ledger_in_doubt_replaces_a_damaged_snapshot_once_no_others_are_left(lab: Lab) -> None:
-    """Seed 136000862: the leader's memory had the last copy, and it neither wrote it nor filled its followers."""
+    """The leader's memory has the last copy, so the leader must write it and send it to the followers."""
     leave_behind(lab)
     doubt_ledger(lab)
     snapshots = lab.members["n1"].snapshots
@@ -586,7 +586,7 @@ def test_a_snapshot_that_the_machine_cannot_take_stops_the_node(lab: Lab, monkey
 def test_a_snapshot_of_a_diverged_ledger_is_not_used_and_asked_for_again_later(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seed 153: a balance had changed in the memory of its maker, and whoever fetched it stopped."""
+    """A balance has changed in the memory of the snapshot's writer. The node that fetches it must not stop."""
     leave_behind(lab)
     load, tries = ListMachine.load, list[float]()
 
@@ -609,7 +609,7 @@ def test_a_snapshot_of_a_diverged_ledger_is_not_used_and_asked_for_again_later(
 def test_after_a_snapshot_of_a_diverged_ledger_another_one_is_fetched_at_once(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seed 132002961 of five nodes: the next leader's had to wait for five seconds, too."""
+    """The wait before a retry applies only to the snapshot that was refused."""
     leave_behind(lab)
     refused_s = list[float]()
 
@@ -634,7 +634,7 @@ def test_after_a_snapshot_of_a_diverged_ledger_another_one_is_fetched_at_once(
 def test_a_power_loss_does_not_bring_back_a_snapshot_of_a_diverged_ledger(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seed 7000138 of five nodes: the next start took it for the node's own, and refused."""
+    """Otherwise the next start would take the snapshot for the node's own, and refuse to run."""
     leave_behind(lab)
     refused = set[str]()
 
@@ -692,7 +692,7 @@ def test_7_a_fetch_goes_on_after_a_reconnect_and_after_a_restart(lab: Lab) -> No
 
 
 def test_7_a_fetch_goes_on_where_it_was_when_another_leader_offers_the_same_snapshot(lab: Lab) -> None:
-    """Found by the simulator, seed 592: the follower went on asking the leader of before, to no avail."""
+    """The follower must stop asking the former leader."""
     fetch_a_part(lab)
     snapshots = lab.members["n3"].snapshots
     assert snapshots is not None

@@ -548,7 +548,7 @@ def test_what_power_was_lost_with_is_never_taken_for_whole() -> None:
 
 
 def test_sectors_beyond_the_end_of_a_file_do_not_damage_it() -> None:
-    """Seed 133012375 of the simulator: an intact file counted as damaged for ever, and no scrub could find why."""
+    """Otherwise an intact file would count as damaged for ever, and no scrub could repair it."""
     disk = SimDisk()
     file = disk.create("a")
     file.pwrite(bytes(600), 0)

@@ -93,7 +93,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "hard-state-fsync-at-start",
-        "seed 5032",
+        "simulator",
         "a start relies on a rename that the killed process before it has not fsynced",
         # The journal's recovery syncs the same folder, for the name of `journal-marks`.
         (Around(SimDisk.fsync_folder, sync_only_subfolders, within=(HardStateFile.open, recover)),),
@@ -171,7 +171,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "marks-again",
-        "seed 20000, seed 580",
+        "simulator",
         "a start relies on marks that the killed process before it has not fsynced",
         (Skipped(Superblock.store_durably, within=recover),),
         scenario_test="tests/lab/sim/test_engine_regressions.py::"

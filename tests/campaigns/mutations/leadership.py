@@ -65,7 +65,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "saved-then-believed",
-        "seed 9",
+        "simulator",
         "a term is believed before it is saved, and kept where the disk has no room for it",
         (Instead(RaftState._SyncObj__setCurrentTerm, believe_then_save),),
         faults=("full",),
@@ -135,7 +135,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "no-stock-queue",
-        "seed 53",
+        "simulator",
         "proposals pass stock's queue",
         (Around(Engine._append_entry, add_through_stock),),
         scenario_test="tests/lab/sim/test_engine_regressions.py::"

@@ -50,7 +50,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "heard-until-committed",
-        "seed 900149",
+        "simulator",
         "a node hangs up on a member as soon as its removal is in the log, committed or not",
         (Instead(Configurations.since, lambda known, _index: [known.members], within=Membership.addresses),),
         scenario_test="tests/raft/test_member_changes.py::test_a_member_is_heard_until_its_removal_is_committed",

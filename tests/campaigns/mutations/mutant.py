@@ -9,7 +9,7 @@ from tests.campaigns.mutations.operators import Mutation
 @dataclass(frozen=True, slots=True)
 class Mutant:
     """name: as given to the command. defects: what comes back without it, by the ids of docs/internals/raft.md, the
-    section of the Raft paper ("5.4.2"), or the seed by which the simulator has found it. taken_out: what the engine
+    section of the Raft paper ("5.4.2"), or "simulator" if the simulator found the defect. taken_out: what the engine
     does then. nodes: the smallest cluster in which it can matter. scenario_test: a test, as file::name, that
     stages what random faults rarely bring about. It is run in place of seeds, and must fail without the safeguard.
     faults: the kinds to run with, all of them if none is named. first: the seed to begin with, where few runs can show

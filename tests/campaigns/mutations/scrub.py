@@ -35,7 +35,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "repaired-header-is-unsynced",
-        "seed 3000051",
+        "simulator",
         "the entries behind a header that was written again count as synced at once",
         (Around(Journal._write_again, unsync_last_entry_only, within=Journal.rewrite_header),),
         faults=("unreadable",),
@@ -43,7 +43,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "end-of-what-is-synced",
-        "seed 3000003",
+        "simulator",
         "what is not synced yet of a segment that is full counts as room that has to be zero",
         (Around(Journal.expected_segment, end_every_full_segment),),
         faults=("slow", "power", "rot"),

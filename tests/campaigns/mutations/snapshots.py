@@ -83,7 +83,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "doubt-sealed-files",
-        "seed 7024",
+        "simulator",
         "a follower goes on asking a leader for a file of sealed history that is damaged on its disk",
         (ReadAs(SnapshotFetcher, "damaged", lambda _fetching: {}),),
         faults=("rot", "upgrade"),

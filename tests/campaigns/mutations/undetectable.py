@@ -118,10 +118,9 @@ UNDETECTABLE: Final = (
         ),
     ),
     UndetectableMutant(
-        "seed 2190",
+        "simulator",
         "a follower takes over as soon as it is asked, or not at all",
-        "it takes a follower that is asked just as it loses its connections: one of the first 2,190 seeds of all "
-        "faults, none of 500 of exile, partition, stall and transfer",
+        "it takes a follower that is asked just as it loses its connections, which happens in too few runs",
         (f"{RULES}::test_3_10_a_follower_that_cannot_take_over_at_once_does_not_do_it_later",),
     ),
     UndetectableMutant(

@@ -33,7 +33,7 @@ def test_pages_that_changed_places_are_not_believed() -> None:
 
 
 def test_a_page_of_another_file_in_the_same_place_is_not_believed() -> None:
-    """Seed 2101571 of the simulator: a disk wrote a page of one run into the file of another, where it was believed."""
+    """A faulty disk can write a page of one run into the file of another run."""
     ours, others = (b"".join(PagedContent(head, bytes(2 * PAGE_BYTES))) for head in (b"ours", b"others"))
     disk = SimDisk()
     disk.create("a/b").pwrite(ours[:PAGE_BYTES] + others[PAGE_BYTES : 2 * PAGE_BYTES] + ours[2 * PAGE_BYTES :], 0)

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.medium
 
 
 def test_a_process_held_up_while_it_proposes_appends_the_command_once() -> None:
-    """Seed 53 of the first day. Stock's queue gives up after a heartbeat and keeps the command for later."""
+    """PySyncObj's own queue gives up after a heartbeat, but keeps the command and appends it later."""
     clock = Clock()
     lab = Lab(clock)
     engine = lab.elect("n1")
@@ -30,7 +30,7 @@ def test_a_process_held_up_while_it_proposes_appends_the_command_once() -> None:
 
 
 def test_a_term_that_cannot_be_saved_is_not_entered() -> None:
-    """Seed 9 of the first day. Stock changes its term before it saves it, and speaks in it when saving fails."""
+    """Unmodified PySyncObj changes its term before saving it, and uses the new term even if saving fails."""
     clock = Clock()
     lab = Lab(clock)
     lab.elect("n1")
@@ -72,8 +72,7 @@ def killed_within(operation: str, moment: int, seed: int) -> tuple[SimDisk, bool
 @pytest.mark.parametrize("operation", ["compact", "cut", "reset"])
 @pytest.mark.parametrize("moment", range(14))
 def test_what_a_killed_process_wrote_into_the_marks_outlives_a_power_loss(operation: str, moment: int) -> None:
-    """Seed 20000, torn alone: killed before the marks were synced, which the next life removed segments by; then the
-    power went, and took the marks back."""
+    """A process is killed before it syncs the marks, and the next process removes segments according to them."""
     for seed in range(12):
         disk, is_killed = killed_within(operation, moment, seed)
         if is_killed:
@@ -86,8 +85,10 @@ def test_what_a_killed_process_wrote_into_the_marks_outlives_a_power_loss(operat
 @pytest.mark.parametrize("operation", ["compact", "cut", "reset"])
 @pytest.mark.parametrize("moment", range(14))
 def test_what_is_synced_after_a_killed_operation_outlives_a_power_loss(operation: str, moment: int) -> None:
-    """Seed 580: killed when it had written, and not synced, that a cut was finished; the next life appended and synced
-    behind the cut; then the power went, took the marks back, and the cut was made once more."""
+    """A process is killed before it syncs the mark that a cut is finished, and the next process appends entries.
+
+    A power loss must not undo that mark, or the cut would be made again and remove those entries.
+    """
     for seed in range(12):
         disk, _ = killed_within(operation, moment, seed)
         journal = Journal.open(disk, TINY)
@@ -99,7 +100,7 @@ def test_what_is_synced_after_a_killed_operation_outlives_a_power_loss(operation
 
 
 def test_a_term_read_from_the_disk_outlives_a_power_loss() -> None:
-    """Seed 5032, five nodes: a process killed before it had synced a rename; the next one relied on the new name."""
+    """A process is killed before it syncs a rename, and the next process relies on the new name."""
     lost = []
     for seed in range(20):
         disk = SimDisk(seed=seed)
@@ -116,7 +117,7 @@ def test_a_term_read_from_the_disk_outlives_a_power_loss() -> None:
 
 
 def test_a_diverged_ledger_that_cannot_be_marked_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """Seed 110022491: the disk was full, and had no reserve."""
+    """The mark cannot be written because the disk is full and has no reserve."""
     disk = SimDisk()
     disk.capacity_bytes = 0
 

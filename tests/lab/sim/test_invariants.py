@@ -70,7 +70,7 @@ def test_a_vote_that_is_not_saved_is_found(simulator, monkeypatch: pytest.Monkey
 
 
 def test_a_leader_may_lack_only_what_was_committed_after_its_term(simulator) -> None:
-    """Seed 120004802: a paused candidate of term 2 read its vote when term 3 had committed more entries of term 1."""
+    """A paused candidate of term 2 reads its vote after term 3 has committed more entries of term 1."""
     simulation = Simulation(SimPlan(1, kinds=()), links={})
     with closing(simulation):
         simulation.begin()
@@ -148,7 +148,7 @@ def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(simulator, mo
 
 
 def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term(simulator) -> None:
-    """Seed 136008968: a node was killed between fetching a snapshot and dropping the log that contradicts it."""
+    """A node is killed between fetching a snapshot and dropping the log that contradicts the snapshot."""
     simulation = Simulation(SimPlan(1, kinds=()), links={})
     with closing(simulation):
         simulation.begin()

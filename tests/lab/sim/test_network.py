@@ -54,7 +54,7 @@ def test_heartbeats_that_do_not_overtake_entries_are_missed(monkeypatch: pytest.
 
 
 def test_what_is_sent_after_a_stall_does_not_arrive_before_its_end() -> None:
-    """Seed 135004663: a heartbeat was answered before it was sent, and made a read look newer than it was."""
+    """Otherwise a heartbeat could be answered before it was sent, and a read would look newer than it is."""
     lines: list[str] = []
     simulation = Simulation(SimPlan(DEEP[0], kinds=()), on_line=lines.append)
     with closing(simulation):

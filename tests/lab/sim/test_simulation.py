@@ -171,7 +171,7 @@ def test_a_run_with_a_standby_draws_no_key_from_the_system(monkeypatch) -> None:
 
 @pytest.mark.long
 def test_what_was_acknowledged_counts_while_something_before_it_is_repaired() -> None:
-    """Seed 3300100: the checks, which ask for what is synced now, took an entry for one that no majority had."""
+    """The checks ask what is synced now, and must not conclude that no majority had the entry."""
     kinds = ("kill", "partition", "exile", "rot", "unreadable", "misdirect", "transfer", "membership")
 
     outcome = simulate(SimPlan(3300100, nodes=5, kinds=kinds, only=(0, 2)))
@@ -182,7 +182,7 @@ def test_what_was_acknowledged_counts_while_something_before_it_is_repaired() ->
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
-    """Seed 120004843: a diverged node was removed and added again, and then two of four voters had diverged."""
+    """Adding a diverged node again could leave two of four voters diverged."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=("membership",), only=()), links={})
     with closing(simulation):
         simulation.begin()
@@ -196,7 +196,7 @@ def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
 
 
 def test_a_removed_node_is_kept_while_the_leader_is_asked_to_add_it() -> None:
-    """Seed 120114921: it was switched off permanently while the leader stalled, and then became a member."""
+    """Otherwise the node could be switched off for good while the leader stalls, and then become a member."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=("membership",), only=()), links={})
     membership_changer, spare = simulation.faults._membership_changer, simulation.members[-1]
     with closing(simulation):
@@ -215,8 +215,7 @@ def test_a_removed_node_is_kept_while_the_leader_is_asked_to_add_it() -> None:
 
 
 def test_a_disk_is_kept_while_a_change_of_members_that_needs_it_is_on_its_way() -> None:
-    """Seed 51000148: the leader's disk was lost, and then its last message brought a follower a configuration in which
-    the other follower does not vote."""
+    """The leader's disk is lost, and its last message then takes the vote from one of the two followers."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=()), links={})
     membership_changer, volumes = simulation.faults._membership_changer, simulation.faults._volumes
     try:
@@ -245,7 +244,7 @@ def test_a_disk_is_kept_while_a_change_of_members_that_needs_it_is_on_its_way() 
 
 
 def test_no_second_disk_is_lost_while_the_leader_has_yet_to_hear_of_a_missing_volume() -> None:
-    """Seed 133014561: the leader woke up, took the first node's vote, and was left with one voter of two."""
+    """When the leader hears of it, the first node loses its vote, and only one of two voters would remain."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=()), links={})
     membership_changer, volumes = simulation.faults._membership_changer, simulation.faults._volumes
     with closing(simulation):
@@ -269,7 +268,7 @@ def test_no_second_disk_is_lost_while_the_leader_has_yet_to_hear_of_a_missing_vo
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_copy_of_a_full_disk_has_room_when_it_is_put_back(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    """Seed 692947140240, five nodes: the copy stayed full, and its node never had room for a snapshot."""
+    """If the copy stayed full, its node would never have room for a snapshot."""
 
     def full_then_copied(*_: object, first_s: float, **_others: object) -> list[Fault]:
         full = Fault(0, first_s + 1.0, "full", "leader", 1.0, seed)

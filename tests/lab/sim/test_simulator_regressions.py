@@ -20,8 +20,7 @@ PEERS = {"a": "sim:1", "b": "sim:1"}
 
 @pytest.mark.parametrize("seed", range(4))
 def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int) -> None:
-    """Seed 918887887086: a partition healed during a handshake. The follower took the old connection's end for that of
-    the new one, which the leader kept using."""
+    """A partition heals during a handshake. The follower must not close the new connection, which the leader uses."""
     schedule, heard = SimScheduler(), list[Message]()
     network = Network(schedule, random.Random(seed), SimTrace(lambda: schedule.now_s))
 
@@ -68,7 +67,7 @@ def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int)
 
 
 def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(simulator) -> None:
-    """Seed 136009284: its journal was still empty, so the copy was expected to be noticed as an older one."""
+    """The copy's journal is still empty, but the simulator must not expect a node to notice it as an older copy."""
     simulation = Simulation(SimPlan(1, requests=150, kinds=()))
     schedule, volumes = simulation.schedule, simulation.faults._volumes
 
