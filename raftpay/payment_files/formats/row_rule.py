@@ -13,40 +13,40 @@ from typing import Final, NamedTuple
 class Names(Flag):
     """What a row has in the table's columns for the id, the accounts and the currency."""
 
-    NEW_ACCOUNT = auto()  # another payee than the payment above, or another payer if no column has payees
-    SAME_ACCOUNT = auto()  # that account of the payment above, or an account that is spelt like a label
-    ID = auto()  # an id, and no account
-    UNNEEDED = auto()  # no id and no account, but --set gives what a payment needs
-    SET_PAYEE = auto()  # the same, although each payment above names its payee
-    ONE_MISSING = auto()  # too little to be sent, but a single forgotten cell would explain that
-    MISSING = auto()  # less than that
+    NEW_ACCOUNT = auto()  # The row's payee differs from the one above. Without a column for payees, the payer counts.
+    SAME_ACCOUNT = auto()  # The row repeats the account above, or its account is spelt like a label, as "total" is.
+    ID = auto()  # The row has an id, and no account.
+    UNNEEDED = auto()  # The row has no id or account, but could be paid because --set supplies the accounts.
+    SET_PAYEE = auto()  # The row could be paid to the payee of --set, but each payment above names its own payee.
+    ONE_MISSING = auto()  # The row cannot be sent, but one forgotten cell could explain that.
+    MISSING = auto()  # The row lacks more than one forgotten cell could explain, for example both accounts.
 
 
 class Label(Flag):
     """The way in which a row's text suggests a total."""
 
-    EXACT = auto()  # "Total", "Summe:", "Total due (EUR)"
-    AMID_TEXT = auto()  # the same beside other text, so that it may be a firm's name
-    LEADING = auto()  # "Total Sales", "Total Hygiene"
-    LOOSE = auto()  # "Sales total", "Lump sum"
-    BARE = auto()  # no text at all
+    EXACT = auto()  # The only text is a word for a total: "Total", "Summe:", "Total due (EUR)".
+    AMID_TEXT = auto()  # One cell is such a word, and another has text too. "Total" may then be a firm's name.
+    LEADING = auto()  # A cell begins with the word: "Total Sales", "Total Hygiene".
+    LOOSE = auto()  # A cell has the word elsewhere: "Sales total", "Lump sum".
+    BARE = auto()  # The row has an amount and no text.
 
 
 class Sum(Flag):
-    """What a row's amount adds up: all lines above it, those since the last total, or those of one account."""
+    """Whether a row's amount is the sum of all lines above, of those since the last total, or of one account's."""
 
-    SEVERAL = auto()
-    ONE = auto()  # a single line, as the second of two equal payments does too
-    NONE = auto()
-    UNKNOWN = auto()  # none, but an amount above is malformed
+    SEVERAL = auto()  # The amount is the sum of several lines.
+    ONE = auto()  # The amount is the sum of a single line. So is the second of two equal payments.
+    NONE = auto()  # The amount is none of these sums.
+    UNKNOWN = auto()  # The amount is none of these sums, but the sums omit a malformed amount above.
 
 
 class Place(Flag):
     """Where a row stands."""
 
-    FRAMED = auto()  # in a table that begins or ends with a row of its kind, and that no grand total checks
-    LAST = auto()  # at the end, below payments that look otherwise
-    REPEATED = auto()  # directly below a payment with the same label
+    FRAMED = auto()  # The table begins or ends with a row like "Total Sales", and no grand total checks the table.
+    LAST = auto()  # The row is at the end, and no payment above has its label.
+    REPEATED = auto()  # The row is directly below a payment with the same label.
     OTHER = auto()
 
 
@@ -65,6 +65,7 @@ class Facts(NamedTuple):
     place: Place
 
 
+# The rule's names for sets of facts. `A | B` means either fact, and `~A` any fact but A.
 UNSENDABLE: Final = Names.ONE_MISSING | Names.MISSING
 NAMELESS: Final = Names.UNNEEDED | Names.SET_PAYEE
 JUST_TOTAL: Final = Label.EXACT | Label.AMID_TEXT
@@ -74,31 +75,39 @@ _ANY_LABEL: Final = ~Label(0)
 _ANY_SUM: Final = ~Sum(0)
 _ANYWHERE: Final = ~Place(0)
 
-# The first line that fits decides.
+# The first line that fits decides. Each line ends with an example row. Unless a comment says otherwise, that row stands
+# in the middle of a table that begins like this:
+#     reference,debit_account,credit_account,amount
+#     Rent,firm,ann,1
+#     Fuel,firm,ann,2
 _RULE: Final = (
     # A row that cannot be sent is a total, unless it may be a payment in which something was forgotten.
-    (UNSENDABLE,         JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),
-    (UNSENDABLE,         Label.BARE,      _ANY_SUM,     Place.LAST,      Verdict.TOTAL),
-    (Names.MISSING,      Label.LEADING,   _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),
-    (Names.MISSING,      Label.LOOSE,     ADDS_UP,      _ANYWHERE,       Verdict.TOTAL),
-    (Names.ONE_MISSING,  Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),
-    (UNSENDABLE,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.DOUBTFUL),
-    # Where a payment needs no names, only its label and its amount tell it from a total.
-    (NAMELESS,           Label.AMID_TEXT, Sum.ONE,      _ANYWHERE,       Verdict.DOUBTFUL),
-    (NAMELESS,           JUST_TOTAL,      Sum.UNKNOWN,  _ANYWHERE,       Verdict.DOUBTFUL),
-    (NAMELESS,           JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),
-    (Names.SET_PAYEE,    Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),
-    (Names.SET_PAYEE,    Label.BARE,      Sum.SEVERAL,  Place.LAST,      Verdict.TOTAL),
-    (NAMELESS,           _ANY_LABEL,      Sum.SEVERAL,  _ANYWHERE,       Verdict.DOUBTFUL),
-    (NAMELESS,           _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),
-    (NAMELESS,           _ANY_LABEL,      _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),
-    (NAMELESS,           Label.LEADING,   _ANY_SUM,     Place.FRAMED,    Verdict.DOUBTFUL),
+    (UNSENDABLE,         JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),     # Total,,,3
+    (UNSENDABLE,         Label.BARE,      _ANY_SUM,     Place.LAST,      Verdict.TOTAL),     # ,,,3 at the end
+    (Names.MISSING,      Label.LEADING,   _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),     # Total Sales,,,3
+    (Names.MISSING,      Label.LOOSE,     ADDS_UP,      _ANYWHERE,       Verdict.TOTAL),     # Sales total,,,3
+    (Names.ONE_MISSING,  Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),     # Total Sales,firm,,3
+    (UNSENDABLE,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.DOUBTFUL),  # Total Sales,firm,,7
+    # Where a payment needs no names, only its label and its amount tell it from a total. In these examples, --set
+    # gives the accounts firm and ann. The first has the columns name, reference and amount, and follows only Rent.
+    (NAMELESS,           Label.AMID_TEXT, Sum.ONE,      _ANYWHERE,       Verdict.DOUBTFUL),  # Total,Rent,1
+    # This example follows a payment whose amount is malformed.
+    (NAMELESS,           JUST_TOTAL,      Sum.UNKNOWN,  _ANYWHERE,       Verdict.DOUBTFUL),  # Total,,,7
+    (NAMELESS,           JUST_TOTAL,      _ANY_SUM,     _ANYWHERE,       Verdict.TOTAL),     # Total,,,3
+    (Names.SET_PAYEE,    Label.LEADING,   Sum.SEVERAL,  _ANYWHERE,       Verdict.TOTAL),     # Total Sales,,,3
+    (Names.SET_PAYEE,    Label.BARE,      Sum.SEVERAL,  Place.LAST,      Verdict.TOTAL),     # ,,,3 at the end
+    (NAMELESS,           _ANY_LABEL,      Sum.SEVERAL,  _ANYWHERE,       Verdict.DOUBTFUL),  # Sales total,,,3
+    # This example follows only Rent.
+    (NAMELESS,           _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # Total Sales,,,1
+    (NAMELESS,           _ANY_LABEL,      _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),  # Lump sum,,,7 at the end
+    (NAMELESS,           Label.LEADING,   _ANY_SUM,     Place.FRAMED,    Verdict.DOUBTFUL),  # Total Gas,,,7 at the top
     # A row with names is never left out, but a spreadsheet may have filled them in for a total.
-    (Names.SAME_ACCOUNT, _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),
-    (Names.SAME_ACCOUNT, Label.EXACT,     _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),
-    (Names.ID,           JUST_TOTAL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),
-    (Names.ID,           _ANY_LABEL,      Sum.SEVERAL,  ~Place.REPEATED, Verdict.DOUBTFUL),
-    (_ANY_NAMES,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.PAYMENT),
+    (Names.SAME_ACCOUNT, _ANY_LABEL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # Total,firm,ann,3
+    # This example has the columns id, credit_account and amount. The next two have id, reference and amount.
+    (Names.SAME_ACCOUNT, Label.EXACT,     _ANY_SUM,     Place.LAST,      Verdict.DOUBTFUL),  # p3,Total,7 at the end
+    (Names.ID,           JUST_TOTAL,      ADDS_UP,      ~Place.REPEATED, Verdict.DOUBTFUL),  # p3,Total,3
+    (Names.ID,           _ANY_LABEL,      Sum.SEVERAL,  ~Place.REPEATED, Verdict.DOUBTFUL),  # p3,Sales total,3
+    (_ANY_NAMES,         _ANY_LABEL,      _ANY_SUM,     _ANYWHERE,       Verdict.PAYMENT),   # Total Fuels,firm,ann,7
 )  # fmt: skip
 
 
@@ -112,5 +121,8 @@ def verdict_of(facts: Facts) -> Verdict:
 
 
 def may_prove_a_total(facts: Facts) -> bool:
-    """Return whether a doubtful row becomes a total if a later total is right only without it."""
+    """Return whether a later total can settle that this doubtful row is a total.
+
+    Below 1 and 2, "Sales total 3" is doubtful. If a payment of 4 and "Total 7" follow, it was a subtotal.
+    """
     return facts.names in UNSENDABLE | NAMELESS and facts.sum in ADDS_UP

@@ -6,21 +6,25 @@ The calamine library gives only the cells' values, so workbook_process.py gets t
 
 import posixpath
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from enum import IntEnum
-from functools import cache, reduce
+from functools import cache
 from itertools import product
 from struct import iter_unpack, unpack_from
 from typing import BinaryIO, Final
 from xml.parsers import expat
 
 from raftpay.payment_files.formats.cell_display import ERROR, STRUCK, UNCALCULATED, CellStyle, SheetDisplay, styles_of
+from raftpay.payment_files.formats.compound_file import workbook_stream
 
-# An XML event is (name, attributes) for a start tag, ("/" + name, {}) for an end tag, or ("", {"": text}) for text.
+# An XML event is (name, attributes) for a start tag, ("/" + name, {}) for an end tag, or (_TEXT, {_TEXT: text}).
 _Event = tuple[str, dict[str, str]]
+_TEXT: Final = ""
 
 _TRUE: Final = ("1", "true")
 _PIECE_BYTES: Final = 1 << 16
+# A row or column that is smaller than this cannot be read. Heights are in points, and widths in characters.
+_VISIBLE_SIZE_MIN: Final = 0.5
 
 
 class WorkbookPackage:
@@ -45,7 +49,9 @@ class WorkbookPackage:
         for element, link in self.events(posixpath.join(folder, "_rels", f"{name}.rels")):
             if element == "Relationship":
                 path = posixpath.normpath(posixpath.join(folder, link["Target"])).lstrip("/")
-                links[link["Id"]] = links[posixpath.basename(link["Type"])] = path if self.has(path) else link["Target"]
+                target = path if self.has(path) else link["Target"]
+                links[link["Id"]] = target
+                links[posixpath.basename(link["Type"])] = target
         return links
 
     def events(self, name: str) -> Iterator[_Event]:
@@ -54,11 +60,10 @@ class WorkbookPackage:
             return
         events = list[_Event]()
         parser = expat.ParserCreate()
-        local = cache(lambda tag, mark: mark + tag.rpartition(":")[2])
         parser.buffer_text = True
-        parser.StartElementHandler = lambda tag, attributes: events.append((local(tag, ""), attributes))
-        parser.EndElementHandler = lambda tag: events.append((local(tag, "/"), {}))
-        parser.CharacterDataHandler = lambda text: events.append(("", {"": text}))
+        parser.StartElementHandler = lambda tag, attributes: events.append((_without_prefix(tag), attributes))
+        parser.EndElementHandler = lambda tag: events.append(("/" + _without_prefix(tag), {}))
+        parser.CharacterDataHandler = lambda text: events.append((_TEXT, {_TEXT: text}))
         with self._archive.open(self._names[name.lower()]) as file:
             piece = file.read(_PIECE_BYTES).lstrip()
             while piece:
@@ -69,14 +74,40 @@ class WorkbookPackage:
                 piece = following
 
 
+@cache
+def _without_prefix(tag: str) -> str:
+    return tag.rpartition(":")[2]
+
+
+def read_displays(file: BinaryIO) -> list[SheetDisplay]:
+    """Return the display information of each sheet, in the order of the workbook."""
+    file.seek(0)
+    is_zip = file.read(2) == b"PK"
+    if not is_zip:
+        file.seek(0)
+        return read_xls(file.read())
+    with zipfile.ZipFile(file) as archive:
+        package = WorkbookPackage(archive)
+        if package.has("content.xml"):
+            return read_ods(package)
+        return read_xlsb(package) if package.book.endswith(".bin") else read_xlsx(package)
+
+
+# ---- xlsx
+
+
 def read_xlsx(package: WorkbookPackage) -> list[SheetDisplay]:
     links = package.links(package.book)
-    book = list(package.events(package.book))
+    is_stale = False
+    link_ids = list[str]()
+    for name, attributes in package.events(package.book):
+        if name == "sheet":
+            link_ids += [value for key, value in attributes.items() if key.endswith(":id")]
+        elif name == "calcPr" and attributes.get("fullCalcOnLoad") in _TRUE:
+            # A program that cannot calculate formulas stores 0 as their result, and requests a recalculation.
+            is_stale = True
     styles = _xlsx_styles(package.events(links.get("styles", "xl/styles.xml")))
-    # A program that cannot calculate formulas stores 0 as their result and sets this flag to request recalculation.
-    is_stale = any(name == "calcPr" and found.get("fullCalcOnLoad") in _TRUE for name, found in book)
-    ids = [value for name, found in book if name == "sheet" for key, value in found.items() if key.endswith(":id")]
-    return [_xlsx_sheet(package.events(links.get(each, "")), styles, is_stale=is_stale) for each in ids]
+    return [_xlsx_sheet(package.events(links.get(link_id, "")), styles, is_stale=is_stale) for link_id in link_ids]
 
 
 def _xlsx_styles(events: Iterator[_Event]) -> dict[int, CellStyle]:
@@ -84,122 +115,144 @@ def _xlsx_styles(events: Iterator[_Event]) -> dict[int, CellStyle]:
     codes = {}
     struck = []
     within = ""
-    for name, found in events:
+    for name, attributes in events:
         if name.removeprefix("/") in ("numFmts", "fonts", "cellXfs"):
             within = name
         elif (within, name) == ("numFmts", "numFmt"):
-            codes[int(found["numFmtId"])] = found.get("formatCode", "")
+            codes[int(attributes["numFmtId"])] = attributes.get("formatCode", "")
         elif (within, name) == ("fonts", "font"):
             struck.append(False)
         elif (within, name) == ("fonts", "strike"):
-            struck[-1] = found.get("val", "1") in _TRUE
+            struck[-1] = attributes.get("val", "1") in _TRUE
         elif (within, name) == ("cellXfs", "xf"):
-            used.append((int(found.get("numFmtId") or 0), int(found.get("fontId") or 0)))
+            used.append((int(attributes.get("numFmtId") or 0), int(attributes.get("fontId") or 0)))
     return styles_of(used, codes, struck)
 
 
 def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_stale: bool) -> SheetDisplay:
+    """Read a sheet such as <row r="2"><c r="B2" s="1"><f>A2*2</f><v>14</v></c></row>.
+
+    `r` is a position, `s` a style, `f` a formula and `v` a value. Without `r`, a row or cell follows the previous one.
+    The file counts from 1, and the result from 0.
+    """
     display = SheetDisplay()
     row = -1
     column = -1
-    for name, found in events:
+    for name, attributes in events:
         if name == "c":
-            row, column = _place(found["r"]) if "r" in found else (row, column + 1)
-            parts = _parts(events, "/c")
-            display.style(row, column, styles.get(int(found.get("s") or 0)) if parts else None)
-            value = parts.get("v", "").strip()
-            is_missing = not value and not ("is" in parts or ("v" in parts and found.get("t") == "str"))
-            if "f" in parts and (is_missing or (is_stale and value == "0")):
+            row, column = _place(attributes["r"]) if "r" in attributes else (row, column + 1)
+            children = _children(events, "/c")
+            display.style(row, column, styles.get(int(attributes.get("s") or 0)) if children else None)
+            value = children.get("v", "").strip()
+            # A formula's result may also be an inline string (`is`), or an empty `v` of the type "str".
+            has_text = "is" in children or ("v" in children and attributes.get("t") == "str")
+            has_no_result = not value and not has_text
+            if "f" in children and (has_no_result or (is_stale and value == "0")):
                 display.flaws[row][column] = UNCALCULATED
         elif name == "row":
-            row = int(found.get("r", row + 2)) - 1
+            row = int(attributes["r"]) - 1 if "r" in attributes else row + 1
             column = -1
-            if _is_hidden(found, "ht"):
+            if _is_hidden(attributes, size_key="ht"):
                 display.hidden_rows.add(row)
-        elif name == "col" and _is_hidden(found, "width"):
-            display.hidden_columns.update(range(int(found["min"]) - 1, int(found["max"])))
+        elif name == "col" and _is_hidden(attributes, size_key="width"):
+            display.hidden_columns.update(range(int(attributes["min"]) - 1, int(attributes["max"])))
         elif name == "mergeCell":
-            corners = [_place(each) for each in found["ref"].split(":")]
-            display.merge(corners[0][0], corners[-1][0], corners[0][1])
+            corners = [_place(address) for address in attributes["ref"].split(":")]
+            first_row, first_column = corners[0]
+            last_row, _ = corners[-1]
+            display.merge(first_row, last_row, first_column)
     return display
 
 
-def _is_hidden(found: dict[str, str], size: str) -> bool:
-    return found.get("hidden") in _TRUE or 0 <= float(found.get(size) or 1) < 0.5
+def _is_hidden(attributes: dict[str, str], *, size_key: str) -> bool:
+    if attributes.get("hidden") in _TRUE:
+        return True
+    size = attributes.get(size_key)
+    return 0 <= float(size) < _VISIBLE_SIZE_MIN if size else False
 
 
 def _place(address: str) -> tuple[int, int]:
+    """Return the row and column of an address, counted from 0: "C2" is (1, 2)."""
     letters = address.rstrip("0123456789")
     return int(address[len(letters) :]) - 1, _column(letters)
 
 
 @cache
 def _column(letters: str) -> int:
-    return reduce(lambda number, letter: 26 * number + ord(letter) - 64, letters.strip("$").upper(), 0) - 1
+    number = 0
+    for letter in letters.strip("$").upper():
+        number = 26 * number + ord(letter) - ord("A") + 1
+    return number - 1
 
 
-def _parts(events: Iterator[_Event], end: str) -> dict[str, str]:
+def _children(events: Iterator[_Event], end: str) -> dict[str, str]:
     """Consume the XML events of one cell, up to its closing tag `end`. Return each child element's text by name."""
-    parts = dict[str, str]()
+    texts = dict[str, str]()
     child = ""
     depth = 0
-    for name, found in events:
-        if not name:
+    for name, attributes in events:
+        if name == _TEXT:
             if depth:
-                parts[child] += found[""]
+                texts[child] += attributes[_TEXT]
         elif name[0] != "/":
             child = child if depth else name
-            depth = depth + 1
-            parts.setdefault(child, "")
+            depth += 1
+            texts.setdefault(child, "")
         elif name == end and not depth:
             break
         else:
             depth -= 1
-    return parts
+    return texts
+
+
+# ---- ods
 
 
 def read_ods(package: WorkbookPackage) -> list[SheetDisplay]:
-    looks = list[SheetDisplay]()
-    struck = set[str]()
+    displays = list[SheetDisplay]()
+    struck_styles = set[str]()
     style = ""
     events = package.events("content.xml")
-    for name, found in events:
+    for name, attributes in events:
         if name == "style":
-            style = found.get("style:name", "")
-        elif name == "text-properties" and found.get("style:text-line-through-style", "none") != "none":
-            struck.add(style)
-        elif name == "table" and "table:name" in found:
-            looks.append(_ods_sheet(events, struck))
-    return looks
+            style = attributes.get("style:name", "")
+        elif name == "text-properties" and attributes.get("style:text-line-through-style", "none") != "none":
+            struck_styles.add(style)
+        elif name == "table" and "table:name" in attributes:
+            displays.append(_ods_sheet(events, struck_styles))
+    return displays
 
 
-def _ods_sheet(events: Iterator[_Event], struck: set[str]) -> SheetDisplay:
+def _ods_sheet(events: Iterator[_Event], struck_styles: set[str]) -> SheetDisplay:
+    """Read one sheet. An element has no address, and may stand for several equal rows or columns."""
     display = SheetDisplay()
     rows = range(0)
     columns = range(0)
-    is_hidden = False
-    defaults = dict[int, str]()
-    for name, found in events:
+    is_row_hidden = False
+    column_styles = dict[int, str]()
+    for name, attributes in events:
         if name == "/table":
             break
         if name == "table-row":
-            rows = _following(rows, found.get("table:number-rows-repeated"))
+            rows = _following(rows, attributes.get("table:number-rows-repeated"))
             columns = range(0)
-            is_hidden = found.get("table:visibility", "visible") != "visible"
+            is_row_hidden = attributes.get("table:visibility", "visible") != "visible"
         elif name == "table-column":
-            columns = _following(columns, found.get("table:number-columns-repeated"))
-            defaults |= dict.fromkeys(columns, found.get("table:default-cell-style-name", ""))
-            display.hidden_columns.update(columns if found.get("table:visibility", "visible") != "visible" else ())
+            columns = _following(columns, attributes.get("table:number-columns-repeated"))
+            column_styles |= dict.fromkeys(columns, attributes.get("table:default-cell-style-name", ""))
+            if attributes.get("table:visibility", "visible") != "visible":
+                display.hidden_columns.update(columns)
         elif name in ("table-cell", "covered-table-cell"):
-            columns = _following(columns, found.get("table:number-columns-repeated"))
-            text = _parts(events, f"/{name}").get("p")
+            columns = _following(columns, attributes.get("table:number-columns-repeated"))
+            text = _children(events, f"/{name}").get("p")
             # Skip empty cells, because ods files repeat them to the very end of the sheet.
-            if text or "office:value-type" in found or "table:formula" in found:
-                display.hidden_rows.update(rows if is_hidden else ())
+            if text or "office:value-type" in attributes or "table:formula" in attributes:
+                if is_row_hidden:
+                    display.hidden_rows.update(rows)
                 for row, column in product(rows, columns):
-                    if found.get("table:style-name", defaults.get(column)) in struck:
+                    if attributes.get("table:style-name", column_styles.get(column)) in struck_styles:
                         display.flaws[row][column] = STRUCK
-                    _ods_cell(display, (row, column), found, text)
+                    _ods_cell(display, row, column, attributes, text)
     return display
 
 
@@ -207,74 +260,92 @@ def _following(before: range, count: str | None) -> range:
     return range(before.stop, before.stop + int(count or 1))
 
 
-def _ods_cell(display: SheetDisplay, place: tuple[int, int], found: dict[str, str], text: str | None) -> None:
-    row, column = place
-    if text is not None and found.get("office:value", text) != text:
+def _ods_cell(display: SheetDisplay, row: int, column: int, attributes: dict[str, str], text: str | None) -> None:
+    if text is not None and attributes.get("office:value", text) != text:
         display.texts[column][row] = text.strip()
-    if found.get("calcext:value-type") == "error":
+    if attributes.get("calcext:value-type") == "error":
         display.flaws[row][column] = ERROR
-    elif "table:formula" in found and text is None and not any(key.endswith("value") for key in found):
+    elif "table:formula" in attributes and text is None and not any(key.endswith("value") for key in attributes):
         display.flaws[row][column] = UNCALCULATED
-    display.merge(row, row + int(found.get("table:number-rows-spanned", 1)) - 1, column)
+    display.merge(row, row + int(attributes.get("table:number-rows-spanned", 1)) - 1, column)
 
 
-_STRIKE: Final = 0x08
+# ---- xls and xlsb. Both are sequences of records, each of which has a type, a size and a body.
+
+# In both formats, a font's flags follow its height of two bytes.
+_FONT_FLAGS_OFFSET: Final = 2
+_FONT_IS_STRUCK: Final = 0x08
+_COLUMN_IS_HIDDEN: Final = 0x01
+_XLS_ROW_FLAGS_OFFSET: Final = 12
+_XLS_ROW_IS_HIDDEN: Final = 0x20
+_XLSB_ROW_IS_HIDDEN: Final = 0x10
+_XLSB_STYLE_MASK: Final = 0xFFFFFF
+# The version of Excel 97 and later. It begins the body of a workbook's first record.
 _BIFF8: Final = b"\x00\x06"
 
 
 class _Xls(IntEnum):
-    FORMULA = 0x06
+    """The record types of xls, each with the fields of its body. The size of a field is given in bytes."""
+
+    BOF = 0x809  # It begins the workbook's settings, a sheet or a chart, and EOF ends them.
     EOF = 0x0A
-    FONT = 0x31
-    COLUMNS = 0x7D
-    SHEET = 0x85
-    MANY_RK = 0xBD
-    XF = 0xE0
-    MERGED = 0xE5
-    LABEL = 0xFD
+    SHEET = 0x85  # offset of the sheet's BOF 4
+    FONT = 0x31  # height 2, flags 1
+    FORMAT = 0x41E  # id 2, length 2, is UTF-16 1, text. Before BIFF8: id 2, length 1, text
+    XF = 0xE0  # A cell style: font 2, number format 2
+    ROW = 0x208  # row 2, other fields 10, flags 1
+    COLUMNS = 0x7D  # first 2, last 2, width 2, style 2, flags 1
+    MERGED = 0xE5  # count 2, and for each area: first row 2, last row 2, first column 2, last column 2
+    MANY_RK = 0xBD  # row 2, first column 2, for each cell: style 2 and number 4, and then last column 2
+    # Each of the following is one cell, and begins with row 2, column 2, style 2.
     NUMBER = 0x203
-    BOOL_OR_ERROR = 0x205
-    ROW = 0x208
-    RK = 0x27E
-    FORMAT = 0x41E
-    BOF = 0x809
+    RK = 0x27E  # A number in a short form.
+    LABEL = 0xFD
+    BOOL_OR_ERROR = 0x205  # value 1, is an error 1
+    FORMULA = 0x06  # result 8. Unless that is a number, it ends in FF FF and begins with its type, 2 for an error.
 
 
 class _Xlsb(IntEnum):
-    ROW = 0
-    # The record types from RK to FORMULA_ERROR are the cells that have a value.
+    """The record types of xlsb, described like those of xls."""
+
+    SHEET = 156  # visibility 4, number 4, link id as text
+    FONT = 43  # height 2, flags 1
+    FORMAT = 44  # id 2, text
+    BEGIN_CELL_XFS = 617
+    XF = 47  # A style: parent 2, number format 2, font 2
+    ROW = 0  # row 4, other fields 7, flags 1
+    COLUMNS = 60  # first 4, last 4, width 4, style 4, flags 1
+    MERGED = 176  # first row 4, last row 4, first column 4
+    # The types from RK to FORMULA_ERROR are the cells that have a value. Each begins with column 4, style 3, flags 1.
     RK = 2
     ERROR = 3
     FORMULA_ERROR = 11
-    FONT = 43
-    FORMAT = 44
-    XF = 47
-    COLUMNS = 60
-    SHEET = 156
-    MERGED = 176
-    BEGIN_CELL_XFS = 617
 
 
 def read_xls(data: bytes) -> list[SheetDisplay]:
-    stream = _workbook_stream(data)
+    stream = workbook_stream(data)
+    is_biff8 = stream[4:6] == _BIFF8
     used = []
     codes = {}
     struck = list[bool]()
-    starts = []
+    sheet_offsets = []
     for kind, body in _xls_records(stream, 0):
         if kind == _Xls.SHEET:
-            starts.append(unpack_from("<I", body)[0])
+            sheet_offsets.append(unpack_from("<I", body)[0])
         elif kind == _Xls.FONT:
-            # The xls format skips the font index 4, so the fourth font is entered twice.
-            struck += [bool(body[2] & _STRIKE)] * (2 if len(struck) == 3 else 1)
+            struck.append(bool(body[_FONT_FLAGS_OFFSET] & _FONT_IS_STRUCK))
+            if len(struck) == 4:
+                # The xls format skips the font index 4, so the fourth font is entered twice.
+                struck.append(struck[-1])
         elif kind == _Xls.XF:
             font, code = unpack_from("<HH", body)
             used.append((code, font))
         elif kind == _Xls.FORMAT and len(body) > 3:
-            start, is_wide = (5, body[4:5] == b"\1") if stream[4:6] == _BIFF8 else (3, False)
-            codes[unpack_from("<H", body)[0]] = body[start:].decode("utf-16-le" if is_wide else "cp1252", "replace")
+            text = body[5:] if is_biff8 else body[3:]
+            is_utf16 = is_biff8 and body[4:5] == b"\1"
+            codes[unpack_from("<H", body)[0]] = text.decode("utf-16-le" if is_utf16 else "cp1252", "replace")
     styles = styles_of(used, codes, struck)
-    return [_xls_sheet(_xls_records(stream, start), styles) for start in starts]
+    return [_xls_sheet(_xls_records(stream, offset), styles) for offset in sheet_offsets]
 
 
 def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, CellStyle]) -> SheetDisplay:
@@ -283,70 +354,41 @@ def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, CellStyle
         if kind in (_Xls.NUMBER, _Xls.RK, _Xls.LABEL, _Xls.FORMULA, _Xls.BOOL_OR_ERROR):
             row, column, style = unpack_from("<HHH", body)
             display.style(row, column, styles.get(style))
-            has_failed = kind == _Xls.FORMULA and body[6] == 2 and body[12:14] == b"\xff\xff"
-            if has_failed or (kind == _Xls.BOOL_OR_ERROR and body[7]):
+            value = body[6:]
+            is_failed_formula = kind == _Xls.FORMULA and value[0] == 2 and value[6:8] == b"\xff\xff"
+            if is_failed_formula or (kind == _Xls.BOOL_OR_ERROR and value[1]):
                 display.flaws[row][column] = ERROR
         elif kind == _Xls.MANY_RK:
             row, first = unpack_from("<HH", body)
             for column, (style,) in enumerate(iter_unpack("<H4x", body[4:-2]), first):
                 display.style(row, column, styles.get(style))
-        elif kind == _Xls.ROW and body[12] & 0x20:
+        elif kind == _Xls.ROW and body[_XLS_ROW_FLAGS_OFFSET] & _XLS_ROW_IS_HIDDEN:
             display.hidden_rows.add(unpack_from("<H", body)[0])
         elif kind == _Xls.COLUMNS:
             first, last, width, flags = unpack_from("<HHH2xB", body)
-            display.hidden_columns.update(range(first, last + 1) if flags & 1 or not width else ())
+            if flags & _COLUMN_IS_HIDDEN or not width:
+                display.hidden_columns.update(range(first, last + 1))
         elif kind == _Xls.MERGED:
-            for area in iter_unpack("<HHH2x", body[2:]):
-                display.merge(*area)
+            for first_row, last_row, column in iter_unpack("<HHH2x", body[2:]):
+                display.merge(first_row, last_row, column)
     return display
 
 
 def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:
     """Yield the (type, body) records of the sheet that begins at offset `at`, leaving out embedded charts."""
     depth = 0
+    # A record begins with its type and its size, in two bytes each.
     while at + 4 <= len(stream):
         kind, size = unpack_from("<HH", stream, at)
-        depth = depth + (kind == _Xls.BOF) - (kind == _Xls.EOF)
-        at = at + 4 + size
+        if kind == _Xls.BOF:
+            depth += 1
+        elif kind == _Xls.EOF:
+            depth -= 1
+        at += 4 + size
         if depth <= 0:
             return
         if depth == 1:
             yield kind, stream[at - size : at]
-
-
-def _workbook_stream(data: bytes) -> bytes:
-    shift, directory, small_max, small_table, more, more_count = unpack_from("<30xH16xI4xII4xII", data)
-    size = 1 << shift
-    sectors = data[size:]
-    table_at = _numbers(data[76:512])
-    for _ in range(min(more_count, len(sectors) // size)):
-        *some, more = _numbers(sectors[more * size : (more + 1) * size]) or [more]
-        table_at += some
-    table = _numbers(b"".join(sectors[at * size : (at + 1) * size] for at in table_at))
-    listed = _chain(sectors, size, table, directory)
-    entries = [unpack_from("<64s52xII", listed, at) for at in range(0, len(listed) - 127, 128)]
-    named = {name.decode("utf-16-le", "replace").partition("\0")[0].lower(): rest for name, *rest in reversed(entries)}
-    start, length = named.get("workbook") or named["book"]
-    if length >= small_max:
-        return _chain(sectors, size, table, start)[:length]
-    small = _chain(sectors, size, table, entries[0][1])
-    return _chain(small, 64, _numbers(_chain(sectors, size, table, small_table)), start)[:length]
-
-
-def _numbers(data: bytes) -> list[int]:
-    return list(unpack_from(f"<{len(data) // 4}I", data))
-
-
-def _chain(sectors: bytes, size: int, table: Sequence[int], at: int) -> bytes:
-    """Concatenate the chain of sectors that begins at `at`, where `table` gives each sector's successor.
-
-    A circular chain is cut off at the length of the table.
-    """
-    parts: list[bytes] = []
-    while max(at, len(parts)) < len(table):
-        parts.append(sectors[at * size : (at + 1) * size])
-        at = table[at]
-    return b"".join(parts)
 
 
 def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
@@ -356,17 +398,18 @@ def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
     struck = []
     for kind, body in _xlsb_records(package.read(links.get("styles", ""))):
         if kind == _Xlsb.FONT:
-            struck.append(bool(body[2] & _STRIKE))
+            struck.append(bool(body[_FONT_FLAGS_OFFSET] & _FONT_IS_STRUCK))
         elif kind == _Xlsb.FORMAT:
-            codes[unpack_from("<H", body)[0]] = _wide(body, 2)
+            codes[unpack_from("<H", body)[0]] = _xlsb_text(body, at=2)
         elif kind == _Xlsb.BEGIN_CELL_XFS:
             # Only the styles from here on are cell styles. Discard the earlier ones, which define named styles.
             used.clear()
         elif kind == _Xlsb.XF:
             used.append(unpack_from("<2xHH", body))
     styles = styles_of(used, codes, struck)
-    ids = [_wide(body, 8) for kind, body in _xlsb_records(package.read(package.book)) if kind == _Xlsb.SHEET]
-    return [_xlsb_sheet(package.read(links[each]), styles) for each in ids if each in links]
+    book = _xlsb_records(package.read(package.book))
+    link_ids = [_xlsb_text(body, at=8) for kind, body in book if kind == _Xlsb.SHEET]
+    return [_xlsb_sheet(package.read(links[link_id]), styles) for link_id in link_ids if link_id in links]
 
 
 def _xlsb_sheet(data: bytes, styles: dict[int, CellStyle]) -> SheetDisplay:
@@ -374,16 +417,18 @@ def _xlsb_sheet(data: bytes, styles: dict[int, CellStyle]) -> SheetDisplay:
     row = 0
     for kind, body in _xlsb_records(data):
         if _Xlsb.RK <= kind <= _Xlsb.FORMULA_ERROR:
-            column, style = unpack_from("<II", body)
-            display.style(row, column, styles.get(style & 0xFFFFFF))
+            column, style_and_flags = unpack_from("<II", body)
+            display.style(row, column, styles.get(style_and_flags & _XLSB_STYLE_MASK))
             if kind in (_Xlsb.ERROR, _Xlsb.FORMULA_ERROR):
                 display.flaws[row][column] = ERROR
         elif kind == _Xlsb.ROW:
             row, flags = unpack_from("<I7xB", body)
-            display.hidden_rows.update([row] if flags & 0x10 else [])
+            if flags & _XLSB_ROW_IS_HIDDEN:
+                display.hidden_rows.add(row)
         elif kind == _Xlsb.COLUMNS:
             first, last, width, flags = unpack_from("<III4xB", body)
-            display.hidden_columns.update(range(first, last + 1) if flags & 1 or not width else ())
+            if flags & _COLUMN_IS_HIDDEN or not width:
+                display.hidden_columns.update(range(first, last + 1))
         elif kind == _Xlsb.MERGED:
             display.merge(*unpack_from("<III", body))
     return display
@@ -399,26 +444,18 @@ def _xlsb_records(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    number = shift = 0
-    while data[at] & 0x80 and shift < 21:
-        number = number | (data[at] & 0x7F) << shift
-        shift = shift + 7
-        at = at + 1
-    return number | (data[at] & 0x7F) << shift, at + 1
+    """Return a number of up to four bytes, and its end. Each byte has seven bits, and its top bit announces more."""
+    number = 0
+    for shift in (0, 7, 14, 21):
+        byte = data[at]
+        at += 1
+        number |= (byte & 0x7F) << shift
+        if not byte & 0x80:
+            break
+    return number, at
 
 
-def _wide(body: bytes, at: int) -> str:
-    return body[at + 4 : at + 4 + 2 * unpack_from("<I", body, at)[0]].decode("utf-16-le", "replace")
-
-
-def read_displays(file: BinaryIO) -> list[SheetDisplay]:
-    """Return the display information of each sheet, in the order of the workbook."""
-    file.seek(0)
-    if file.read(2) != b"PK":
-        file.seek(0)
-        return read_xls(file.read())
-    with zipfile.ZipFile(file) as archive:
-        package = WorkbookPackage(archive)
-        if package.has("content.xml"):
-            return read_ods(package)
-        return read_xlsb(package) if package.book.endswith(".bin") else read_xlsx(package)
+def _xlsb_text(body: bytes, *, at: int) -> str:
+    """Decode a text, which is a length of four bytes and that many UTF-16 code units."""
+    (length,) = unpack_from("<I", body, at)
+    return body[at + 4 : at + 4 + 2 * length].decode("utf-16-le", "replace")
