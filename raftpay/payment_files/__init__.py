@@ -8,6 +8,8 @@
 - A pool of worker processes (worker_pool.py, worker.py, submitter.py) sends the batches. run.py counts the results, and
   report.py lists the rejected lines.
 
+In this package, *the first build* is commit a4edf80, which came before the final release 0.1.0.
+
 `raftpay pay`, `raftpay account load` and the demo use the names exported here. They are imported on first use, because
 workers and other commands need few of these modules.
 """

@@ -111,6 +111,13 @@ def is_number(payment_id: str) -> bool:
     return payment_id.removesuffix(".0").isdigit()
 
 
+def _other_spellings(payment_id: str) -> list[str]:
+    """Return the same number with other leading zeros. For "0101", those are "101", "00101", "000101" and so on."""
+    number = str(int(payment_id.removesuffix(".0")))
+    spellings = (number.zfill(width) for width in range(len(number), _WIDTH_MAX + 1))
+    return [spelling for spelling in spellings if spelling != payment_id]
+
+
 async def check_leading_zeros(
     batches: Iterable[LineBatch], unfinished: Sequence[FileRun], client: AsyncClient, register: FileRegister, name: str
 ) -> None:
@@ -134,13 +141,7 @@ async def check_leading_zeros(
                     sample = sample[::2]
                     step = 2 * step
                 count += 1
-    others = [
-        (line, payment, other)
-        for line, payment in first + sample
-        for number in [str(int(payment.id.removesuffix(".0")))]
-        for width in range(len(number), _WIDTH_MAX + 1)
-        if (other := number.zfill(width)) != payment.id
-    ]
+    others = [(line, payment, other) for line, payment in first + sample for other in _other_spellings(payment.id)]
     if not others:
         return
     payments = {other: payment for _, payment, other in others}

@@ -138,8 +138,10 @@ class Sketch:
         """Return the checksums of payer, payee and amount (`keys`) that also occur in one of the `others`."""
         shared = set[int]()
         theirs = [other.keys for other in others]
+        if not theirs:
+            return shared
         step = max(_PART_KEYS_MIN, len(self.keys) // _PARTS_MAX + 1)
-        for start in range(0, len(self.keys) if theirs else 0, step):
+        for start in range(0, len(self.keys), step):
             shared.update(*map(set(self.keys[start : start + step]).intersection, theirs))
         return shared
 

@@ -8,8 +8,8 @@ unnoticed.
 An id that the ledger has refused can never be used again. `--retry-refused` derives the next id from the refused one.
 So each line has exactly one usable id, however often and by whomever the file is run.
 
-`LegacyIds` reproduces the ids of raftpay's first release (a4edf80). Ledgers contain payments with these ids, so the
-formula must not change. In the formula, `name` is the value of --run, or else the file's name without its folder:
+`LegacyIds` reproduces the ids of the first build. Ledgers contain payments with these ids, so the formula must not
+change. In the formula, `name` is the value of --run, or else the file's name without its folder:
 
     id = UUIDv8 of BLAKE2b-128, person "raftpay pay id 1", over msgpack(name) + msgpack(content),
          and for the k-th repetition of a line in the file (k = 1, 2, …) + msgpack(k)
@@ -81,7 +81,7 @@ def contents_of(payments: Iterable[Transfer]) -> list[bytes]:
 
 
 class LegacyIds:
-    """Generates the ids that raftpay's first release (a4edf80) derived from the contents of a file's lines, in order.
+    """Generates the ids that the first build derived from the contents of a file's lines, in order.
 
     `lines` is the expected number of lines. It only sets the initial size of a hash table.
     """

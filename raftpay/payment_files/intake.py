@@ -12,7 +12,7 @@ options.
 | has known bytes, and is fully paid | `_try_open` | nothing is sent, unless it has holds |
 | has known bytes, and is not fully paid | `_try_open` | its run resumes, with the same ids |
 | is a known file in another format | `_takes_place_of` | it counts as that file, and gets its ids |
-| was begun by release a4edf80 | `OlderReleases.adopts` | it continues with that release's ids; asks if in doubt |
+| was begun by the first build | `OlderReleases.adopts` | it continues with that build's ids; asks if in doubt |
 | is edited, and has a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
 | ... lost a paid line, has unpaid ones | `check_confirmed` | refused even with --rest: one may be the paid line |
 | ... lost its id column | `_compare_versions` | refused |
@@ -539,7 +539,7 @@ class _PaymentIntake:
         if not (sendable and (choice.run.begun_at or choice.earlier)):
             return
         deadline_s = self._options.patience_s
-        form = form_of(self._options, choice.run.prefix, number=source.shift.__add__)
+        form = form_of(self._options, choice.run.prefix, number=lambda line: line + source.shift)
         rows = {
             line: payment
             for line, payment in source.widest_reading().read(form)
@@ -603,6 +603,7 @@ class _PaymentIntake:
         return checked
 
     def _see(self, batch: LineBatch) -> None:
+        """Add a batch to the file's fingerprint, and give each line that is already paid the id of its payment."""
         payments = cast("list[Transfer]", batch.events)
         encode = msgspec.msgpack.encode
         contents = contents_of(payments)
@@ -614,9 +615,10 @@ class _PaymentIntake:
             if payment.metadata:
                 contents[place] += encode(payment.metadata, order="sorted")
         self._fingerprint.see(map(self._source.shift.__add__, batch.lines), contents)
-        for place, payment in enumerate(payments if self._earlier or self._paid else ()):
-            if paid_id := self._paid_id(batch.lines[place], payment):
-                payments[place] = msgspec.structs.replace(payment, id=paid_id)
+        if self._earlier or self._paid:
+            for place, payment in enumerate(payments):
+                if paid_id := self._paid_id(batch.lines[place], payment):
+                    payments[place] = msgspec.structs.replace(payment, id=paid_id)
 
     def _paid_id(self, line: int, payment: Transfer) -> str | None:
         paid_id = self._paid.get(payment.id)

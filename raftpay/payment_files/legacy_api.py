@@ -1,4 +1,4 @@
-"""Provides the Python API for paying files that raftpay's first release (a4edf80) documented as `raftpay.ops.pay`.
+"""Provides the Python API for paying files that the first build documented as `raftpay.ops.pay`.
 
 New programs should use `raftpay.payment_files`. This module is more lenient by default: malformed lines are reported
 while the other lines are paid, a line's id may be empty, and any currency code is accepted. If a file is submitted

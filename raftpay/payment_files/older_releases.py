@@ -2,13 +2,13 @@
 
 | release | what it did differently |
 | --- | --- |
-| a4edf80, the first | recorded no files in the ledger, and derived ids from the content of the lines (`LegacyIds`) |
+| the first build | recorded no files in the ledger, and derived ids from the content of the lines (`LegacyIds`) |
 | up to 0.2.0 | read only one dialect of CSV, and took ="101" literally as an id (`LineSource.legacy_reading`) |
 | up to 0.3.0 | stored no checksum of each payment (`Sketch`), and recognised a copy only by its `MinHashes` |
 
-To find what a4edf80 has paid, its ids are computed and looked up. If some exist, its work is *adopted*: the file is
-recorded in the ledger and sent with those same ids. So no line is paid twice, even if an old request is still in
-flight.
+To find what the first build has paid, its ids are computed and looked up. If some exist, its work is *adopted*: the
+file is recorded in the ledger and sent with those same ids. So no line is paid twice, even if an old request is still
+in flight.
 """
 
 import shlex
@@ -55,7 +55,7 @@ class _Line(NamedTuple):
 
 @dataclass(slots=True)
 class LegacyProgress:
-    """What raftpay's first release (a4edf80) has paid of a file. It derived the payments' ids from `name`."""
+    """What the first build has paid of a file. It derived the payments' ids from `name`."""
 
     name: str
     # How many lines were paid, how many were refused, and how many were never sent.
@@ -86,7 +86,7 @@ def key_of(name: str) -> str:
 
 
 class LegacyAdoption:
-    """Finds out what release a4edf80 has paid of one file, and registers a run that continues with the same ids."""
+    """Finds out what the first build has paid of one file, and registers a run that continues with the same ids."""
 
     def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
         self._options = source.options
@@ -101,11 +101,11 @@ class LegacyAdoption:
         )
 
     def is_own(self, run: FileRun) -> bool:
-        """Return whether `run` continues payments that release a4edf80 began under this command's file or run name."""
+        """Return whether `run` continues payments that the first build began under this command's file or run name."""
         return run.adopted in map(key_of, self._names)
 
     def name_of(self, run: FileRun) -> str | None:
-        """Return the name from which release a4edf80 derived the ids that `run` uses, or None if it uses no such ids.
+        """Return the name from which the first build derived the ids that `run` uses, or None if it uses no such ids.
 
         The run stores only a hash of the name. Raises ConfigError if none of the known names matches that hash.
         """
@@ -120,7 +120,7 @@ class LegacyAdoption:
         )
 
     async def find(self, read: ReadBatches) -> LegacyProgress | None:
-        """Return how far release a4edf80 got with the file, or None if it paid none of the lines."""
+        """Return how far the first build got with the file, or None if it paid none of the lines."""
         for name in self._names:
             ids = LegacyIds(name, self._line_count)
             events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
@@ -140,7 +140,7 @@ class LegacyAdoption:
         return not progress.has_split_batch and (self._options.workers > 1 or not progress.has_gap)
 
     async def check(self, progress: LegacyProgress, run: FileRun) -> None:
-        """Raise ConfigError if the user has to confirm that this is the file that release a4edf80 began to pay.
+        """Raise ConfigError if the user has to confirm that this is the file that the first build began to pay.
 
         It could be next month's file, with some equal lines. Those lines would wrongly count as paid.
         """
@@ -161,7 +161,7 @@ class LegacyAdoption:
         raise ConfigError("\n".join(parts))
 
     async def adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
-        """Record that `run` continues the work of release a4edf80, unless another command records a run first."""
+        """Record that `run` continues the work of the first build, unless another command records a run first."""
         run = replace(run, base=run.number, adopted=key_of(progress.name))
         await self._register.record_ids(run, (line.id for line in self._lines(read, progress.name)))
         begun = await self._register.begin(run)
@@ -174,6 +174,7 @@ class LegacyAdoption:
 
     async def _measure_progress(self, read: ReadBatches, name: str) -> LegacyProgress:
         progress = LegacyProgress(name)
+        # The previous line's batch number, and whether that line was sent.
         before = (0, True)
         async for lines, found in self._look_up(self._lines(read, name)):
             unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
@@ -242,7 +243,7 @@ class OlderReleases:
         self._adoption = LegacyAdoption(given, client, register)
         # Set if a line of the file is in the ledger with the id and content that releases up to 0.2.0 parsed from it.
         self._was_paid_as_before = False
-        # An extra sentence for the confirmation message, set if release a4edf80 may have begun this file.
+        # An extra sentence for the confirmation message, set if the first build may have begun this file.
         self.hint = ""
 
     async def is_known_by_min_hashes(self, run: FileRun) -> bool:
@@ -308,19 +309,20 @@ class OlderReleases:
     async def spend_ids(self, ids: Iterable[str]) -> None:
         """Make the ledger refuse these ids from now on. They belong to lines that other files have already paid.
 
-        Otherwise the old release ca7468e would pay those lines again if it were given this file.
+        Otherwise release 0.1.0 would pay those lines again if it were given this file.
         """
         await self._register.record((each, "paid by another file") for each in ids)
 
     def marks(self) -> MinHashes:
         """Return the smallest hashes of the payments as older releases parsed them; none if today's parser agrees."""
         marks = MinHashes()
-        for batch in self._read_leniently() if self._given.is_read_differently else ():
-            marks.see(contents_of(cast("list[Transfer]", batch.events)))
+        if self._given.is_read_differently:
+            for batch in self._read_leniently():
+                marks.see(contents_of(cast("list[Transfer]", batch.events)))
         return marks
 
     def make_id(self, run: FileRun) -> MakeId | None:
-        """Return release a4edf80's id generator if `run` continues that release's work, or else None.
+        """Return the first build's id generator if `run` continues that build's work, or else None.
 
         Raises ConfigError if the name from which the ids derive is not known.
         """
@@ -330,15 +332,16 @@ class OlderReleases:
     async def adopts(
         self, choice: RunChoice, difference: VersionDifference, checked: CheckedBatches | None, marks: MinHashes
     ) -> bool:
-        """If release a4edf80 began to pay the file, record that the chosen run continues that work, and return True.
+        """If the first build began to pay the file, record that the chosen run continues that work, and return True.
 
         Raises ConfigError if the user must confirm that first. `checked` is None if malformed lines were found.
         """
         has_ids = self._given.has_ids
         is_lenient = self._options.is_lenient
-        # Release a4edf80 generated ids only for lines without one, so skip the search if every line has an id. An empty
-        # id counts as malformed today, but that release may have paid the line.
-        if not (has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient):
+        # The first build generated ids only for lines without one, so skip the search if every line has an id. An empty
+        # id counts as malformed today, but that build may have paid the line.
+        may_lack_ids = has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient
+        if not may_lack_ids:
             return False
         read: ReadBatches = self._read_leniently
         if checked is not None and not (checked.malformed or self._given.is_read_differently):
@@ -364,9 +367,9 @@ class OlderReleases:
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
-        """Record a second run if release a4edf80 also began this file under its present name. Return whether it did.
+        """Record a second run if the first build also began this file under its present name. Return whether it did.
 
-        That release treated the same bytes under two names as two separate files. `run` is the run that was recorded
+        That build treated the same bytes under two names as two separate files. `run` is the run that was recorded
         under the other name, and `number` is the number for the second run.
         """
         is_lenient = self._options.is_lenient
@@ -385,6 +388,6 @@ class OlderReleases:
             self._on_notice(f"{progress.sentence}. They are not paid again")
 
     def _read_leniently(self) -> Iterator[LineBatch]:
-        """Read the file's batches as release a4edf80 parsed them. A line that has no id gets the id ""."""
+        """Read the file's batches as the first build parsed them. A line that has no id gets the id ""."""
         form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
         return (self._given.legacy_reading() or self._given).batches(form)

@@ -66,9 +66,9 @@ class PayOptions:
     # The number of decimals of your own currencies, such as {"BTC": 8}. The decimals recorded in the ledger are added
     # when the file is paid. If they contradict these, the file is refused.
     exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
-    # Set if "" was given on purpose as the name in `run`, which the first release (a4edf80) allowed.
+    # Set if "" was given on purpose as the name in `run`, which the first build allowed.
     is_run_empty: bool = False
-    # Whether to read the file as `raftpay.payment_files.legacy_api` does, for programs written for release a4edf80.
+    # Whether to read the file as `raftpay.payment_files.legacy_api` does, for programs written for the first build.
     is_lenient: bool = False
     # Instructions for reading a CSV file or workbook where detection is not enough, such as which column is which.
     layout: Layout = field(default_factory=Layout, hash=False)

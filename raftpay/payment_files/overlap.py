@@ -87,8 +87,10 @@ def dates_in(text: str) -> frozenset[date]:
     return frozenset(dates)
 
 
+# These match the ids of the register's records, which register.py lists.
 _RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(?:(:sketch)|:copy:[0-9]+)?").fullmatch
 _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
+_SKETCH_PIECE: Final = re.compile(r"ids:(.{32}):sketch:").match
 
 
 class RecentFile(NamedTuple):
@@ -170,16 +172,17 @@ class RecentFiles:
         with before_payments():
             async for record in self.client.iter_account_transfers(query):
                 self._unread_from = record.timestamp + 1
-                if record.id.startswith("ids:"):
-                    if record.id.startswith(":sketch:", 36):
-                        parts[record.id[4:36]].append(record.reference)
+                if piece := _SKETCH_PIECE(record.id):
+                    parts[piece[1]].append(record.reference)
                 elif turn := _TURN(record.id):
-                    self._turns[int(turn[1])] = max(self._turns[int(turn[1])], int(turn[2]))
+                    day, number = map(int, turn.groups())
+                    self._turns[day] = max(self._turns[day], number)
                 elif found := _RECORD(record.id):
-                    which = found[2], int(found[3])
-                    if found[4]:
+                    kind, history, run_number, is_sketch = found.groups()
+                    which = history, int(run_number)
+                    if is_sketch:
                         sketches[which] = record.reference
-                    elif found[1] == "run":
+                    elif kind == "run":
                         begun[which] = run_of(*which, record)
                     else:
                         ended.add(which)
@@ -325,8 +328,9 @@ class OverlapSearch:
             base.executescript(_TABLES)
             overlap = Overlap([await self._load(base, each) for each in related])
             overlap.recent_from_ns = self._recent.first_ns
-            for batch in self._checked if self._last else ():
-                base.executemany("DELETE FROM payment WHERE id = ?", [(event.id,) for event in batch.events])
+            if self._last:
+                for batch in self._checked:
+                    base.executemany("DELETE FROM payment WHERE id = ?", [(event.id,) for event in batch.events])
             await self._match(base, overlap, differs=False)
             if overlap.paid or any(each.is_certain for each in related):
                 await self._match(base, overlap, differs=True)
@@ -378,9 +382,10 @@ class OverlapSearch:
         is_dated = False
         if not (versions[-1].through_at or versions[-1].done_at):
             return False
-        tags = set(self._checked.sketch.count(shared)[1])
+        _, own_lines = self._checked.sketch.count(shared)
+        _, their_lines = other.sketch.count(shared)
         # The other file's unpaid lines are not in the ledger, so use its checksums to see if one equals a line here.
-        if not versions[-1].done_at and not tags.isdisjoint(other.sketch.count(shared)[1]):
+        if not versions[-1].done_at and own_lines & their_lines:
             return False
         async for payments in self._recent.payments(versions):
             for payment, key in zip(payments, Sketch().add(payments).keys, strict=True):
@@ -457,7 +462,7 @@ class OverlapSearch:
             await asyncio.sleep(0)
 
     async def _open_lines(self) -> AsyncIterator[_Line]:
-        known = +self._known
+        known = +self._known  # A copy without the counts of zero or less.
         async for line in self._lines():
             if not line.payment.id.startswith(self._own_prefix):
                 continue
@@ -486,11 +491,13 @@ class OverlapSearch:
         query = _MATCH.format("" if differs else "AND reference = ?3")
         # Every line is looked up: a run that a later release resumed may have paid a line that its sketch lacks.
         async for number, payment, _, _ in self._open_lines():
-            is_open = payment.id not in overlap.paid
-            if is_open and (row := base.execute(query, _values(payment)[: 2 if differs else 3]).fetchone()):
+            parties, amount, reference = _values(payment)
+            wanted = (parties, amount) if differs else (parties, amount, reference)
+            if payment.id not in overlap.paid and (row := base.execute(query, wanted).fetchone()):
+                rowid, paid_id = row
                 now = payment.reference if differs else None
-                base.execute("UPDATE payment SET line = ?, differs = ? WHERE rowid = ?", (number, now, row[0]))
-                overlap.paid[payment.id] = row[1]
+                base.execute("UPDATE payment SET line = ?, differs = ? WHERE rowid = ?", (number, now, rowid))
+                overlap.paid[payment.id] = paid_id
 
     async def _describe(self, base: sqlite3.Connection, overlap: Overlap, unaltered: set[int]) -> None:
         """Count the unpaid lines and those that look like edited payments, and write the messages for the user.

@@ -117,8 +117,8 @@ class FileRun:
     has_refused: bool = False
     # Whether some of the payments are holds, which may have expired since the run was done.
     has_pending: bool = False
-    # Set if the run continues a file that the first release (a4edf80) began. That release derived the ids from a name,
-    # and this is the name's hash.
+    # Set if the run continues a file that the first build began. That build derived the ids from a name, and this is
+    # the name's hash.
     adopted: str = ""
     # Set if other files have paid some of the lines. It is the key of a list in the ledger that has each line's id.
     # Releases 0.2.0 and 0.3.0 read this field as an unknown value of `adopted`, and safely refuse the file.
@@ -168,7 +168,9 @@ class FileRun:
 
     @property
     def _key(self) -> str:
-        return f":+{self.listed}" if self.listed else self.adopted and f":{self.adopted}"
+        if self.listed:
+            return f":+{self.listed}"
+        return f":{self.adopted}" if self.adopted else ""
 
     @property
     def replaced_record_id(self) -> str:
@@ -198,8 +200,8 @@ def recorded_name(run_name: str) -> str:
 def _hashed_name(run_name: str) -> str:
     # Scripts often use a folder's name, and macOS stores an accented letter in such a name as two characters.
     whole = unicodedata.normalize("NFC", run_name).encode(errors="backslashreplace").decode()
-    start = _NOT_STORED.sub("_", whole[: RUN_NAME_MAX - 13])
-    return f"{start}~{digest(whole)[:12]}"
+    suffix = f"~{digest(whole)[:12]}"
+    return _NOT_STORED.sub("_", whole[: RUN_NAME_MAX - len(suffix)]) + suffix
 
 
 def _name_key(stored: str) -> bytes:
@@ -511,7 +513,10 @@ class FileRegister:
         return [run for run in latest.values() if not run.is_settled and max(run.begun_at, run.through_at) > since]
 
     async def _histories_sharing(self, keys: Sequence[tuple[str, int]], sketch: Sketch) -> set[str]:
-        """Return the histories of those runs of whose first payments `sketch` has one. Whole sketches may be large."""
+        """Return the histories of the runs that share one of their first payments with `sketch`.
+
+        Only the start of each run's sketch is read, because whole sketches may be large.
+        """
         notes = await self._lookup([f"file:{history}:{number}:sketch" for history, number in keys])
         sketched = [(history, note.reference) for (history, _), note in zip(keys, notes, strict=True) if note]
         pieces = await self._lookup([f"ids:{name}:sketch:1" for _, name in sketched])
@@ -538,9 +543,8 @@ class FileRegister:
         through = await self._lookup([f"through:{prefix}" for prefix in begun])
         unfinished = {prefix for prefix, record in zip(begun, through, strict=True) if record is None}
         histories = sorted({prefix.partition(":")[0] for prefix in unfinished})
-        return [
-            run for history in histories for run in await self.runs_of(history) if run.prefix in unfinished
-        ], next_ids
+        runs = [run for history in histories for run in await self.runs_of(history) if run.prefix in unfinished]
+        return runs, next_ids
 
     async def record_copy(self, run: FileRun) -> None:
         """Record that a copy of the run's file has turned up, so that the next days' files are compared with it."""

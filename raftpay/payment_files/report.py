@@ -135,9 +135,10 @@ class RejectionReport:
             with contextlib.suppress(csv.Error):
                 for row in rows:
                     # Rows with missing cells are skipped, since a killed command may have left a truncated line.
-                    if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX and row[2] != _FAILED_BEFORE:
+                    if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX:
                         _, given_id, result, iso_reason, reason = map(csv_writer.unescape_cell, row)
-                        self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
+                        if result != _FAILED_BEFORE:
+                            self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
 
 
 def _cut_torn_line(path: Path) -> None:

@@ -99,16 +99,15 @@ def copy_file(path: Path, folder: Path) -> FileCopy:
         except OSError as error:
             raise ConfigError(f"{path} cannot be copied to {folder}, and nothing was sent: {error.strerror}") from error
         after = os.fstat(source.fileno())
-        if not is_pipe and (before.st_size, before.st_mtime_ns, size) != (
-            after.st_size,
-            after.st_mtime_ns,
-            after.st_size,
-        ):
+        is_unchanged = before.st_size == size == after.st_size and before.st_mtime_ns == after.st_mtime_ns
+        if not is_pipe and not is_unchanged:
             raise ConfigError(
                 f"{path} is being written to: run the command again when it is complete. Nothing was sent"
             )
         unless_whole.pop_all()
-        return FileCopy(copy, digest.hexdigest(), lines + (last != b"\n"), size, is_pipe or is_stream(path), folder)
+        if last != b"\n":
+            lines += 1
+        return FileCopy(copy, digest.hexdigest(), lines, size, is_pipe or is_stream(path), folder)
 
 
 def _pieces(source: BinaryIO, path: Path, announced: int) -> Iterator[bytes]:

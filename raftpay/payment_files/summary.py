@@ -89,7 +89,7 @@ class Summary:
     report_trouble: str = ""
     # The number of lines that had no id of their own.
     made_ids: int = 0
-    # Whether raftpay's first release (a4edf80) began to pay the file. If so, some of it was paid before `begun_at`.
+    # Whether the first build began to pay the file. If so, some of it was paid before `begun_at`.
     is_adopted: bool = False
     # A few phrases that tell the user how the file was interpreted.
     understood: list[str] = field(default_factory=list)

@@ -167,6 +167,7 @@ class EarlierPayments:
         self._database.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
         # The database is temporary, so all work is done in one transaction, which is fastest.
         self._database.execute("BEGIN")
+        self._database.row_factory = sqlite3.Row
         self._difference = VersionDifference()
         # The unpaid lines to show to the user, as (line number, description). `_altered` has those that resemble an
         # earlier payment, keyed by that payment's rowid. `_unpaid` has the others.
@@ -189,7 +190,7 @@ class EarlierPayments:
             since = 0 if run.listed else runs[0].since
             spends_ids = is_final and not run.has_ids
             submitter = PaymentSubmitter(client, is_retry=spends_ids)
-            line = 2
+            line = 2  # The first line below the header.
             async for ids in register.ids(run):
                 asked = [
                     register_record(each, "replaced by a later version") if spends_ids else id_probe(each)
@@ -198,25 +199,18 @@ class EarlierPayments:
                 with before_payments():
                     _, current_ids = await submitter.pay(asked, deadline_s=deadline_s)
                     found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
-                rows = [
-                    (
-                        line + place,
-                        given,
-                        content_of(record),
-                        record.id,
-                        describe_payment(record, given, self._exponents),
-                    )
-                    for place, (given, record) in enumerate(
-                        zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
-                    )
+                rows = []
+                for payment_id, record in zip(ids, found, strict=True):
                     # Skip bookkeeping records, and payments made before this file was begun: neither paid its lines.
-                    if record is not None and record.debit_account != FILES and record.timestamp > since
-                ]
+                    if record is not None and record.debit_account != FILES and record.timestamp > since:
+                        given = payment_id if run.has_ids else ""
+                        text = describe_payment(record, given, self._exponents)
+                        rows.append((line, given, content_of(record), record.id, text))
+                    line += 1
                 self._database.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
                 if run.has_ids:
                     unpaid = [(given,) for given, record in zip(ids, found, strict=True) if record is None]
                     self._database.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
-                line += len(ids)
 
     async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
         """Use up the unpaid ids that earlier versions had and this one lacks, so that a late request cannot pay them.
@@ -242,9 +236,9 @@ class EarlierPayments:
             self._difference.has_unanswered_id |= self._is_last_unfinished
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
         row = self._database.execute(query, (payment.id,)).fetchone()
-        if row and row[3] != content:
+        if row and row["content"] != content:
             self._difference.has_altered_id = True
-            self._count_unpaid(line, payment, row[0])
+            self._count_unpaid(line, payment, row["rowid"])
             return None
         row = row or self._database.execute(f"{query} AND content = ? ORDER BY line LIMIT 1", ("", content)).fetchone()
         if row is None:
@@ -290,7 +284,7 @@ class EarlierPayments:
         for rowid, (line, text) in self._altered.items():
             paid = self._database.execute(query, (rowid,)).fetchone()
             if paid:
-                altered.append(f"line {line}, altered: paid as {paid[0]}; now {text}")
+                altered.append(f"line {line}, altered: paid as {paid['text']}; now {text}")
             else:
                 unpaid.append((line, text))
         gone = self._database.execute(

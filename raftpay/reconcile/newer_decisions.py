@@ -35,7 +35,7 @@ class NewerDecisions:
         """Return whether a batch of the last plan may still be sent."""
         times = [(item.affected, item.step.time) for item in batch if item.affected and item.step]
         if times:
-            self._read_on()
+            self._read_new_changes()
         if any(time < self._changed_at.get(affected, 0) for affected, time in times):
             return False
         self._sent.update(affected for affected, _ in times)
@@ -44,10 +44,10 @@ class NewerDecisions:
     def overridden(self) -> list[Affected]:
         """Return what was changed between the approval of a batch and its commit, and then undone by that batch."""
         if self._sent:
-            self._read_on()
+            self._read_new_changes()
         return sorted(self._undone & self._sent)
 
-    def _read_on(self) -> None:
+    def _read_new_changes(self) -> None:
         for affected, event in admin_changes_in(self._events(), self._new.audit_subjects):
             # A replayed change keeps its original time.
             if event.time < self._changed_at.get(affected, 0):

@@ -59,7 +59,7 @@ def has_open_loss(status: NodeStatus) -> bool | None:
     return False if state is LedgerState.LIVE else None
 
 
-def twin_doubt(refused: Transfer, others: Iterable[TransferRecord]) -> str | None:
+def describe_equal_payment(refused: Transfer, others: Iterable[TransferRecord]) -> str | None:
     """Name the first of `others` that has paid or still reserves the same amount between the same accounts."""
     for other in others:
         is_released = other.flags & (VOID | EXPIRY) or hold_status(other) in ("expired", "voided")

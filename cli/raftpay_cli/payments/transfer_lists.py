@@ -110,7 +110,8 @@ def history(
         if is_csv:
             rest = _lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
             rows = (
-                [format_time(line[0].timestamp), *_cells(record, line), record.currency] for line in islice(rest, limit)
+                [format_time(change.timestamp), *_cells(record, change, transfer), record.currency]
+                for change, transfer in islice(rest, limit)
             )
             emit_csv(_CSV_COLUMNS, rows)
             if next(rest, None):
@@ -147,14 +148,15 @@ def _line_json(line: HistoryLine) -> dict[str, Any]:
 def _history_table(account: AccountRecord, lines: list[HistoryLine]) -> Table:
     numbers = ["out", "in", "balance"]
     shown = table("time (UTC)", "transfer", "with", "kind", *numbers, "reference", right=numbers, whole=["time (UTC)"])
-    for line in lines:
-        shown.add_row(format_time_s(line[0].timestamp), *_cells(account, line, nothing="-"))
+    for change, transfer in lines:
+        shown.add_row(format_time_s(change.timestamp), *_cells(account, change, transfer, nothing="-"))
     return shown
 
 
-def _cells(account: AccountRecord, line: HistoryLine, *, nothing: str = "") -> list[str]:
+def _cells(
+    account: AccountRecord, change: BalanceRecord, transfer: TransferRecord | None, *, nothing: str = ""
+) -> list[str]:
     """Return the cells of a history row: transfer id, counterparty, kind, out, in, balance and reference."""
-    change, transfer = line
     after = format_amount(change.balance, account.currency)
     if transfer is None:
         kind = "not known" if change.transfer_id else "expired"

@@ -107,8 +107,8 @@ async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
     sheet = await call.client.balances(ledger_query)
     units = await units_for(call.client, [line.currency for line in sheet.items])
     items = [_view(line, decimals_of(line.currency, units)) for line in sheet.items]
-    verdict = (None, "") if query.cursor else finality
-    return BalancesPage(items, sheet.cursor or None, sheet.position, timestamp_of(sheet.time), *verdict)
+    is_final, notice = (None, "") if query.cursor else finality
+    return BalancesPage(items, sheet.cursor or None, sheet.position, timestamp_of(sheet.time), is_final, notice)
 
 
 @route("GET", "/v1/balances.csv", gives=CSV)

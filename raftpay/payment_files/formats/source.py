@@ -23,7 +23,7 @@ class LineSource(ABC):
     is_read_differently = False
     # The line numbers of the rows that are not sent because they are totals or may be.
     left_out: Collection[int] = ()
-    # Those of them that are left out only because they may be wrong totals. Release 0.10.0 paid these.
+    # The part of `left_out` that is left out only because it may be a wrong total. Release 0.10.0 paid these rows.
     suspects: Collection[int] = ()
     # The number of totals and notes below the header.
     skipped_count = 0

@@ -126,7 +126,8 @@ class TableSource(LineSource):
         if ("id" in places) != self.has_ids or text.encoding.upper().startswith(("UTF-16", "UTF-32")):
             return None
         before = copying.copy(self)
-        before._is_plain, before._text = True, CsvReader(text.file, text.name, is_plain=True)
+        before._is_plain = True
+        before._text = CsvReader(text.file, text.name, is_plain=True)
         before._columns = ColumnMapping(before._text, columns.form, columns.line, columns.names, places=places)
         before._verdicts = RowVerdicts()
         return before

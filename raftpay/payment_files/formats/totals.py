@@ -216,6 +216,7 @@ class RowJudge:
         return all(_cell(cells, columns.places.get(name)) for name in needed)
 
     def _places(self) -> int:
+        """Return the most decimals of any currency so far. If none is known, assume three, as dinars have."""
         return max((self._amounts.places(currency) for currency in self._sums.paid if currency), default=3)
 
     def _sum(self, row: TableRow, look: Look, stated: list[Decimal], currency: str) -> Sum:
