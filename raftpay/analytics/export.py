@@ -385,7 +385,7 @@ class _Run:
             accounts=(account, accounts_end),
             fingerprint=fingerprint(segment, rows_end=rows_end, accounts_end=accounts_end),
             until_ns=until_ns,
-            until=_iso(until_ns),
+            until=utc_text(until_ns, "T", 6) + "Z",
             source_ns=source.until,
         )
 
@@ -438,10 +438,6 @@ def _forked(step: ExportStep) -> Rejected:
         f"the export in the target has other rows up to {step.until} than this ledger: one of them comes from older "
         f"copies or clones of the disks. Find out which has the real payments. {_ELSEWHERE}"
     )
-
-
-def _iso(time_ns: int) -> str:
-    return utc_text(time_ns, "T", 6) + "Z"
 
 
 def _name(folder: str, number: int) -> str:

@@ -6,7 +6,6 @@ this module, so "12.34" means the same everywhere.
 """
 
 import re
-from collections.abc import Iterator
 from typing import Final
 
 from raftpay.errors import ConfigError
@@ -29,15 +28,9 @@ _CODES_BY_EXPONENT: Final = {
     3: "BHD IQD JOD KWD LYD OMR TND",
     4: "CLF UYW",
 }
-
-
-def _pairs() -> Iterator[tuple[str, int]]:
-    for exponent, codes in _CODES_BY_EXPONENT.items():
-        for code in codes.split():
-            yield code, exponent
-
-
-EXPONENTS: Final[dict[str, int]] = dict(_pairs())
+EXPONENTS: Final[dict[str, int]] = {
+    code: exponent for exponent, codes in _CODES_BY_EXPONENT.items() for code in codes.split()
+}
 
 # ISO 4217 lists these codes without a minor unit: metals, bond market units, drawing rights, and special codes.
 _WITHOUT_EXPONENT: Final = frozenset(

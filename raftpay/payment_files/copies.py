@@ -63,7 +63,7 @@ class CopySearch:
         `own` is the run that would pay this file. `checked` has its lines, unless a malformed one has stopped it.
         """
         has_all_history = await self._register.has_all_history()
-        if has_all_history and (same := _comparable(await self._register.runs_with_rows(rows.digest), own)):
+        if has_all_history and (same := _comparable(await self._register.runs_with_note("rows", rows.digest), own)):
             return same[0]
         if checked is None or self._source.disputed:
             with_all, with_fewer = await self._possible_sketches()

@@ -36,7 +36,7 @@ class FileFingerprint:
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
         # Pairs of (payment index, line number), one for each payment that does not directly follow the previous line.
-        self._jumps = array("Q")
+        self.jumps = array("Q")
         self._next = _FIRST_LINE
         self.count = 0
 
@@ -45,17 +45,13 @@ class FileFingerprint:
         self._hash.update(b"".join(contents))
         for before, line in enumerate(lines, self.count):
             if line != self._next:
-                self._jumps.extend((before, line))
+                self.jumps.extend((before, line))
             self._next = line + 1
         self.count += len(contents)
 
     @property
     def digest(self) -> str:
         return self._hash.hexdigest()
-
-    @property
-    def jumps(self) -> Iterable[int]:
-        return self._jumps
 
 
 @dataclass(frozen=True, slots=True)

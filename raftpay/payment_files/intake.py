@@ -59,7 +59,7 @@ from raftpay.payment_files.iso20022.source import MessageSource
 from raftpay.payment_files.lines import LineBatch
 from raftpay.payment_files.older_releases import OlderReleases
 from raftpay.payment_files.options import Noun, PayOptions
-from raftpay.payment_files.overlap import Overlap, OverlapSearch, RecentFiles, lookup_payments
+from raftpay.payment_files.overlap import Overlap, OverlapSearch, RecentFile, RecentFiles, lookup_payments
 from raftpay.payment_files.register import (
     ITEMS_PER_REQUEST,
     FileRegister,
@@ -93,7 +93,6 @@ class PreparedFile:
     """A file that has been validated and recorded in the ledger, and whose batches are ready to be sent."""
 
     batches: CheckedBatches
-    size: int
     # The ledger's record of paying this file, or None for a file of accounts or an ISO 20022 message.
     run: FileRun | None = None
     # The ledger time before which a payment with one of this file's ids must have come from another file.
@@ -128,7 +127,7 @@ async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Calla
     command has sent no payment, but an earlier command may have paid some or all of the file.
     """
     if source.options.noun is Noun.ACCOUNTS:
-        return PreparedFile(await _check(source, form_of(source.options)), source.copy.size)
+        return PreparedFile(await _check(source, form_of(source.options)))
     if isinstance(source, MessageSource):
         return await _prepare_message(source, client)
     if source.options.clock is None:
@@ -156,7 +155,7 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
     except BaseException:
         checked.close()
         raise
-    return PreparedFile(checked, source.copy.size, is_resumed=not source.record.is_new)
+    return PreparedFile(checked, is_resumed=not source.record.is_new)
 
 
 async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
@@ -275,17 +274,18 @@ class _PaymentIntake:
         run = choice.run
         earlier = choice.earlier
         if run.is_over and not self._options.is_lenient:
-            return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
+            return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
         if is_resumed or earlier or run.listed:
             self._paid = await self._register.paid(run) if run.listed else {}
-            await self._older.spend_ids(self._paid)
+            # Use up the own ids of the lines that other files have paid. Release 0.1.0 would pay those lines again.
+            await self._register.record((own_id, "paid by another file") for own_id in self._paid)
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
                 # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
                 self._check_answer(earlier, difference, Overlap())
         first_run = earlier[0] if earlier else run
         since = first_run.since if run.has_ids else 0
-        return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
+        return PreparedFile(self._checked[-1], run, since, is_resumed)
 
     async def _begin(self, choice: RunChoice) -> RunChoice | None:
         """Compare the file with earlier payments, and record that its run begins. Return None to be tried again."""
@@ -382,7 +382,9 @@ class _PaymentIntake:
         for file in await self._copy_search().find_unsettled(run, checked.sketch):
             recent.files[file.run.family] = file
         if copied := await self._find_copied(run, checked):
-            await recent.add_copied(copied, checked.sketch)
+            # That file has this file's lines, and so its sketch, whichever of them it has sent.
+            versions = await recent.versions(copied)
+            recent.files[copied.family] = RecentFile(versions[-1], checked.sketch)
         comparison = OverlapSearch(recent, checked, choice, self._options)
         turn = None
         notes = None
@@ -592,7 +594,7 @@ class _PaymentIntake:
             paid.close()
         return await self._compare_versions(choice, is_final=True)
 
-    async def _lines(self, run: FileRun) -> CheckedBatches:
+    async def _lines(self, run: FileRun) -> None:
         make_id = self._older.make_id(run)
         self._fingerprint = FileFingerprint()
         shift = self._source.shift
@@ -600,7 +602,6 @@ class _PaymentIntake:
         number = (lambda _: next(numbers)) if numbers else shift.__add__
         checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
         self._checked.append(checked)
-        return checked
 
     def _see(self, batch: LineBatch) -> None:
         """Add a batch to the file's fingerprint, and give each line that is already paid the id of its payment."""

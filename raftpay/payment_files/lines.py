@@ -1,8 +1,6 @@
-"""Defines a parsed line of a file (a transfer, an account or a rejection), and groups such lines into batches."""
+"""Defines a parsed line of a file (a transfer, an account or a rejection), and a batch of such lines."""
 
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import count, islice
 from typing import NamedTuple
 
 from raftpay.ledger import Account, Transfer
@@ -41,19 +39,3 @@ class LineBatch:
 
     def __len__(self) -> int:
         return len(self.events) + len(self.rejections)
-
-
-def batches(lines: Iterator[ParsedLine], size: int, position: Callable[[], int]) -> Iterator[LineBatch]:
-    """Group lines into batches of `size`. `position` returns how many bytes of the file have been read."""
-    for number in count(1):
-        batch = LineBatch(number)
-        for line, event in islice(lines, size):
-            if isinstance(event, Rejection):
-                batch.rejections.append(event)
-            else:
-                batch.events.append(event)
-                batch.lines.append(line)
-        if not len(batch):
-            return
-        batch.position = position()
-        yield batch

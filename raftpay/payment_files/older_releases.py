@@ -14,14 +14,14 @@ in flight.
 import shlex
 import unicodedata
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from typing import Final, NamedTuple, cast
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
-from raftpay.ledger import CreateTransferResult, Transfer, TransferRecord
+from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.forms import Form, MakeId, PaymentForm
 from raftpay.payment_files.ids import LegacyIds, content_of, contents_of, digest
@@ -88,7 +88,10 @@ def key_of(name: str) -> str:
 class LegacyAdoption:
     """Finds out what the first build has paid of one file, and registers a run that continues with the same ids."""
 
-    def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
+    def __init__(
+        self, source: LineSource, client: AsyncClient, register: FileRegister, on_notice: Callable[[str], None]
+    ) -> None:
+        self._on_notice = on_notice
         self._options = source.options
         self._client = client
         self._register = register
@@ -171,12 +174,17 @@ class LegacyAdoption:
             has_refused = progress.refused > 0 or any(batch.rejections for batch in read())
             with before_payments():
                 await self._register.finish(begun, has_refused=has_refused, has_pending=progress.has_pending)
+        if progress.paid:
+            self._on_notice(f"{progress.sentence}. They are not paid again")
 
     async def _measure_progress(self, read: ReadBatches, name: str) -> LegacyProgress:
         progress = LegacyProgress(name)
         # The previous line's batch number, and whether that line was sent.
         before = (0, True)
-        async for lines, found in self._look_up(self._lines(read, name)):
+        remaining = self._lines(read, name)
+        while lines := list(islice(remaining, ITEMS_PER_REQUEST)):
+            with before_payments():
+                found = await self._client.lookup_transfers([line.id for line in lines])
             unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
             for line, record in zip(lines, found, strict=True):
                 is_sent = line.id not in unused
@@ -204,12 +212,6 @@ class LegacyAdoption:
             numbers = (await self._client.create_transfers([id_probe(each) for each in ids])).numbers
         unused = CreateTransferResult.AMOUNT_INVALID
         return {each for each, number in zip(ids, numbers, strict=True) if number == unused}
-
-    async def _look_up(self, lines: Iterator[_Line]) -> AsyncIterator[tuple[list[_Line], list[TransferRecord | None]]]:
-        while some := list(islice(lines, ITEMS_PER_REQUEST)):
-            with before_payments():
-                found = await self._client.lookup_transfers([line.id for line in some])
-            yield some, found
 
     def _lines(self, read: ReadBatches, name: str) -> Iterator[_Line]:
         ids = LegacyIds(name, self._line_count)
@@ -239,8 +241,7 @@ class OlderReleases:
         self._options = given.options
         self._client = client
         self._register = register
-        self._on_notice = on_notice
-        self._adoption = LegacyAdoption(given, client, register)
+        self._adoption = LegacyAdoption(given, client, register, on_notice)
         # Set if a line of the file is in the ledger with the id and content that releases up to 0.2.0 parsed from it.
         self._was_paid_as_before = False
         # An extra sentence for the confirmation message, set if the first build may have begun this file.
@@ -306,13 +307,6 @@ class OlderReleases:
                 if (then.id, content_of(then)) != (now.id, content_of(now)):
                     yield then, now
 
-    async def spend_ids(self, ids: Iterable[str]) -> None:
-        """Make the ledger refuse these ids from now on. They belong to lines that other files have already paid.
-
-        Otherwise release 0.1.0 would pay those lines again if it were given this file.
-        """
-        await self._register.record((each, "paid by another file") for each in ids)
-
     def marks(self) -> MinHashes:
         """Return the smallest hashes of the payments as older releases parsed them; none if today's parser agrees."""
         marks = MinHashes()
@@ -363,7 +357,7 @@ class OlderReleases:
         if not has_ids:
             # The result is not needed. The call notes which hashes in `marks` are new, so that they get recorded.
             await self._register.runs_like(marks)
-        await self._adopt(progress, choice.run, read)
+        await self._adoption.adopt(progress, choice.run, read)
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
@@ -379,13 +373,8 @@ class OlderReleases:
         if progress is None or not (is_lenient or (progress.unsent and self._adoption.was_interrupted(progress))):
             return False
         duplicate = replace(run, number=number, name=recorded_name(self._options.run), file=self._given.name)
-        await self._adopt(progress, duplicate, self._read_leniently)
+        await self._adoption.adopt(progress, duplicate, self._read_leniently)
         return True
-
-    async def _adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
-        await self._adoption.adopt(progress, run, read)
-        if progress.paid:
-            self._on_notice(f"{progress.sentence}. They are not paid again")
 
     def _read_leniently(self) -> Iterator[LineBatch]:
         """Read the file's batches as the first build parsed them. A line that has no id gets the id ""."""

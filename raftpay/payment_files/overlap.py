@@ -154,11 +154,6 @@ class RecentFiles:
                 sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
                 self.files[run.family] = RecentFile(run, sketch)
 
-    async def add_copied(self, run: FileRun, sketch: Sketch) -> None:
-        """Add a file of any age that has the current file's lines, and so its `sketch`, whichever of them it sent."""
-        versions = await self.versions(run)
-        self.files[run.family] = RecentFile(versions[-1], sketch)
-
     async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
         """Read the records about files that were written to the ledger since the last call.
 

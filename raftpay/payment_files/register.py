@@ -452,10 +452,6 @@ class FileRegister:
         with before_payments():
             return (await self._client.status()).history is None
 
-    async def runs_with_rows(self, rows_digest: str) -> list[FileRun]:
-        """Return the latest runs of the files whose rows have this digest, newest first and without their progress."""
-        return await self._runs_with_note("rows", rows_digest)
-
     async def has_left_out_only_totals(self, run: FileRun) -> bool:
         """Return whether the run is fully paid, and was begun by 0.10.0 or later, which record the digest of rows."""
         return None not in await self._lookup([run.rows_record_id, f"done:{run.prefix}"])
@@ -465,11 +461,11 @@ class FileRegister:
         stored = await self._lookup([f"ids:{name}:sketch:1" for name in digests])
         runs = list[FileRun]()
         for name in {name for name, record in zip(digests, stored, strict=True) if record}:
-            runs += await self._runs_with_note("sketch", name)
+            runs += await self.runs_with_note("sketch", name)
         return runs
 
-    async def _runs_with_note(self, kind: str, text: str) -> list[FileRun]:
-        """Return the latest runs whose record file:HISTORY:N:KIND has this text."""
+    async def runs_with_note(self, kind: str, text: str) -> list[FileRun]:
+        """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
         keys = await self._search(f"file:{{}}:{kind}", text, count_max=_RUNS_PER_REQUEST)
         begun = await self._lookup([f"run:{history}:{number}" for history, number in keys])
         return [run_of(*key, record) for key, record in zip(keys, begun, strict=True) if record]

@@ -225,18 +225,15 @@ class PayRun:
                     )
         with copy_of(self._options) as copy:
             source = source_of(copy, self._options)
+            self._size = copy.size
             self.summary.understood = source.understood
             if isinstance(source, MessageSource):
-                await self._pay_message(source)
+                self._message = source
+                with source.answering(self.summary, self._on_notice):
+                    await self._open_and_pay(source)
             else:
                 await self._open_and_pay(source)
         return self.summary
-
-    async def _pay_message(self, source: MessageSource) -> None:
-        """Pay an ISO 20022 message, and write a status report with whatever is known, however the run ends."""
-        self._message = source
-        with source.answering(self.summary, self._on_notice):
-            await self._open_and_pay(source)
 
     async def _open(self, source: LineSource, client: AsyncClient) -> PreparedFile:
         if not self._knows_units and (self._options.exponents or self._options.own_currencies):
@@ -292,7 +289,6 @@ class PayRun:
                 # Remove any old report, because the lines that it lists may have been paid from another machine since.
                 self._close_report(is_whole=True)
                 return
-        self._size = opened.size
         await self._work(opened)
         if self._message is not None:
             await self._end_message(self._message, client)

@@ -8,7 +8,7 @@ from raftpay.ledger import TIME_MAX, Transfer
 from raftpay.ledger import TransferFlag as Flag
 from raftpay.payment_files.ids import next_id
 from raftpay.payment_files.register import register_record
-from raftpay.reconcile.comparison import TransferFate, compare_transfers, shared_until
+from raftpay.reconcile.comparison import TransferFate, compare_transfers, last_shared_time
 from tests.ledger.random_commands import SECOND
 from tests.reconcile.parted_ledgers import DAY_NS, GRANT, OTHER, POST, applied, named, parted, plan_of, send
 from tests.tables import case, table
@@ -56,7 +56,7 @@ def test_the_ledgers_part_right_after_their_last_common_transfer(lost, since):
     for count, last in enumerate(PAYMENTS, 1):
         old, new = parted(lost, since, shared=PAYMENTS[:count])
 
-        assert shared_until(old, new) == old.lookup_transfers([last.id])[0].timestamp + 1
+        assert last_shared_time(old, new) == old.lookup_transfers([last.id])[0].timestamp
 
 
 @table("compare", {"a report": findings, "a plan": plan_of})

@@ -4,13 +4,13 @@ A number format (ECMA-376, 18.8.31) can round an amount or pad an id with zeros.
 shown or the stored value, so the line is rejected.
 """
 
-import operator
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import ROUND_HALF_UP, Context, Decimal
 from functools import cache
+from operator import eq, ge, gt, le, lt, ne
 from typing import Final, NamedTuple, Self
 
 from raftpay import money
@@ -32,13 +32,7 @@ _BUILT_IN: Final = {
 }
 _TOKEN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].|General|E[+-]|.', re.IGNORECASE | re.DOTALL)
 _CONDITION: Final = re.compile(r"\[(<|>|=|<=|>=|<>)(-?[0-9]+\.?[0-9]*)\]").fullmatch
-_TESTS: Final = dict(
-    zip(
-        ("<", ">", "=", "<=", ">=", "<>"),
-        (operator.lt, operator.gt, operator.eq, operator.le, operator.ge, operator.ne),
-        strict=True,
-    )
-)
+_TESTS: Final = {"<": lt, ">": gt, "=": eq, "<=": le, ">=": ge, "<>": ne}
 _DIGITS: Final = ("0", "#", "?")
 _ROUNDING: Final = Context(prec=1000, rounding=ROUND_HALF_UP)
 

@@ -192,6 +192,11 @@ class TableRow(NamedTuple):
     tail: str = ""
 
 
+def cell_at(cells: list[str], at: int | None) -> str:
+    """Return a row's cell, or "" if the table has no such column or the row is too short."""
+    return cells[at] if at is not None and at < len(cells) else ""
+
+
 @dataclass(slots=True)
 class CsvReader:
     """Iterates over the non-empty records of a CSV file, from its start each time. Iterating may raise ConfigError."""

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from raftpay import money
 from raftpay.money import notation
 from raftpay.payment_files.formats.columns import ColumnMapping
-from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.csv_reader import TableRow, cell_at
 from raftpay.payment_files.formats.row_rule import JUST_TOTAL, NAMELESS, UNSENDABLE, Label, Names
 from raftpay.times import MONTHS
 
@@ -220,7 +220,9 @@ class RowLooks:
             return Names.MISSING if len(missing) > 1 or has_label_as_id or is_sparse else Names.ONE_MISSING
         if own.keys() - {"id"}:
             account = _PAYEE if _PAYEE in own else _PAYER
-            is_same = account in self._columns.values or texts[own[account]] == self._text_above(own[account])
+            is_same = (
+                account in self._columns.values or texts[own[account]] == cell_at(self._above, own[account]).strip()
+            )
             return Names.SAME_ACCOUNT if is_same else Names.NEW_ACCOUNT
         if own:
             return Names.ID
@@ -232,10 +234,7 @@ class RowLooks:
         if at in filled:
             return True
         # A column of ids may be empty throughout.
-        return bool(self._text_above(at)) if column == "id" else column not in self._columns.values
-
-    def _text_above(self, at: int) -> str:
-        return self._above[at].strip() if at < len(self._above) else ""
+        return bool(cell_at(self._above, at).strip()) if column == "id" else column not in self._columns.values
 
 
 def _has_word(text: str) -> bool:

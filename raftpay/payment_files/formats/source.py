@@ -2,10 +2,11 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence
+from itertools import count, islice
 
 from raftpay.payment_files.fingerprints import RowsFingerprint
 from raftpay.payment_files.forms import Form
-from raftpay.payment_files.lines import LineBatch, ParsedLine, batches
+from raftpay.payment_files.lines import LineBatch, ParsedLine, Rejection
 from raftpay.payment_files.options import PayOptions
 from raftpay.payment_files.spool import FileCopy
 
@@ -70,4 +71,16 @@ class LineSource(ABC):
         return self.copy.file.tell()
 
     def batches(self, form: Form) -> Iterator[LineBatch]:
-        return batches(self.read(form), self.options.batch, self.position)
+        lines = self.read(form)
+        for number in count(1):
+            batch = LineBatch(number)
+            for line, event in islice(lines, self.options.batch):
+                if isinstance(event, Rejection):
+                    batch.rejections.append(event)
+                else:
+                    batch.events.append(event)
+                    batch.lines.append(line)
+            if not len(batch):
+                return
+            batch.position = self.position()
+            yield batch

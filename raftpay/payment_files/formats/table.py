@@ -26,7 +26,7 @@ from raftpay.payment_files.formats.columns import (
     find_header,
     missing_columns_error,
 )
-from raftpay.payment_files.formats.csv_reader import CsvReader, TableRow, encoding_of
+from raftpay.payment_files.formats.csv_reader import CsvReader, TableRow, cell_at, encoding_of
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.formats.totals import RowJudge, RowVerdicts
 from raftpay.payment_files.formats.unused_columns import check_unused_cells, check_unused_names
@@ -314,7 +314,7 @@ class TableSource(LineSource):
 
     def _is_title(self, cells: list[str]) -> bool:
         columns = self._columns
-        fields = {name: "".join(cells[place : place + 1]).strip() for name, place in columns.places.items()}
+        fields = {name: cell_at(cells, place).strip() for name, place in columns.places.items()}
         is_filled = all(text for name, text in fields.items() if name in (*columns.form.required, MINOR))
         if not is_filled or any(cell.strip().endswith(_CAPTION_ENDS) for cell in cells):
             return True
@@ -360,7 +360,7 @@ class TableSource(LineSource):
         """Return whether the last cell ends in two decimals, with the same decimal mark as the other amounts."""
         mark = self._amounts.mark
         place = self._columns.places.get("currency")
-        currency = self._columns.values.get("currency", "") if place is None else "".join(cells[place : place + 1])
+        currency = self._columns.values.get("currency", "") if place is None else cell_at(cells, place)
         is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
         return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from raftpay.money import notation
 from raftpay.payment_files.formats.amounts import AmountReader, TableSurvey
 from raftpay.payment_files.formats.columns import ColumnMapping
-from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.csv_reader import TableRow, cell_at
 from raftpay.payment_files.formats.row_looks import Look, Note, RowLooks
 from raftpay.payment_files.formats.row_rule import (
     ADDS_UP,
@@ -146,12 +146,12 @@ class RowJudge:
         return has_room and (note is Note.MARKED or line > self._survey.last_payable_line)
 
     def _add_payment(self, cells: list[str], *, is_suspect: bool = False) -> None:
-        cell = _cell(cells, self._amount_at)
+        cell = cell_at(cells, self._amount_at)
         currency = self._currency(cells)
         amount = self._amounts.try_value(cell, currency)
         if amount is None and (cell or self._columns.amount != "overdraft_limit"):
             self._has_malformed_amount = True
-        account = _cell(cells, self._account_at)
+        account = cell_at(cells, self._account_at)
         self._sums.add_payment(amount or Decimal(), currency, account)
         if is_suspect:
             self._watch.end_section()
@@ -160,7 +160,7 @@ class RowJudge:
         self._payments += 1
 
     def _currency(self, cells: list[str]) -> str:
-        return _currency_code(_cell(cells, self._currency_at) or self._columns.values.get("currency", ""))
+        return _currency_code(cell_at(cells, self._currency_at) or self._columns.values.get("currency", ""))
 
     def _judge_row(self, row: TableRow, look: Look) -> None:
         codes = _CURRENCY_CODES(" ".join(row.fields).upper())
@@ -213,7 +213,7 @@ class RowJudge:
         """Return whether a row has some text for both accounts. No release has sent a row without."""
         columns = self._columns
         needed = {"debit_account", "credit_account"} - columns.values.keys()
-        return all(_cell(cells, columns.places.get(name)) for name in needed)
+        return all(cell_at(cells, columns.places.get(name)) for name in needed)
 
     def _places(self) -> int:
         """Return the most decimals of any currency so far. If none is known, assume three, as dinars have."""
@@ -226,7 +226,7 @@ class RowJudge:
         if look.may_be_paid:
             # Its account and its currency may have been filled in from the row above.
             adds_up = adds_up or sums.is_total(stated, ALL_CURRENCIES, places)
-            account = _cell(row.fields, self._account_at)
+            account = cell_at(row.fields, self._account_at)
             adds_up = any(stated) and (adds_up or sums.is_sum_of_account(stated, account, places))
         if adds_up:
             return Sum.ONE if agrees(stated, sums.last_amount, places) else Sum.SEVERAL
@@ -252,10 +252,6 @@ class RowJudge:
             for line in self._unproved:
                 del self._verdicts.doubtful[line]
             self._unproved.clear()
-
-
-def _cell(cells: list[str], at: int | None) -> str:
-    return cells[at] if at is not None and at < len(cells) else ""
 
 
 def _wrong_total(line: int, look: Look, expected: Decimal) -> str:

@@ -25,7 +25,7 @@ from raftpay.payment_files.formats.columns import (
     quoted,
     unknown_columns,
 )
-from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.csv_reader import TableRow, cell_at
 from raftpay.payment_files.options import Noun, PayOptions, due_clock, machine_clock
 
 # PAY_DAY_COLUMN matches the names of columns that may contain a payment date. STATUS_COLUMN matches the names of
@@ -152,7 +152,7 @@ def _find_signs(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOp
     firsts: dict[int, tuple[str, str]] = {}
     for line, cells, _, _ in rows:
         for at, key in keys.items():
-            cell = "".join(cells[at : at + 1]).strip()
+            cell = cell_at(cells, at).strip()
             if at not in firsts:
                 firsts[at] = cell, _objection(columns, key, cell, cell, today)
             first, why = firsts[at]
