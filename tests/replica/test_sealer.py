@@ -26,7 +26,7 @@ def rests(monkeypatch):
     monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
     monkeypatch.setattr(KeyIndex, "large_segments", 4)
     monkeypatch.setattr(runs, "STEP_PAGES", 1)
-    monkeypatch.setattr(key_index, "PIECE_STEPS", 1)
+    monkeypatch.setattr(key_index, "STEPS_PER_CALL", 1)
     return timers
 
 

@@ -17,7 +17,7 @@ from raftpay.history.index.catalog import SealedSegments
 from raftpay.history.index.keys import IndexEntries
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
-from raftpay.history.index.run_set import Content, RunSet
+from raftpay.history.index.run_set import Content, RunSet, RunTask
 from raftpay.history.index.runs import IndexRun, RunHeader, check_space, publish_run
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -49,7 +49,9 @@ class AccountSegmentIndex(RunSet):
         """
         for run in self.runs[:: numbers.step]:
             span = run.segments[:: numbers.step]
-            start, stop = (max(0, (end - numbers.start) * numbers.step) for end in (span.start, span.stop))
+            # `numbers[start:stop]` are the segments that this file covers. The step is 1 or -1.
+            start = max(0, (span.start - numbers.start) * numbers.step)
+            stop = max(0, (span.stop - numbers.start) * numbers.step)
             yield from numbers[:start]
             if covered := numbers[start:stop]:
                 yield from covered if run.name in self.damaged else self._in_run(run, account, covered)
@@ -64,7 +66,7 @@ class AccountSegmentIndex(RunSet):
             for key, bits in run.entries(range(base + low - low % self.width, base + high + 1)[::step]):
                 first = key - base
                 for number in range(max(first, low), min(first + bits.bit_length(), high + 1))[::step]:
-                    if bits >> number - first & 1:
+                    if (bits >> (number - first)) & 1:
                         yield number
                         numbers = range(number + step, numbers.stop, step)
         except PageDamagedError:
@@ -85,21 +87,22 @@ class AccountSegmentIndex(RunSet):
         keys = accounts.astype(np.uint64) << np.uint64(_SEGMENT_BITS) | np.uint64(span[0])
         # The header's `seed` field stores the group width, since this index hashes nothing. `base` and `end` are 0,
         # because a merge adds the difference of the bases to each value, which would corrupt the bit masks.
-        return RunHeader(self.width, span[0], span[-1], digest, 0, 0, len(keys), 0, 0, {}), [
-            IndexEntries(keys, bits[accounts])
-        ]
+        head = RunHeader(
+            self.width, span[0], span[-1], digest, base=0, end=0, count=len(keys), id_keys=0, other_keys=0, bounds={}
+        )
+        return head, [IndexEntries(keys, bits[accounts])]
 
-    def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
+    def _next_task(self, fan_in: int) -> RunTask | None:
         """Choose the next background task. Merges come before indexing new segments, so that few files stay open."""
         task = super()._next_task(fan_in)
         span = range(self.segments, self.segments + self.width)
         if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task
-        return None if self._sealed.missing.among(span) else (span, self._add(span))
+        return None if self._sealed.missing.among(span) else RunTask(span, self._add(span))
 
     def _add(self, span: range) -> Steps:
         head, entries = yield from self._content(span)
         check_space(self._disk, head)
         yield from publish_run(self._disk, self._name(span), head, entries)
         self._waiting[head.first] = head
-        self._append()
+        self._activate_waiting()

@@ -26,7 +26,7 @@ from raftpay.history.columns import SegmentColumns
 from raftpay.history.index.keys import Bounds, KeyHasher, KeyKind, PackedKeys, places_within, widest
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
-from raftpay.history.index.run_set import PIECE_STEPS, Content, RunSet
+from raftpay.history.index.run_set import STEPS_PER_CALL, Content, RunSet
 from raftpay.history.index.runs import (
     IDS,
     PAGE_ENTRIES,
@@ -211,10 +211,10 @@ class KeyIndex(RunSet):
         yield from ()
         return segment_run(self.hasher, *self._source(span[0]))
 
-    def _append(self) -> None:
-        runs = [*self.runs, *map(self._run, self._waiting.values())]
+    def _activate_waiting(self) -> None:
+        runs = [*self.runs, *map(self._reader_of, self._waiting.values())]
         self._waiting.clear()
-        self._use(sorted(runs, key=lambda run: run.head.first))
+        self._switch_to(sorted(runs, key=lambda run: run.head.first))
 
     def covers(self, number: int) -> bool:
         return any(number in run.segments for run in self.runs)
@@ -244,7 +244,7 @@ class KeyIndex(RunSet):
         merge what is left.
         """
         span = range(manifest.number, manifest.number + 1)
-        head = self._head(span)
+        head = self._try_read_header(span)
         if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
             return False
         yield from self._added(head, self.fan_in**2)
@@ -252,15 +252,15 @@ class KeyIndex(RunSet):
 
     def _added(self, head: RunHeader, fan_in: int) -> Steps:
         self._waiting[head.first] = head
-        self._append()
+        self._activate_waiting()
         self.retry_deferred()
         # Steps that were done since the last segment count, so a large merge hurries only if it falls behind.
         owed = 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES) - self._step_count
         with suppress(DiskFullError, CorruptionError):
-            yield from self.work(PIECE_STEPS + max(0, owed), fan_in=fan_in)
+            yield from self.work(STEPS_PER_CALL + max(0, owed), fan_in=fan_in)
         self._step_count = 0
 
-    def _use(self, runs: Sequence[IndexRun]) -> None:
+    def _switch_to(self, runs: Sequence[IndexRun]) -> None:
         self._bounds = widest(run.head.bounds for run in runs)
         room = self._read_cache.filter_bytes_max
         for run in reversed(runs):
@@ -270,4 +270,4 @@ class KeyIndex(RunSet):
             room -= run.filter_bytes
             # An anonymous mapping uses memory only where it is written to, and releases all of it when freed.
             run.memory = run.memory or mmap.mmap(-1, run.filter_bytes, mmap.MAP_PRIVATE)
-        super()._use(runs)
+        super()._switch_to(runs)

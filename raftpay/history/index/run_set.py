@@ -1,13 +1,17 @@
 """Manages the sorted files (*runs*) of a log-structured index: loads them, merges them, and rebuilds corrupt ones.
 
-Each run covers some consecutive segments, and only runs that cover equally many are merged. A subclass defines what the
-entries mean. One thread merges and rebuilds. Any other thread may read `runs` within `ReadCache.do`.
+Each run covers some consecutive segments, and only runs that cover equally many are merged. For example, the runs of
+the segments 0, 1, 2 and 3 become one run of 0 to 3, and four such runs become one of 0 to 15.
+
+A subclass defines what the entries mean. One thread merges and rebuilds. Any other thread may read `runs` within
+`ReadCache.do`.
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.history.files import try_open_derived
@@ -31,11 +35,19 @@ from raftpay.storage.atomic_files import temporary_name
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 
-PIECE_STEPS: Final = 8
-_END: Final = object()
+# One call of `work` does this many steps by default. Other background work gets its turn between two calls.
+STEPS_PER_CALL: Final = 8
+_FINISHED: Final = object()
 
 # A generator that yields between pieces of work, and finally returns the header and the entries of an index file.
 Content = Generator[None, None, tuple[RunHeader, list[IndexEntries]]]
+
+
+class RunTask(NamedTuple):
+    """An unfinished merge or rebuild. `steps` is the remaining work on the run of the segments `span`."""
+
+    span: range
+    steps: Steps
 
 
 class RunSet(ABC):
@@ -63,9 +75,9 @@ class RunSet(ABC):
         self.on_repaired: list[Callable[[str], None]] = []
         # Loaded index files that cannot be used until an earlier, missing one is rebuilt, keyed by their first segment.
         self._waiting: dict[int, RunHeader] = {}
-        # `_tasks` has the unfinished merges and rebuilds as (segment range, generator), the most urgent last.
-        # `_deferred` has the segment ranges of the tasks that failed and wait for `retry_deferred`.
-        self._tasks: list[tuple[range, Steps]] = []
+        # Only the last task advances. It has interrupted the others, because it is more urgent.
+        self._tasks: list[RunTask] = []
+        # The spans of the tasks that have failed, and wait for `retry_deferred`.
         self._deferred: set[range] = set()
         # The number of steps that `work` has done. A subclass may reset it.
         self._step_count = 0
@@ -107,43 +119,47 @@ class RunSet(ABC):
         `segments` is the number of segments on disk, and `digest_of` returns the digest of one of them.
         """
         assert not self.runs
-        found = (segments_of(name, self.prefix) for name in names)
-        spans = sorted(filter(None, found), key=lambda span: (span.start, -span.stop))
-        end = 0
+        spans = [span for name in names if (span := segments_of(name, self.prefix))]
+        # A crash can leave a merged file beside its inputs. The merged file sorts first, so the inputs are deleted.
+        spans.sort(key=lambda span: (span.start, -span.stop))
+        covered_end = 0
         for span in spans:
-            head = self._head(span) if end <= span.start and span.stop <= segments else None
+            is_needed = covered_end <= span.start and span.stop <= segments
+            head = self._try_read_header(span) if is_needed else None
             if head is None or head.digest != digest_of(head.last) or not self._accepts(head):
                 self._disk.remove(self._name(span))
                 continue
             self._waiting[span.start] = head
-            end = span.stop
-        self._append()
+            covered_end = span.stop
+        self._activate_waiting()
 
-    def _head(self, span: range) -> RunHeader | None:
+    def _try_read_header(self, span: range) -> RunHeader | None:
+        """Return the header of the index file for `span`, or None if that file is missing, corrupt or incomplete."""
         if not span or (file := try_open_derived(self._disk, self._name(span))) is None:
             return None
         try:
             head = read_run_header(file)
-            is_whole = (head.first, head.last, file.size()) == (span[0], span[-1], RunLayout(head).pages * PAGE_BYTES)
+            is_complete = file.size() == RunLayout(head).pages * PAGE_BYTES
         except CorruptionError:
             return None
         finally:
             file.close()
-        return head if is_whole else None
+        matches_name = head.first == span[0] and head.last == span[-1]
+        return head if is_complete and matches_name else None
 
-    def _append(self) -> None:
+    def _activate_waiting(self) -> None:
         """Start using the loaded index files that continue the index without a gap."""
         runs = list(self.runs)
         end = self.segments
         while (head := self._waiting.pop(end, None)) is not None:
-            runs.append(self._run(head))
+            runs.append(self._reader_of(head))
             end = head.last + 1
-        self._use(runs)
+        self._switch_to(runs)
 
-    def _run(self, head: RunHeader) -> IndexRun:
+    def _reader_of(self, head: RunHeader) -> IndexRun:
         return IndexRun(head, self._read_cache, partial(self._read_cache.open, self._disk), self.prefix)
 
-    def _use(self, runs: Sequence[IndexRun]) -> None:
+    def _switch_to(self, runs: Sequence[IndexRun]) -> None:
         """Switch readers to the index files `runs`. Once this returns, no reader uses the previous files."""
         with self._read_cache.lock:
             self.runs = tuple(runs)
@@ -157,8 +173,11 @@ class RunSet(ABC):
 
     @property
     def is_in_large_merge(self) -> bool:
-        """Whether the work in progress is long, and need not hurry."""
-        return not self.damaged and any(len(span) >= self.large_segments for span, _ in self._tasks[-1:])
+        """Whether the current task is long and no file is damaged, so that the task need not hurry."""
+        tasks = self._tasks.copy()  # The merging thread may change the list meanwhile.
+        if self.damaged or not tasks:
+            return False
+        return len(tasks[-1].span) >= self.large_segments
 
     def distrust(self, name: str) -> None:
         """Mark the index file with this name as damaged, if it exists, so that `work` rebuilds it."""
@@ -170,53 +189,65 @@ class RunSet(ABC):
         """Let `work` retry the merges and rebuilds that failed."""
         self._deferred.clear()
 
-    def work(self, steps: int = PIECE_STEPS, *, fan_in: int = 0) -> Steps:
-        """Do up to `steps` short pieces of merging and rebuilding. Small merges go first, so files do not pile up.
+    def work(self, steps: int = STEPS_PER_CALL, *, fan_in: int | None = None) -> Steps:
+        """Do up to `steps` short pieces of merging and rebuilding. A new merge combines `fan_in` files, if given.
 
         Raises DiskFullError, and CorruptionError if a segment is corrupt. The failed task is then not retried until the
         next segment is added.
         """
         for step in range(steps):
-            if (not step or not self._tasks) and (task := self._next_task(fan_in or self.fan_in)) is not None:
-                self._tasks.append(task)
+            # Only the first step of a call looks for a task that is urgent enough to interrupt the current one.
+            if step == 0 or not self._tasks:
+                new_task = self._next_task(fan_in or self.fan_in)
+                if new_task is not None:
+                    self._tasks.append(new_task)
             if not self._tasks:
                 return
-            span, rest = self._tasks[-1]
+            task = self._tasks[-1]
             self._step_count += 1
             try:
-                if next(rest, _END) is _END:
+                if next(task.steps, _FINISHED) is _FINISHED:
                     self._tasks.pop()
             except StorageError:
                 self._tasks.pop()
-                self._deferred.add(span)
+                self._deferred.add(task.span)
                 raise
             yield
 
-    def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
+    def _next_task(self, fan_in: int) -> RunTask | None:
+        """Return the task to start now, or None.
+
+        A rebuild comes first, and then the smallest merge that is due. A merge interrupts only a larger task, so that
+        small files do not pile up during a long merge.
+        """
         runs = self.runs
-        tasks = self._tasks[:]
-        free = [run for run in runs if not any(run.head.first in span for span, _ in tasks)]
-        for run in free:
+        tasks = self._tasks.copy()  # `has_work` calls this outside the merging thread.
+        idle_runs = [run for run in runs if not any(run.head.first in task.span for task in tasks)]
+        for run in idle_runs:
             if run.name in self.damaged and run.segments not in self._deferred:
-                return run.segments, self._rebuild(run)
-        groups = [group for first in range(len(free)) if self._is_due(group := free[first : first + fan_in], fan_in)]
-        group = min(groups, key=lambda runs: len(runs[0].segments), default=[])
-        if not group or (tasks and len(_span(group)) >= len(tasks[-1][0])):
+                return RunTask(run.segments, self._rebuild(run))
+        groups = [idle_runs[first : first + fan_in] for first in range(len(idle_runs))]
+        due_groups = [group for group in groups if self._is_due(group, fan_in)]
+        if not due_groups:
             return None
-        return _span(group), self._merge(group)
+        smallest = min(due_groups, key=lambda group: len(_span(group)))
+        if tasks and len(_span(smallest)) >= len(tasks[-1].span):
+            return None
+        return RunTask(_span(smallest), self._merge(smallest))
 
     def _is_due(self, group: Sequence[IndexRun], fan_in: int) -> bool:
         """Return whether the index files in `group` should now be merged into one.
 
         A merged file of n segments must start at a multiple of n, so that all nodes end up with the same files.
         """
-        width = len(group[0].segments)
+        input_segments = len(group[0].segments)
+        merged_segments = input_segments * fan_in
         span = _span(group)
         return (
-            span.start % (width * fan_in) == 0
+            span.start % merged_segments == 0
             and len(group) == fan_in
-            and len(span) == width * fan_in
-            and all(len(run.segments) == width and run.name not in self.damaged for run in group)
+            and len(span) == merged_segments
+            and all(len(run.segments) == input_segments and run.name not in self.damaged for run in group)
             and span.stop + self.unmerged <= self.segments
             and group[-1].head.end - group[0].head.base <= ORDINALS_MAX
             and span not in self._deferred
@@ -238,18 +269,18 @@ class RunSet(ABC):
         self._replace(group, head)
         self._remove(heads)
 
-    def _replace(self, old: Sequence[IndexRun], head: RunHeader) -> None:
-        self._use(
-            sorted([*(run for run in self.runs if run not in old), self._run(head)], key=lambda it: it.head.first)
-        )
-        for run in old:
+    def _replace(self, old_runs: Sequence[IndexRun], head: RunHeader) -> None:
+        """Switch readers from `old_runs` to the index file with this header, which covers the same segments."""
+        runs = [run for run in self.runs if run not in old_runs]
+        runs.append(self._reader_of(head))
+        self._switch_to(sorted(runs, key=lambda run: run.head.first))
+        for run in old_runs:
             run.close()
 
     def _rebuild(self, run: IndexRun) -> Steps:
         check_space(self._disk, run.head)
-        heads: dict[str, RunHeader] = {}
-        yield from self._build(run.segments, run.name, heads)
-        self._replace((run,), heads[run.name])
+        head = yield from self._build(run.segments, run.name)
+        self._replace([run], head)
         with self._read_cache.lock:
             self.damaged.discard(run.name)
         if run.name in self._found_in_use:
@@ -257,28 +288,38 @@ class RunSet(ABC):
             for listener in self.on_repaired:
                 listener(run.name)
 
-    def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
-        """Rebuild the index file `name` by reading the segments `span`, and store its header in `heads[name]`."""
-        parts: dict[str, RunHeader] = {}
+    def _build(self, span: range, name: str) -> Generator[None, None, RunHeader]:
+        """Write the index file `name` by reading the segments `span`, and return its header.
+
+        Only `width` segments are indexed at a time. A longer span is built in up to `fan_in` parts, which are merged.
+        """
+        if len(span) <= self.width:
+            head, entries = yield from self._content(span)
+            yield from publish_run(self._disk, name, head, entries)
+            return head
+        # Round the size of a part up to a multiple of `width`.
+        part_segments = math.ceil(len(span) / (self.fan_in * self.width)) * self.width
+        part_heads: dict[str, RunHeader] = {}
         try:
-            if len(span) <= self.width:
-                head, entries = yield from self._content(span)
-                yield from publish_run(self._disk, name, head, entries)
-            else:
-                width = -(-len(span) // (self.fan_in * self.width)) * self.width
-                for part in (span[first : first + width] for first in range(0, len(span), width)):
-                    yield from self._build(part, temporary_name(f"{self._name(part)}.part"), parts)
-                head = merged_header(list(parts.values()))
-                yield from publish_run(self._disk, name, head, merged_entries(self._disk, parts))
+            for part in split_span(span, part_segments):
+                part_name = temporary_name(f"{self._name(part)}.part")
+                part_heads[part_name] = yield from self._build(part, part_name)
+            head = merged_header(list(part_heads.values()))
+            yield from publish_run(self._disk, name, head, merged_entries(self._disk, part_heads))
         except StorageError:
-            self._remove(parts)
+            self._remove(part_heads)
             raise
-        self._remove(parts)
-        heads[name] = head
+        self._remove(part_heads)
+        return head
 
     def _remove(self, names: Iterable[str]) -> None:
         for name in filter(self._disk.exists, names):
             self._disk.remove(name)
+
+
+def split_span(span: range, part_segments: int) -> list[range]:
+    """Split consecutive segments into parts of `part_segments` each. The last part may be shorter."""
+    return [span[first : first + part_segments] for first in range(0, len(span), part_segments)]
 
 
 def _span(group: Sequence[IndexRun]) -> range:
