@@ -1,17 +1,19 @@
 """Removes the backup objects that are not needed to restore any point in time within the retention period.
 
-This is safe while a node is shipping, because nodes write only objects that are newer than the oldest snapshot kept. If
-a run is killed, the next run removes the rest. Sealed history and permanent table files are never removed, because
-every restore needs all of them.
+The period begins at the *cutoff*, which is `keep_days` before the ledger's newest backup. For example, take snapshots
+of 1, 8 and 15 March, and a cutoff of 10 March. The snapshot of 8 March and all later log stay, because a restore to 10
+March starts there. The snapshot of 1 March and the log up to 8 March are removed.
 
-A cluster expires as a whole only if a successor has its ledger in the same target, or if the operator names it. Any
-other may be the last copy of a ledger, for example after `raftpay found` was run in place of a restore.
+1. Sealed history and permanent table files are never removed, because every restore needs all of them.
+2. A cluster's backup expires as a whole only if a successor has its ledger in the same target, or if the operator names
+   it. Any other backup may be the last copy of a ledger, for example if `raftpay found` was run in place of a restore.
+3. A backup without saved states is left alone, because its cluster may be uploading its first snapshot.
+4. Because of rule 3, a backup that expires as a whole keeps its last saved state until everything else is gone.
+5. The saved states and the end of the log decide what is obsolete, so nothing is removed if they cannot be listed. If
+   any other listing fails, the rest of that folder is left for the next expiry, and the failure is reported at the end.
 
-A cluster without saved states is left alone, because it may be uploading its first backup. So a replaced cluster that
-expires as a whole keeps its last state until everything else is gone.
-
-The saved states and the end of the log decide what is obsolete, so nothing is removed without them. Any other listing
-that fails only leaves the rest of its folder for the next run, and is reported at the end.
+An expiry is safe while a node is shipping, because nodes write only objects that are newer than the oldest snapshot
+kept. If an expiry is killed, the next one removes the rest.
 """
 
 from bisect import bisect_left
@@ -19,7 +21,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from raftpay.backup.catalog import PAGE_NAMES, contiguous_blocks, reach_of, unreplaced_histories
+from raftpay.backup.catalog import PAGE_NAMES, LogBlock, contiguous_blocks, reach_of, unreplaced_histories
 from raftpay.backup.repository import BackupHistory, BackupRepository, state_bytes
 from raftpay.backup.stores.store import abandoned_parts
 from raftpay.backup.stores.threads import parallel_map
@@ -38,7 +40,7 @@ _Objects = Iterator[tuple[str, int]]
 
 
 def expire(
-    backups: BackupRepository,
+    repository: BackupRepository,
     cluster_id: str,
     *,
     keep_days: int,
@@ -50,25 +52,33 @@ def expire(
     """Remove expired backup objects and abandoned uploads. Returns their count and total size. Raises StorageError.
 
     `unreconciled` has the bootstrap ids of replaced clusters that stay, because their successors may lack payments.
-    `unwanted` is that of a cluster to remove as a whole. Raises Rejected, with nothing removed, if it may be in use.
+    `unwanted` is the bootstrap id of a cluster to remove as a whole. Raises Rejected, with nothing removed, if that
+    cluster may be in use.
     """
     count = 0
     size_bytes = 0
-    unlisted: list[StorageError] = []
-    for step in _steps(
-        backups, cluster_id, unlisted, keep_days=keep_days, now_ns=now_ns, unreconciled=unreconciled, unwanted=unwanted
-    ):
-        while page := dict(islice(step, PAGE_NAMES)):
+    failures: list[StorageError] = []
+    groups = _obsolete_groups(
+        repository,
+        cluster_id,
+        failures,
+        keep_days=keep_days,
+        now_ns=now_ns,
+        unreconciled=unreconciled,
+        unwanted=unwanted,
+    )
+    for group in groups:
+        while page := dict(islice(group, PAGE_NAMES)):
             count += len(page)
             size_bytes += sum(page.values())
             if not is_dry_run:
-                remove(backups, page)
-    if unlisted:
+                remove(repository, page)
+    if failures:
         raise StorageError(
             f"{count:,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but others could not be "
-            f"listed: {'; '.join(map(str, unlisted))}. A versioned bucket needs a lifecycle rule that removes delete "
+            f"listed: {'; '.join(map(str, failures))}. A versioned bucket needs a lifecycle rule that removes delete "
             "markers in all folders: see docs/operate/backups.md"
-        ) from unlisted[0]
+        ) from failures[0]
     return count, size_bytes
 
 
@@ -81,45 +91,48 @@ def unreconciled_ids(losses: Iterable[LossInfo]) -> set[int]:
     return ids - {0}  # `bypassed_id` is 0 if no cluster was bypassed.
 
 
-def remove(backups: BackupRepository, names: Collection[str]) -> None:
+def remove(repository: BackupRepository, names: Collection[str]) -> None:
     """Remove the objects in parallel, and so in any order. Raises StorageError."""
-    parallel_map(backups.store.remove, list(names))
+    parallel_map(repository.store.remove, list(names))
 
 
-def _steps(
-    backups: BackupRepository,
+def _obsolete_groups(
+    repository: BackupRepository,
     cluster_id: str,
-    unlisted: list[StorageError],
+    failures: list[StorageError],
     *,
     keep_days: int,
     now_ns: int,
     unreconciled: Collection[int] = (),
     unwanted: int | None = None,
 ) -> Iterator[_Objects]:
-    """Yield the obsolete objects in groups. Each group must be gone before the removal of the next one begins.
+    """Yield the obsolete objects in groups. Each group must be gone before the next one is asked for.
 
-    A group ends early if its listing fails. That error is added to `unlisted`.
+    A group ends early if its listing fails. That error is added to `failures`.
     """
-    histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
+    all_backups = [backup for backup in repository.histories(cluster_id, is_whole=False) if backup.states]
     if unwanted is not None:
-        _check_removable(histories, unwanted, now_ns)
-    kept = [history for history in histories if history.bootstrap_id != unwanted]
-    for history in histories:
+        _check_removable(all_backups, unwanted, now_ns)
+    wanted_backups = [backup for backup in all_backups if backup.bootstrap_id != unwanted]
+    for backup in all_backups:
         # The retention period counts back from the ledger's newest backup, not from now. Otherwise the last backups
         # would expire whenever backing up stalls or a clock runs ahead.
-        latest = history if history.bootstrap_id in unreconciled else _last_successor(history, kept)
-        newest_ns = min(now_ns, latest.last_ns)
-        oldest_ns = now_ns if history.bootstrap_id == unwanted else newest_ns - keep_days * _DAY_NS
-        yield from _cluster_steps(backups, history, unlisted, oldest_ns=oldest_ns, newest_ns=newest_ns)
-    yield _as_far_as_listed(_abandoned(backups, now_ns), unlisted)
+        if backup.bootstrap_id in unreconciled:
+            period_end_ns = min(now_ns, backup.last_ns)
+        else:
+            period_end_ns = min(now_ns, _last_successor(backup, wanted_backups).last_ns)
+        cutoff_ns = now_ns if backup.bootstrap_id == unwanted else period_end_ns - keep_days * _DAY_NS
+        tail_cutoff_ns = period_end_ns - _TAIL_KEPT_NS
+        yield from _groups_of(repository, backup, failures, cutoff_ns=cutoff_ns, tail_cutoff_ns=tail_cutoff_ns)
+    yield _until_failure(_abandoned_uploads(repository, now_ns), failures)
 
 
-def _check_removable(histories: Sequence[BackupHistory], bootstrap_id: int, now_ns: int) -> None:
-    named = next((history for history in histories if history.bootstrap_id == bootstrap_id), None)
+def _check_removable(all_backups: Sequence[BackupHistory], bootstrap_id: int, now_ns: int) -> None:
+    named = next((backup for backup in all_backups if backup.bootstrap_id == bootstrap_id), None)
     if named is None:
-        known_ids = ", ".join(f"{history.bootstrap_id:x}" for history in histories) or "none"
+        known_ids = ", ".join(f"{backup.bootstrap_id:x}" for backup in all_backups) or "none"
         problem = f"is not in this target, whose bootstrap ids for this cluster are: {known_ids}"
-    elif [history.bootstrap_id for history in unreplaced_histories(histories)] == [bootstrap_id]:
+    elif [backup.bootstrap_id for backup in unreplaced_histories(all_backups)] == [bootstrap_id]:
         problem = "is the only current one in this target. Compare the ids with `raftpay backup list`"
     elif named.last_ns > now_ns - _RUNNING_NS:
         problem = "was backed up within the last hour. Stop its nodes, and run this an hour later"
@@ -128,100 +141,119 @@ def _check_removable(histories: Sequence[BackupHistory], bootstrap_id: int, now_
     raise Rejected(f"nothing was removed: the ledger {bootstrap_id:x} {problem}")
 
 
-def _last_successor(history: BackupHistory, histories: Sequence[BackupHistory]) -> BackupHistory:
-    """Return the last of `histories` that has taken over this cluster's ledger, or else `history` itself."""
-    unvisited = {other.bootstrap_id: other for other in histories if other.is_opened}
-    while history.successor and history.successor in unvisited:
-        history = unvisited.pop(history.successor)
-    return history
+def _last_successor(backup: BackupHistory, candidates: Sequence[BackupHistory]) -> BackupHistory:
+    """Return the last of `candidates` that has taken over this backup's ledger, or else `backup` itself."""
+    unvisited = {other.bootstrap_id: other for other in candidates if other.is_opened}
+    while backup.successor and backup.successor in unvisited:
+        backup = unvisited.pop(backup.successor)
+    return backup
 
 
-def _cluster_steps(
-    backups: BackupRepository, newest: BackupHistory, unlisted: list[StorageError], *, oldest_ns: int, newest_ns: int
+def _groups_of(
+    repository: BackupRepository,
+    recent_part: BackupHistory,
+    failures: list[StorageError],
+    *,
+    cutoff_ns: int,
+    tail_cutoff_ns: int,
 ) -> Iterator[_Objects]:
+    """Yield the groups of one cluster's backup, of which `recent_part` has only the newest saved states.
+
+    The saved states go before their snapshots and log, so that no state is left that cannot be restored.
+    """
     try:
-        history = backups.with_all_states(newest)
+        backup = repository.with_all_states(recent_part)
     except FormatVersionError:
         raise
     except StorageError as error:
-        unlisted.append(detached(error))
+        failures.append(detached(error))
         return
-    # Only a replaced or unwanted cluster expires as a whole. For any other, `oldest_ns` counts back from `last_ns`.
-    is_over = history.last_ns < oldest_ns
-    # An interrupted run may have left gaps in the log, so the blocks beyond a gap count too.
-    base = history.last_index + 1 if is_over else _oldest_needed_index(history, oldest_ns)
-    states = [(state.name, state_bytes(state)) for state in history.states if state.start < base]
-    earlier_failures = len(unlisted)
-    yield _as_far_as_listed(_old_tail(backups, newest, newest_ns, is_over=is_over), unlisted)
-    yield iter(states[:-1] if is_over else states)
-    yield _as_far_as_listed(_snapshots_before(backups, history, base), unlisted)
-    yield _as_far_as_listed(_tables_before(backups, history, base), unlisted)
-    # The next run finds what is left of a replaced cluster by its last state, and by the end of its log.
-    if not is_over or len(unlisted) == earlier_failures:
-        yield _as_far_as_listed(_log_before(backups, history, base), unlisted)
-    if is_over and len(unlisted) == earlier_failures:
+    # This holds only for a replaced or unwanted cluster. For any other, the cutoff counts back from its own `last_ns`.
+    expires_whole = backup.last_ns < cutoff_ns
+    # An interrupted expiry may have left gaps in the log. Unlike `end`, `last_index` counts the blocks beyond a gap.
+    keep_from_index = backup.last_index + 1 if expires_whole else _oldest_needed_index(backup, cutoff_ns)
+    states = [(state.name, state_bytes(state)) for state in backup.states if state.start < keep_from_index]
+    earlier_failure_count = len(failures)
+
+    yield _until_failure(_obsolete_tail(repository, recent_part, tail_cutoff_ns, expires_whole=expires_whole), failures)
+    yield iter(states[:-1] if expires_whole else states)
+    yield _until_failure(_obsolete_snapshots(repository, backup, keep_from_index), failures)
+    yield _until_failure(_obsolete_tables(repository, backup, keep_from_index), failures)
+    if expires_whole and len(failures) > earlier_failure_count:
+        return  # The next expiry needs the last state and the end of the log to find what is left.
+    yield _until_failure(_obsolete_blocks(repository, backup, keep_from_index), failures)
+    if expires_whole and len(failures) == earlier_failure_count:
         yield iter(states[-1:])
 
 
-def _as_far_as_listed(objects: _Objects, unlisted: list[StorageError]) -> _Objects:
-    try:
-        yield from objects
-    except StorageError as error:
-        unlisted.append(detached(error))
-
-
-def _abandoned(backups: BackupRepository, now_ns: int) -> _Objects:
-    for name in abandoned_parts(backups.store, now_ns):
-        yield name, 0  # Their sizes are not counted.
-
-
-def _old_tail(backups: BackupRepository, history: BackupHistory, newest_ns: int, *, is_over: bool) -> _Objects:
-    """Yield the small blocks of a synchronous backup whose entries ordinary blocks have. There may be millions."""
-    start = max(state.start for state in history.states)
-    end = reach_of((block for block in history.blocks if not block.is_in_tail), start)
-    log = backups.log(history.cluster_id, history.bootstrap_id)
-    for block in log.whole_tail(backups.oldest_start(history), end):
-        is_needed = block.last > end or block.time_ns >= newest_ns - _TAIL_KEPT_NS
-        if is_needed and not is_over:
-            return
-        yield block.name, block.size_bytes
-
-
-def _oldest_needed_index(history: BackupHistory, oldest_ns: int) -> int:
-    """Return the index of the oldest snapshot needed to restore `oldest_ns` or later. 0 means the start of the log."""
-    starts_before = [state.start for state in history.states if state.taken_ns <= oldest_ns]
-    starts_since = [state.start for state in history.states if state.taken_ns > oldest_ns]
+def _oldest_needed_index(backup: BackupHistory, cutoff_ns: int) -> int:
+    """Return the index of the oldest snapshot needed to restore the cutoff or later. 0 means the start of the log."""
+    starts_before = [state.start for state in backup.states if state.taken_ns <= cutoff_ns]
+    starts_since = [state.start for state in backup.states if state.taken_ns > cutoff_ns]
     last_before = max(starts_before, default=0)
     return min([last_before, *starts_since])
 
 
-def _snapshots_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
-    """Yield the snapshots that are not needed to restore entry `base` or any later entry."""
-    sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)
-    yield from ((name, size) for name, size in sizes.items() if snapshot_index(name) < base)
+def _until_failure(objects: _Objects, failures: list[StorageError]) -> _Objects:
+    """Yield the objects until their listing fails, and then add the error to `failures`."""
+    try:
+        yield from objects
+    except StorageError as error:
+        failures.append(detached(error))
 
 
-def _tables_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
-    yield from backups.tables(history.cluster_id, history.bootstrap_id).obsolete(base).items()
+def _abandoned_uploads(repository: BackupRepository, now_ns: int) -> _Objects:
+    for name in abandoned_parts(repository.store, now_ns):
+        yield name, 0  # Their sizes are not counted.
 
 
-def _log_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
-    """Yield the log blocks that are not needed to restore entry `base` or any later entry."""
-    end = base
-    oldest = min(state.start for state in history.states)
-    for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages(oldest):
-        needed = contiguous_blocks(blocks, end)
-        lasts = [block.last for block in needed]
-        names = {block.name for block in needed}
-        start = end
-        end = max([end, *lasts])
-        for block in blocks:
-            # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have
-            # been written to replace a damaged block. The duplicate of a block on an earlier page stays too.
-            is_duplicate = start < block.last <= end and block.name not in names
-            if block.last <= base:
+def _obsolete_tail(
+    repository: BackupRepository, backup: BackupHistory, cutoff_ns: int, *, expires_whole: bool
+) -> _Objects:
+    """Yield the small blocks of a synchronous backup whose entries ordinary blocks have. There may be millions."""
+    newest_start = max(state.start for state in backup.states)
+    ordinary_end = reach_of((block for block in backup.blocks if not block.is_in_tail), newest_start)
+    log = repository.log(backup.cluster_id, backup.bootstrap_id)
+    for block in log.whole_tail(repository.oldest_start(backup), ordinary_end):
+        is_needed = block.last > ordinary_end or block.time_ns >= cutoff_ns
+        if is_needed and not expires_whole:
+            return
+        yield block.name, block.size_bytes
+
+
+def _obsolete_snapshots(repository: BackupRepository, backup: BackupHistory, keep_from_index: int) -> _Objects:
+    for name, size_bytes in repository.snapshot_sizes(backup.cluster_id, backup.bootstrap_id).items():
+        if snapshot_index(name) < keep_from_index:
+            yield name, size_bytes
+
+
+def _obsolete_tables(repository: BackupRepository, backup: BackupHistory, keep_from_index: int) -> _Objects:
+    yield from repository.tables(backup.cluster_id, backup.bootstrap_id).obsolete(keep_from_index).items()
+
+
+def _obsolete_blocks(repository: BackupRepository, backup: BackupHistory, keep_from_index: int) -> _Objects:
+    """Yield the log blocks that end at `keep_from_index` or before, and the duplicates among the later blocks."""
+    oldest_start = min(state.start for state in backup.states)
+    # The blocks that stay from the earlier pages have every entry after `keep_from_index`, up to this one.
+    kept_end = keep_from_index
+    for page in repository.log(backup.cluster_id, backup.bootstrap_id).pages(oldest_start):
+        kept_blocks = contiguous_blocks(page, kept_end)
+        for block in page:
+            # A duplicate of a block on an earlier page stays, because that block is no longer at hand to compare.
+            is_duplicate = block.last > kept_end and _is_older_duplicate(block, kept_blocks)
+            if block.last <= keep_from_index or is_duplicate:
                 yield block.name, block.size_bytes
-            elif is_duplicate:
-                kept = needed[bisect_left(lasts, block.last)]
-                if block.time_ns <= kept.time_ns:
-                    yield block.name, block.size_bytes
+        if kept_blocks:
+            kept_end = kept_blocks[-1].last
+
+
+def _is_older_duplicate(block: LogBlock, kept_blocks: Sequence[LogBlock]) -> bool:
+    """Return whether another of the contiguous `kept_blocks` has this block's last entry, and is at least as new.
+
+    A newer duplicate must stay, because it may have been written to replace a damaged block.
+    """
+    place = bisect_left(kept_blocks, block.last, key=lambda kept: kept.last)
+    if place == len(kept_blocks):
+        return False  # The block lies beyond a gap.
+    kept = kept_blocks[place]
+    return kept.name != block.name and block.time_ns <= kept.time_ns

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from raftpay.backup.repository import BackupRepository
-from raftpay.backup.retention import _steps
+from raftpay.backup.retention import _obsolete_groups
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.ledger import Account, Transaction, Transfer
@@ -108,4 +108,4 @@ def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_
 
     Removing the objects in this order is safe: the whole period can be restored at any moment.
     """
-    return chain.from_iterable(_steps(backups, cluster_id, [], keep_days=keep_days, now_ns=now_ns))
+    return chain.from_iterable(_obsolete_groups(backups, cluster_id, [], keep_days=keep_days, now_ns=now_ns))
