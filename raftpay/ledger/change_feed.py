@@ -1,11 +1,12 @@
 """The cursors and the wire format of the change feed, which lists the ledger's events in order. Nodes and clients both
 use this module; query/changes.py produces the events.
 
-A cursor has the form `LINEAGE-ROW-ACCOUNT`. It names the position after an event, and the lineage in which the event
-happened. A lineage is a stretch of the ledger's history without data loss.
+A cursor has the form `LINEAGE-ROW-ACCOUNT`, for example `7f3a-1200-35`. ROW and ACCOUNT are the position after an
+event. LINEAGE is the ledger's lineage when the event happened, in hexadecimal. The cursor of a reader that is still
+skipping the events before some time ends in `@NANOSECONDS`, which is that time.
 
-1. A lineage is named by the bootstrap id of the cluster that began it. A switchover keeps the lineage, and any other
-   recovery ends it.
+1. The lineage in a cursor is a bootstrap id: at first that of the ledger's first cluster. A switchover keeps the
+   lineage. Any other recovery ends it, and the new cluster's bootstrap id becomes the lineage.
 2. A cursor names the lineage in which its event first happened. So an event that survives a loss keeps its cursor, and
    no other event ever gets that cursor.
 3. If a cursor lies beyond the end of its lineage, its event was lost. The reader must then rewind to that end.
@@ -16,6 +17,7 @@ Transfer events are sent as columns, which takes half the CPU time and a quarter
 """
 
 import re
+from collections.abc import Iterator
 from itertools import repeat
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -26,7 +28,9 @@ from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.records import BalanceRecord, Change, ChangePage, Loss, TransferRecord
 
-_CURSOR: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,19})-([0-9]{1,19})(@[0-9]{1,19})?")
+_CURSOR: Final = re.compile(r"[0-9a-f]{1,16}-(?P<row>[0-9]{1,19})-(?P<account>[0-9]{1,19})(@[0-9]{1,19})?")
+# An account has four balances: its debits and its credits, each pending and posted.
+_BALANCE_FIELDS: Final = 4
 
 
 class LedgerPosition(NamedTuple):
@@ -35,56 +39,66 @@ class LedgerPosition(NamedTuple):
     row: int
     account: int
 
+    @property
+    def order(self) -> int:
+        """A number by which positions sort. Each event adds either a row or an account, so the sum grows by one."""
+        return self.row + self.account
+
 
 def lineage_of(cursor: str) -> str:
     return cursor.partition("-")[0]
 
 
 def try_position(cursor: str) -> LedgerPosition | None:
-    found = _CURSOR.fullmatch(cursor)
-    return None if found is None else LedgerPosition(int(found[2]), int(found[3]))
+    match = _CURSOR.fullmatch(cursor)
+    return None if match is None else LedgerPosition(int(match["row"]), int(match["account"]))
 
 
 def order_of(cursor: str) -> int:
     """Return a number by which the valid cursors of one ledger sort in event order. The cursor "start" gives 0."""
-    return sum(try_position(cursor) or ())
+    position = try_position(cursor)
+    return 0 if position is None else position.order
 
 
 class Lineages(Struct, frozen=True):
-    """The lineages of one ledger: the stretches of its history that data losses have separated."""
+    """The lineages that one ledger has had, as its cursors write them."""
 
-    # The name of the oldest lineage, which is the bootstrap id of the cluster that began it.
+    # The oldest lineage.
     first: str
     # The data losses, oldest first. Each ends one lineage and begins the next.
     losses: tuple[Loss, ...] = ()
 
-    def cursor_at(self, at: LedgerPosition) -> str:
-        return f"{self.after(sum(at) - 1)[0]}-{at.row}-{at.account}"
+    def cursor_at(self, position: LedgerPosition) -> str:
+        """Return the cursor of the event that ends at this position."""
+        lineage, _end = self.of_event_after(position.order - 1)
+        return f"{lineage}-{position.row}-{position.account}"
 
-    def after(self, order: int) -> tuple[str, LedgerPosition | None]:
-        """Return the lineage of the event after the first `order` events, and the position where that lineage ends.
+    def of_event_after(self, order: int) -> tuple[str, LedgerPosition | None]:
+        """Return the lineage of the event after the position with this `order`, and where that lineage ends.
 
-        The position is None for the current lineage, which has not ended.
+        The end is None for the current lineage.
         """
-        name = self.first
+        lineage = self.first
         for loss in self.losses:
             if order < order_of(loss.rewind_to):
-                return name, try_position(loss.rewind_to)
-            name = loss.lineage
-        return name, None
+                return lineage, try_position(loss.rewind_to)
+            lineage = loss.lineage
+        return lineage, None
 
     def knows(self, cursor: str) -> bool:
         """Return whether the cursor belongs to one of this ledger's lineages."""
-        return lineage_of(cursor) in self._names
+        return lineage_of(cursor) in self._all
 
     @property
     def newest(self) -> "Lineages":
-        """Return only the history since the last data loss (the newest lineage), for readers that cannot rewind."""
-        return Lineages(self._names[-1])
+        """Return only the current lineage, for readers that cannot rewind."""
+        return Lineages(self._all[-1])
 
     def loss_after(self, cursor: str) -> Loss | None:
-        """Return the data loss that ended the stretch of history (lineage) named in the cursor, or None."""
-        return dict(zip(self._names, self.losses, strict=False)).get(lineage_of(cursor))
+        """Return the data loss that ended the cursor's lineage, or None if that lineage is current or unknown."""
+        ended_lineages = self._all[:-1]
+        loss_by_lineage = dict(zip(ended_lineages, self.losses, strict=True))
+        return loss_by_lineage.get(lineage_of(cursor))
 
     def loss_of(self, cursor: str) -> Loss | None:
         """Return the data loss that destroyed the cursor's event, or None if the event survived."""
@@ -92,7 +106,7 @@ class Lineages(Struct, frozen=True):
         return loss if loss is not None and order_of(cursor) > order_of(loss.rewind_to) else None
 
     @property
-    def _names(self) -> list[str]:
+    def _all(self) -> list[str]:
         return [self.first, *(loss.lineage for loss in self.losses)]
 
 
@@ -131,21 +145,43 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
     hold_total: list[int] = []
 
     def changes(self) -> list[Change]:
-        statuses = ["pending" if kind == "hold.placed" else "" for kind in self.kind]
+        """Return the events. For speed, `map` builds each record by position, so the columns follow its fields."""
+        transfers = self._transfers()
+        balances = self._balances_by_account()
+        columns = self.sequence, self.cursor, self.kind, self.timestamp, self.by, transfers, balances, self.is_linked
+        return list(map(Change, *columns))
+
+    def _transfers(self) -> Iterator[TransferRecord]:
+        pending_statuses = ["pending" if kind == "hold.placed" else "" for kind in self.kind]
         metadata = [decode_metadata(text) if text else {} for text in self.metadata]
-        dates = [date_of(day) if day else None for day in self.value_date] or repeat(None)
-        later = metadata, self.by, self.transaction_id, dates, self.hold_total or repeat(0)
-        records = map(TransferRecord, *_up_to_status(self), statuses, *later)
-        debited = map(BalanceRecord, self.timestamp, *self.balances[:4], self.id)
-        credited = map(BalanceRecord, self.timestamp, *self.balances[4:], self.id)
-        sides = zip(self.debit_account, debited, self.credit_account, credited, strict=True)
-        balances = [{debit: dr, credit: cr} for debit, dr, credit, cr in sides]
-        head = self.sequence, self.cursor, self.kind, self.timestamp, self.by
-        return list(map(Change, *head, records, balances, self.is_linked))
+        value_dates = [date_of(day) if day else None for day in self.value_date]
+        return map(
+            TransferRecord,
+            self.id,
+            self.debit_account,
+            self.credit_account,
+            self.amount,
+            self.currency,
+            self.code,
+            self.reference,
+            self.flags,
+            self.target_id,
+            self.timeout_s,
+            self.timestamp,
+            pending_statuses,
+            metadata,
+            self.by,
+            self.transaction_id,
+            value_dates or repeat(None),
+            self.hold_total or repeat(0),
+        )
 
-
-_FIELDS: Final = TransferRecord.__struct_fields__
-_up_to_status: Final = attrgetter(*_FIELDS[: _FIELDS.index("pending_status")])
+    def _balances_by_account(self) -> list[dict[str, BalanceRecord]]:
+        """Return the balances of each transfer's two accounts."""
+        debit_records = map(BalanceRecord, self.timestamp, *self.balances[:_BALANCE_FIELDS], self.id)
+        credit_records = map(BalanceRecord, self.timestamp, *self.balances[_BALANCE_FIELDS:], self.id)
+        rows = zip(self.debit_account, debit_records, self.credit_account, credit_records, strict=True)
+        return [{debit_id: debit, credit_id: credit} for debit_id, debit, credit_id, credit in rows]
 
 
 class PackedPage(ChangePage, frozen=True):

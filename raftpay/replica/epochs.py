@@ -87,7 +87,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         return [self] if self.origin is None else [*self.origin.line, self]
 
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
-        """Return the stretches of history between data losses (lineages) whose change cursors are still valid."""
+        """Return the lineages whose cursors are still valid in the change feed."""
         line = self.line
         # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
         first_bootstrap_id = line[1].origin_id if len(line) > 1 else bootstrap_id
@@ -101,7 +101,7 @@ class Epoch(Struct, frozen=True, array_like=True):
             if fork is None:
                 valid = Lineages(name)
             else:
-                loss = Loss(valid.cursor_at(fork), sum(fork) - first_row, epoch.time, name)
+                loss = Loss(valid.cursor_at(fork), fork.order - first_row, epoch.time, name)
                 valid = Lineages(valid.first, (*valid.losses, loss))
         return valid
 

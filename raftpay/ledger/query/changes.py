@@ -164,7 +164,7 @@ class ChangeFeed:
         self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str, since: int
     ) -> Slices[PackedPage]:
         """Return the same events as `page` in the wire format, which holds most transfers in `columns`, not `items`."""
-        lineage, end = lineages.after(sum(at))
+        lineage, end = lineages.of_event_after(at.order)
         page = _Page(self, at, lineage=lineage, prefix=prefix)
         try:
             since = yield from self._fill(page, end, limit=limit, prefix=prefix, since=since)
@@ -183,11 +183,11 @@ class ChangeFeed:
         at = page.at
         chains: _Chains | None = None
         limit = min(limit, ITEMS_PER_PAGE_MAX)
-        last = sum(at) + EVENTS_PER_PAGE_MAX
-        while page.count < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
+        last = at.order + EVENTS_PER_PAGE_MAX
+        while page.count < limit and page.at.order < last and page.size < METADATA_PER_PAGE_MAX:
             if self.is_end(page.at) or page.at == end:
                 break
-            capacity = min(limit - page.count, last - sum(page.at))
+            capacity = min(limit - page.count, last - page.at.order)
             if chains is None and page.at.row < self.extent.row:
                 # Metadata fills a page quickly, so read few rows if the page has much of it or is still empty.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
