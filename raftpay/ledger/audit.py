@@ -47,8 +47,9 @@ class SubjectKind(StrEnum):
     UNIT = "unit"
     PERIOD_LOCK = "period_lock"
     DAY_OFFSET = "day_offset"
+    # Any other action. A change to an account needs no subject, because a separate row records it. The remaining
+    # actions concern only the cluster, and not the ledger.
     OTHER = "other"
-    """The action changed an account, which has its own note row, or something that only concerns its cluster."""
 
 
 class AuditSubject(Struct, frozen=True):

@@ -19,8 +19,8 @@ from raftpay.storage.table_files import is_table_file
 class Inventory:
     """The usable and the damaged parts of a directory whose start has failed with `error`.
 
-    It changes the disk only as that start has: it completes operations that a crash has interrupted. Raises
-    CorruptionError if the hard state is damaged, because no peer knows for whom this node has voted.
+    Like any start, taking an inventory completes the operations that a crash has interrupted. It changes nothing else.
+    Raises CorruptionError if the hard state is damaged, because no peer knows for whom this node has voted.
     """
 
     def __init__(self, disk: Disk, options: JournalOptions, error: CorruptionError) -> None:
@@ -33,7 +33,7 @@ class Inventory:
         self._does_journal_open = self.journal.is_usable and _does_open(disk, options)
         self.snapshots = [info for info in (self.store.newest, self.store.previous) if info is not None]
         self.fetched: list[str] = []
-        self._blamed = error.files
+        self._files_in_error = error.files
         self._damaged = _damaged_files(self.store, error.files)
 
     @property
@@ -55,7 +55,7 @@ class Inventory:
         return Survey(
             journal=self._journal_state(),
             damaged_files=tuple(self._damaged.values()),
-            unnamed_history=self._unreferenced_history(),
+            unnamed_history=self._unnamed_history(),
             unusable_snapshots=tuple(info.name for info in self.snapshots if info.index > self.base.log_index),
             has_fetched=bool(self.fetched),
         )
@@ -77,13 +77,15 @@ class Inventory:
             return JournalState.UNUSABLE
         if self.first_gap is not None:
             return JournalState.HAS_GAP
-        is_on_disk = self._does_journal_open and not self.journal.filled_count
-        return JournalState.INTACT if is_on_disk else JournalState.SALVAGED
+        # Entries that peers have supplied (`filled_count`) are only in memory, until the journal is written anew.
+        is_complete_on_disk = self._does_journal_open and not self.journal.filled_count
+        return JournalState.INTACT if is_complete_on_disk else JournalState.SALVAGED
 
-    def _unreferenced_history(self) -> tuple[str, ...]:
+    def _unnamed_history(self) -> tuple[str, ...]:
+        """Return the damaged files of history that no snapshot names, and the catalogs that list them."""
         disk = self.store.disk
         named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
-        unnamed = [name for name in self._blamed if is_segment_file(name) and name not in named]
+        unnamed = [name for name in self._files_in_error if is_segment_file(name) and name not in named]
         if not unnamed:
             return ()
         # A start trusts a catalog without looking for its segments, so the catalogs must go first.
@@ -98,21 +100,25 @@ def _does_open(disk: Disk, options: JournalOptions) -> bool:
     return True
 
 
-def _damaged_files(store: SnapshotStore, blamed: tuple[str, ...]) -> dict[str, StateFile]:
-    """Return the named files that are missing or damaged. Of the history, read only what a start has to read."""
+def _damaged_files(store: SnapshotStore, files_in_error: tuple[str, ...]) -> dict[str, StateFile]:
+    """Return the files that a start needs, and that are missing or damaged.
+
+    A file is verified only if the start's error names it, or if a start has to read it.
+    """
     disk = store.disk
     try:
-        marked = read_marker(disk) if is_partial(disk) else []
+        # The marker of a node that is still fetching history lists the files of that history (history/missing.py).
+        marker_files = read_marker(disk) if is_partial(disk) else []
     except CorruptionError:
         return {}  # No peer has this node's marker, so nothing that is fetched would let it start.
-    # A node that is still fetching history can start without the marked segments, but needs all later ones.
-    postponed_max = max((number_in(file.name) for file in marked), default=-1)  # Segments count from 0.
-    named = [file for info in (store.newest, store.previous) if info for file in info.header.files]
-    named += [file for file in marked if not is_segment_file(file.name)]
+    # Such a node can start without the segments in its marker, but needs all later ones.
+    postponed_max = max((number_in(file.name) for file in marker_files), default=-1)  # Segments count from 0.
+    needed = [file for info in (store.newest, store.previous) if info for file in info.header.files]
+    needed += [file for file in marker_files if not is_segment_file(file.name)]
     damaged = dict[str, StateFile]()
-    for file, is_here in expand_file_lists(disk, dict.fromkeys(named)):
+    for file, is_here in expand_file_lists(disk, dict.fromkeys(needed)):
         if is_here:
-            is_suspect = file.name in blamed or _is_read_at_start(disk, file.name)
+            is_suspect = file.name in files_in_error or _is_read_at_start(disk, file.name)
             is_damaged = is_suspect and not is_intact(disk, file)
         else:
             is_postponed = is_segment_file(file.name) and number_in(file.name) <= postponed_max
