@@ -1,4 +1,4 @@
-"""Writes a Compose file that runs all processes of a new site on one machine, from the folders of their hosts.
+"""Writes a Compose file that runs all processes of a new deployment on one machine, from their hosts' folders.
 
 Each container answers to its host's name from the cluster file. If all hosts are loopback addresses, the containers use
 the machine's own network instead.
@@ -22,7 +22,7 @@ COMPOSE_NAME: Final = "compose.yaml"
 # The working directory inside the container image.
 _HOME: Final = "/var/lib/raftpay"
 _HEAD: Final = """\
-# Made by `raftpay init --compose`. All containers share one machine, so this site does not survive the loss of it.
+# Made by `raftpay init --compose`. All containers share one machine, so this deployment does not survive its loss.
 #   docker build --file deploy/Containerfile --tag {image} .    (in a clone)
 #   docker compose up --wait
 #   docker compose run --rm operator found --deadline 60    (once)

@@ -1,4 +1,4 @@
-"""Adds the rest of a site to the files of a new cluster: gateways, relays and the first tokens.
+"""Adds the rest of a deployment to the files of a new cluster: gateways, relays and the first tokens.
 
 cluster_files.py creates a folder for each node. A gateway or relay gets the subfolder `gateway` or `relay` there, or in
 a folder of its own if its host runs no node. The script install.sh in each folder installs whatever the folder holds.
@@ -73,7 +73,7 @@ class SiteProcess:
 
 
 def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SiteProcess], list[SiteProcess]]:
-    """Add a site's files to the new folder of `config`, and return its gateways and its relays.
+    """Add a deployment's files to the new folder of `config`, and return its gateways and its relays.
 
     Raises ConfigError or OSError, after which the caller should remove the folder.
     """
@@ -125,7 +125,7 @@ def _copy_shared_secrets(primary: ClusterConfig, standby: ClusterConfig, options
 def _copy_secret(source: Path, folder: Path, option: str) -> None:
     if not source.is_file():
         raise ConfigError(
-            f"{option}: both sites must use {source}, which is missing. Put it there, or leave out {option}"
+            f"{option}: both deployments must use {source}, which is missing. Put it there, or leave out {option}"
         )
     write_secret(folder / source.name, source.read_text())
 
@@ -141,7 +141,7 @@ def _check_names(config: ClusterConfig, options: SiteOptions) -> None:
         return
     for name in (config.tls.client, *([_RELAY] if options.relays else [])):
         if name in options.tokens:
-            raise ConfigError(f"--token: the name {name} is taken by the site's own {name}. Choose another")
+            raise ConfigError(f"--token: the name {name} is taken by the deployment's own {name}. Choose another")
 
 
 def _place(name: str, given_host: str, port: int, taken: set[tuple[str, int]]) -> SiteProcess:

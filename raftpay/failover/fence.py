@@ -383,7 +383,7 @@ class UnleasedFence(Fence):
         return self._tried_at is not None and self._clocks.age_s(self._tried_at) < _FRESH_S
 
     def _prepares_to_lead(self) -> bool:
-        # The target may fall silent together with the leader's site. So begin each poll early enough that the wait
+        # The target may fall silent together with the leader's zone. So begin each poll early enough that the wait
         # for its answer (`_ANSWER_S`) ends while the previous poll still counts as recent (`_FRESH_S`).
         if self._succession is not Succession.NONE or self._tried_at is None:
             return False

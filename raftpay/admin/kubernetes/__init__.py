@@ -1,1 +1,1 @@
-"""Generates what a site needs on Kubernetes: manifests, a kustomization, and the script that operates it."""
+"""Generates what a deployment needs on Kubernetes: manifests, a kustomization, and the script that operates it."""

@@ -1,11 +1,11 @@
-"""Turns the folder of a new site into a kustomization.
+"""Turns the folder of a new deployment into a kustomization.
 
     kustomization.yaml  the image, the namespace and the secrets. It is written once, and then belongs to the operator
     kubernetes/         the manifests, which are written again by `member replace` and `init --update`
     NAME/               the keys of one node, gateway or relay, which `raftpay cert` keeps current
 
-No manifest has a secret in it: kustomize reads those from their files, or raftpay.sh does if the site has separate
-secrets. There is no Namespace object, because `kubectl delete -k` would delete the volumes with it.
+No manifest has a secret in it: kustomize reads those from their files, or raftpay.sh does if the deployment has
+separate secrets. There is no Namespace object, because `kubectl delete -k` would delete the volumes with it.
 """
 
 import re
@@ -53,7 +53,7 @@ def write_kustomization(config: ClusterConfig, site: KubernetesSite, image: str,
 
 
 def update_site(config: ClusterConfig, site: KubernetesSite) -> None:
-    """Write the generated files of an existing site again, with these settings. Raises ConfigError or OSError."""
+    """Write the generated files of a deployment again, with these settings. Raises ConfigError or OSError."""
     site.check()
     path = config.path.with_name(_KUSTOMIZATION)
     text = _with_transformer(path, path.read_text(encoding="utf-8", errors="surrogateescape"))
@@ -66,7 +66,7 @@ def update_site(config: ClusterConfig, site: KubernetesSite) -> None:
 
 
 def _with_transformer(path: Path, text: str) -> str:
-    """Return the operator's kustomization with the line that one of 0.7.0 lacks."""
+    """Return the operator's kustomization with the `transformers` line, which release 0.7.0 did not write."""
     name = f"{FOLDER_NAME}/{_TRANSFORMER}.yaml"
     if name in text:
         return text

@@ -1,4 +1,4 @@
-"""Describes a site as Kubernetes objects.
+"""Describes a deployment as Kubernetes objects.
 
 Each node is a StatefulSet of one pod, because only then can it have its own zone and key, and be stopped alone. The
 sets leave out `replicas`, so that `kubectl apply` does not start a node that the operator has stopped.

@@ -1,4 +1,4 @@
-"""What a site on Kubernetes needs beyond its cluster file. It is kept in the site's folder, for later changes."""
+"""What a deployment on Kubernetes needs beyond its cluster file. It is kept in site.json, for later changes."""
 
 import re
 from pathlib import Path
@@ -89,7 +89,7 @@ class KubernetesSite(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def try_load_site(folder: Path) -> KubernetesSite | None:
-    """Return the settings of the site in this folder, or None if it is not on Kubernetes. Raises ConfigError."""
+    """Return the settings of the deployment in this folder, or None if not on Kubernetes. Raises ConfigError."""
     path = folder / FOLDER_NAME / _FILE_NAME
     if not path.is_file():
         return None
