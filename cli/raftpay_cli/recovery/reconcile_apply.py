@@ -67,17 +67,17 @@ def apply(
     mode: ApplyMode,
     *,
     scope: Scope,
-    kept: IO[bytes],
+    spool: IO[bytes],
 ) -> int:
     status = client.status()
     end = client.changes_page("end").cursor if status.epoch.is_open else ""
     newer = NewerDecisions(client, end or f"@{status.ledger_time}", partial(scope.compared.read_skips, client))
 
-    def make() -> Iterator[PlanItem]:
+    def make_plan() -> Iterator[PlanItem]:
         current = replace(choices, skipped_before=newer.skips_for_plan())
         return all_missing(old.replica.ledger, old.replica.archive, client, current)
 
-    plan = rest = summarize_plan(_counted("Planned", spool_plan(kept, make())), with_ids=settings.is_json)
+    plan = rest = summarize_plan(_counted("Planned", spool_plan(spool, make_plan())), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
         raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
     if not settings.is_json:
@@ -91,16 +91,16 @@ def apply(
             return ExitCode.NOT_COMMITTED
         try:
             # Reuse the plan that the user saw only if the ledger has had no new event since. Otherwise plan again.
-            ready = [read_spooled_plan(kept)] if client.changes_page("end").cursor == end else []
+            unsent_plans = [read_spooled_plan(spool)] if client.changes_page("end").cursor == end else []
             refused = replay_plan(
-                lambda: _counted("Sent", ready.pop() if ready else make()),
+                lambda: _counted("Sent", unsent_plans.pop() if unsent_plans else make_plan()),
                 client,
                 planned_at=status.ledger_time,
                 keeps_going=mode.keep_going,
                 try_approve=newer.try_approve,
             )
             overridden = _report_overridden(newer)
-            rest = summarize_plan(make(), with_ids=settings.is_json)
+            rest = summarize_plan(make_plan(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
             raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
         except KeyboardInterrupt:
@@ -108,16 +108,17 @@ def apply(
             raise
     is_reconciled = not (rest.count or rest.left)
     code = ExitCode.OK if is_reconciled and not (scope.compared.open_elsewhere or overridden) else ExitCode.REFUSED
-    dropped = dropped_since(plan, rest, read_spooled_plan(kept))
+    dropped = dropped_since(plan, rest, read_spooled_plan(spool))
     count = plan.count - rest.count - dropped.count
     unchanged = "Nothing was changed." if mode.dry_run or scope.compared.loss is None else "Nothing was brought back."
-    settings.mark_done(message := unchanged if rest is plan else f"Brought back {count:,} of {plan.count:,}.", code)
+    message = unchanged if rest is plan else f"Brought back {count:,} of {plan.count:,}."
+    settings.mark_done(message, code)
     state, about_loss = _record(client, scope.compared, choices.skip, mode, is_reconciled=is_reconciled)
     value = {
         **_result_json(plan, rest, dropped, refused),
         "unapplied": msgspec.to_builtins(old.unapplied),
         "unchecked": scope.gaps,
-        "overridden": [one._asdict() for one in overridden],
+        "overridden": [change._asdict() for change in overridden],
         "is_good": code is ExitCode.OK,
         "loss_state": state,
     }
@@ -140,8 +141,8 @@ def _is_plan_confirmed(settings: CliSettings, plan: PlanSummary) -> bool:
 
 def _report_overridden(newer: NewerDecisions) -> list[Affected]:
     overridden = newer.overridden()
-    for one in overridden:
-        warn(f"{one.name} was changed ({one.kind}) just as an older change came back. Repeat the newer change.")
+    for change in overridden:
+        warn(f"{change.name} was changed ({change.kind}) just as an older change came back. Repeat the newer change.")
     return overridden
 
 
@@ -158,18 +159,20 @@ def _record(
 ) -> tuple[str | None, list[str]]:
     """Update the ledger's record of the data loss. Return its state (None if unrecorded) and notes for the operator."""
     if (loss := compared.loss) is None:
-        return None, ["--remember had no effect, because the ledger has no record of this loss."] * mode.remembers
+        no_effect = "--remember had no effect, because the ledger has no record of this loss."
+        return None, [no_effect] if mode.remembers else []
     try:
         if not mode.dry_run and compared.record(client, skipped, remembers=mode.remembers, is_reconciled=is_reconciled):
             return "reconciled", ["The loss is closed as reconciled."]
     except ClientError as error:
         # Only warn, since the comparison is still valid. A read-only caller may run --apply when nothing is missing.
-        return loss.state, [f"The record of the loss may lack this run{', and its --skip' * mode.remembers}: {error}"]
+        lacking = "this run, and its --skip" if mode.remembers else "this run"
+        return loss.state, [f"The record of the loss may lack {lacking}: {error}"]
     lines = []
     if loss.is_open and (postponed := compared.postponed(skipped, remembers=mode.remembers)):
+        hint = "" if "*" in postponed else " To leave it out permanently, run this again with --remember."
         lines.append(
-            "The loss stays open, because --skip holds for this run only: a later one may bring that back."
-            + " To leave it out permanently, run this again with --remember." * ("*" not in postponed)
+            f"The loss stays open, because --skip holds for this run only: a later one may bring that back.{hint}"
         )
     if loss.is_open and is_reconciled and not compared.is_complete:
         lines.append(
@@ -229,7 +232,7 @@ def _describe(item: PlanItem) -> str:
     if not item.records:
         return item.what or "a new account"
     first = item.records[0]
-    more = f", and {len(item.records) - 1:,} more" if item.records[1:] else ""
+    more = f", and {len(item.records) - 1:,} more" if len(item.records) > 1 else ""
     return f"{format_money(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
 
 
@@ -239,7 +242,8 @@ def _advice(rest: PlanSummary, refused: Sequence[PlanItem], mode: ApplyMode, gap
         if not mode.keep_going:
             yield "Nothing after it was tried. To bring back all that the ledger accepts, add --keep-going."
     elif rest.count:
-        yield f"To bring back the {rest.count:,} that are missing, run this again{' without --dry-run' * mode.dry_run}."
+        how = " without --dry-run" if mode.dry_run else ""
+        yield f"To bring back the {rest.count:,} that are missing, run this again{how}."
     if rest.left:
         yield f"Decide on the {len(rest.left):,} left to you, and run this again with --include ID or --skip ID."
     if not (rest.count or rest.left):

@@ -44,11 +44,14 @@ to_index_option: Final = click.option(
 
 def unapplied_tables(events: Sequence[LoggedEvent]) -> Iterator[Table | str]:
     if events:
-        yield f"Left out by --to-index: {len(events):,}" + ", all of them in --json" * (len(events) > _UNAPPLIED_SHOWN)
+        hint = ", all of them in --json" if len(events) > _UNAPPLIED_SHOWN else ""
+        yield f"Left out by --to-index: {len(events):,}{hint}"
         shown = table("entry", "by", "kind", "id", "from", "to", "minor units", right=["entry", "minor units"])
-        for one in events[:_UNAPPLIED_SHOWN]:
-            amount = "" if one.amount is None else f"{one.amount}"
-            shown.add_row(f"{one.index}", one.by, one.kind, one.id, one.debit_account, one.credit_account, amount)
+        for event in events[:_UNAPPLIED_SHOWN]:
+            amount = "" if event.amount is None else f"{event.amount}"
+            shown.add_row(
+                f"{event.index}", event.by, event.kind, event.id, event.debit_account, event.credit_account, amount
+            )
         yield shown
 
 
@@ -155,7 +158,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
     check_directories(planned, file, config, identity)
-    targets = [url, *(one.target for one in planned.backups), _configured(settings)]
+    targets = [url, *(check.target for check in planned.backups), _configured(settings)]
     for target in dict.fromkeys(filter(None, targets)):
         with suppress(ConfigError, StorageError):
             open_backups(target, None).try_mark_all_ends(config.cluster_id)
@@ -164,13 +167,13 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     for check in obstacles(checks):
         if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
-    found = planned.found
+    bootstrap_id = planned.found.founding_id
     override = "" if ignore_backup else "--ignore-backup"
     for check in checks:
         # Ignore a target that cannot be opened. Without --ignore-backup, the check above has refused it already.
         with suppress(ConfigError):
             if check.reach is not BackupReach.ABSENT:
-                disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
+                disarm_for("raftpay recover", check.target, config.cluster_id, bootstrap_id, override=override)
     has_more = any(check.reach is BackupReach.FURTHER for check in obstacles(checks))
     restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES, identity=identity, is_backup_ahead=has_more)
     settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
@@ -244,8 +247,8 @@ def _next_steps(settings: CliSettings, made: RecoveryPlan, out: Path, identity: 
             "again with --rolled-back and all directories. Otherwise readers of events must undo and read again all "
             "events since the last recovery, or since the ledger began."
         )
-    if found := obstacles(made.backups):
-        yield from (_describe_check(check, made) for check in found)
+    if blocking := obstacles(made.backups):
+        yield from (_describe_check(check, made) for check in blocking)
         return
     for check in made.backups:
         if check.reach is BackupReach.SOURCE:
@@ -277,7 +280,7 @@ def _reconcile_steps(made: RecoveryPlan, identity: Path | None) -> Iterator[str]
         yield "Once the ledger is open, bring back what only other disks have:"
     key = [] if identity is None else ["--identity", str(identity)]
     for side in made.others:
-        olds = [word for one in side.survivors for word in ("--old", one.path)]
+        olds = [word for disk in side.survivors for word in ("--old", disk.path)]
         yield f"  {shlex.join(['raftpay', 'reconcile', *olds, *key, '--apply'])}"
 
 
@@ -299,10 +302,10 @@ def _notes_after_apply(checks: Sequence[BackupCheck], config: ClusterConfig) -> 
 def _tables(made: RecoveryPlan) -> Iterator[Table | str]:
     numbers = ["last entry", "of term", "committed up to"]
     disks = table("node", "directory", *numbers, "", right=numbers, whole=["node"])
-    for one in made.disks:
-        cells = (one.last_index, one.last_term, one.committed_index)
-        verdict = styled_word("ok") if one == made.found.best and not made.backup_source else ""
-        disks.add_row(one.node, one.path, *(f"{cell:,}" for cell in cells), verdict)
+    for disk in made.disks:
+        cells = (disk.last_index, disk.last_term, disk.committed_index)
+        verdict = styled_word("ok") if disk == made.found.best and not made.backup_source else ""
+        disks.add_row(disk.node, disk.path, *(f"{cell:,}" for cell in cells), verdict)
     yield disks
     yield from unapplied_tables(made.unapplied)
     if made.doubtful:

@@ -57,15 +57,15 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
         raise click.UsageError("this needs all nodes of the cluster: give its file with --config, and no --address")
     if identity is not None and BackupKeys.load(identity).identity is None:
         raise ConfigError(f"{identity} only writes backups: expected backup.identity, which reads them")
-    site = SiteRejoin(settings.cluster(), settings.certificate(), max(settings.deadline_s, _REJOIN_DEADLINE_S_MIN))
-    states = site.look(say)
+    cluster = SiteRejoin(settings.cluster(), settings.certificate(), max(settings.deadline_s, _REJOIN_DEADLINE_S_MIN))
+    states = cluster.look(say)
     if has_rejoined(states):
         code = ExitCode.DONE_BEFORE
         message = "This is the standby of the live ledger already; nothing was changed."
     else:
-        states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say, is_lazy=is_lazy)
+        states = cluster.rejoin(states, b"" if identity is None else identity.read_bytes(), say, is_lazy=is_lazy)
         code = settings.mark_done("This cluster is the standby of the live ledger.")
-        site.wait_following()
+        cluster.wait_following()
         message = (
             "This cluster is now the standby of the live ledger. It promotes itself only after `raftpay standby arm`. "
             "After a loss, keep the old data until `raftpay reconcile --old DIR` finds nothing missing."
@@ -102,9 +102,9 @@ standby.add_command(rejoin)
 @pass_settings
 def show_status(settings: CliSettings) -> int:
     """Show how far the standby has followed. Exits with 3 if it is stalled."""
-    found = _following(_leader(settings))
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
-    return ExitCode.NODE_FAILED if found.problem else ExitCode.OK
+    following = _following(_leader(settings))
+    emit(msgspec.to_builtins(following), is_json=settings.is_json, table=lambda: [key_value_table(_facts(following))])
+    return ExitCode.NODE_FAILED if following.problem else ExitCode.OK
 
 
 @standby.command()
@@ -202,8 +202,8 @@ def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool)
     with open_client(settings) as client:
         client.arm_standby(silence_s, admits=admits)
     settings.mark_done(f"This standby is {'armed' if silence_s else 'disarmed'}.")
-    found = _following(_leader(settings))
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    following = _following(_leader(settings))
+    emit(msgspec.to_builtins(following), is_json=settings.is_json, table=lambda: [key_value_table(_facts(following))])
     if silence_s:
         say("Run `raftpay maintenance` before you stop the primary, or this standby takes over.")
     return ExitCode.OK
@@ -259,9 +259,13 @@ def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
         f"This closes another cluster permanently: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, "
         f"backed up to {following.source}{last}."
     )
-    cut_off = " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
-    other_cas = " WARNING: this standby trusts other CAs, so that cluster's clients may be unable to connect to it."
-    return message + cut_off * accepts_loss + other_cas * following.has_other_cas
+    if accepts_loss:
+        message += (
+            " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
+        )
+    if following.has_other_cas:
+        message += " WARNING: this standby trusts other CAs, so that cluster's clients may be unable to connect to it."
+    return message
 
 
 def _epoch_facts(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
@@ -294,13 +298,14 @@ def _following(leader: NodeStatus) -> FollowingInfo:
     return leader.following
 
 
-def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
-    yield "follows", found.source
-    yield "last log entry", f"{found.index:,}"
-    if found.time:
-        yield "backed up at", f"{format_time(found.time)}, {format_duration(time.time() - found.time / 1e9)} ago"
-    yield "problem", found.problem or "none"
-    if (arming := found.arming) is None:
+def _facts(following: FollowingInfo) -> Iterator[tuple[str, str]]:
+    yield "follows", following.source
+    yield "last log entry", f"{following.index:,}"
+    if following.time:
+        age_s = time.time() - following.time / 1e9
+        yield "backed up at", f"{format_time(following.time)}, {format_duration(age_s)} ago"
+    yield "problem", following.problem or "none"
+    if (arming := following.arming) is None:
         yield "self-promotion", "not armed"
     else:
         yield "self-promotion", "under way" if arming.state == "promoting" else f"armed by {arming.by}"
@@ -308,5 +313,5 @@ def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
             yield "silence", f"{arming.silent_s:.0f} s of {arming.silence_s:g} s"
         yield "gateways write", "at once, before reconciliation" if arming.admits else "after `raftpay admit`"
         yield "held back by", arming.held_back or "nothing"
-    if found.has_other_cas:
+    if following.has_other_cas:
         yield "warning", "it trusts other CAs than the primary: see `raftpay doctor`"
