@@ -93,8 +93,10 @@ def check_ledgers(
         if not reached:
             problems = "; ".join(f"{node.name} ({node.address}): {node.problem}" for node in nodes.values())
             raise NotCommitted(f"no node can be checked: {problems}")
-        # A check that passes after a refill means that the refill is over. After a lazy restore, all nodes may fetch.
-        refilling = [] if all(one.lacks_history for one in reached) else [one for one in reached if one.lacks_history]
+        # Wait for a node that is being refilled, because operators take a passed check to mean that it is complete.
+        refilling = [node for node in reached if node.lacks_history]
+        if len(refilling) == len(reached):
+            refilling = []  # After a lazy restore all nodes lack history, and can be compared all the same.
         has_ledger = any(node.has_data for node in reached)
         if has_ledger and not refilling and (common := set.intersection(*(set(node.digests) for node in reached))):
             index = max(common)

@@ -43,6 +43,8 @@ _BACKUP_FOLDER_NAME: Final = "backup-folder"
 _HIDDEN_FOLDERS: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 - nothing is put there
 # This folder has the systemd units and the script that installs them. deploy/ has links to the units.
 _HOST_FILES: Final = Path(__file__).with_name("host_files")
+# A standby copies all other sections of its primary's cluster file.
+_OWN_SECTIONS: Final = ("cluster", "nodes", "tls")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,60 +63,63 @@ class PrimarySettings:
     certificates: dict[str, Path]
 
 
-def read_primary_settings(first: ClusterConfig, identity: Path | None) -> PrimarySettings:
-    """Collect what a new standby needs from `first`, the configuration of its primary.
+def read_primary_settings(primary: ClusterConfig, identity: Path | None) -> PrimarySettings:
+    """Collect what a new standby needs from the configuration of its primary.
 
     `identity` is the key file that decrypts the primary's backup. Raises ConfigError if a standby could not follow the
     primary with this configuration and key.
     """
-    if first.backup is None:
+    if primary.backup is None:
         raise ConfigError(
-            f"{first.path} has no section [backup], and a standby follows the backup. Set that up first: see "
+            f"{primary.path} has no section [backup], and a standby follows the backup. Set that up first: see "
             "docs/operate/backups.md"
         )
-    keys = _backup_keys(first, identity)
-    document = tomllib.loads(first.path.read_text(encoding="utf-8-sig"))
-    document["standby"] = {"source": first.backup.target}
+    keys = _backup_keys(primary, identity)
+    document = tomllib.loads(primary.path.read_text(encoding="utf-8-sig"))
+    document["standby"] = {"source": primary.backup.target}
     if keys:
         document["backup"]["key"] = KEY_NAME
         document["standby"]["key"] = IDENTITY_NAME
-    sections = "".join(section(*item) for item in document.items() if item[0] not in ("cluster", "nodes", "tls"))
-    tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
-    head = tls if first.step_aside else ["step_aside = false", *tls]
+    sections = "".join(section(name, table) for name, table in document.items() if name not in _OWN_SECTIONS)
+    tls = [] if primary.tls is None else ["", "[tls]", f'client = "{primary.tls.client}"']
+    head = tls if primary.step_aside else ["step_aside = false", *tls]
     if "replace_after_s" in document["cluster"]:
-        head = [f"replace_after_s = {first.replace_after_s}", *head]
-    addresses = {address for node in first.nodes.values() for address in (node.peer, node.client)}
-    return PrimarySettings(head, sections, addresses, keys, _certificates(first))
+        head = [f"replace_after_s = {primary.replace_after_s}", *head]
+    addresses = {address for node in primary.nodes.values() for address in (node.peer, node.client)}
+    return PrimarySettings(head, sections, addresses, keys, _certificates(primary))
 
 
-def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]:
-    assert first.backup is not None
-    if first.backup.key is None:
+def _backup_keys(primary: ClusterConfig, identity: Path | None) -> dict[str, Path]:
+    assert primary.backup is not None
+    if primary.backup.key is None:
         if identity is not None:
-            raise ConfigError(f"{first.path} has no key under [backup], so nothing is encrypted: leave out --identity")
+            raise ConfigError(
+                f"{primary.path} has no key under [backup], so nothing is encrypted: leave out --identity"
+            )
         return {}
     if identity is None:
         raise ConfigError(
-            f"the backup of {first.cluster_id} is encrypted, and a standby's nodes must read it. Add --identity "
+            f"the backup of {primary.cluster_id} is encrypted, and a standby's nodes must read it. Add --identity "
             f"{IDENTITY_NAME}: each of their folders gets a copy"
         )
     reads = BackupKeys.load(identity)
-    if reads.identity is None or reads.signed_by != BackupKeys.load(first.backup.key).signed_by:
+    if reads.identity is None or reads.signed_by != BackupKeys.load(primary.backup.key).signed_by:
         raise ConfigError(
-            f"{identity} does not read what {first.backup.key} writes: expected the {IDENTITY_NAME} made with that key"
+            f"{identity} does not read what {primary.backup.key} writes: expected the {IDENTITY_NAME} made with "
+            "that key"
         )
-    return {KEY_NAME: first.backup.key, IDENTITY_NAME: identity}
+    return {KEY_NAME: primary.backup.key, IDENTITY_NAME: identity}
 
 
-def _certificates(first: ClusterConfig) -> dict[str, Path]:
+def _certificates(primary: ClusterConfig) -> dict[str, Path]:
     """Return the TLS files that a standby copies from its primary.
 
     They include the CAs' private keys, because the standby must be able to renew certificates if the primary is lost.
     """
-    if first.tls is None:
+    if primary.tls is None:
         return {}
-    folder = first.tls.folder
-    stems = (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
+    folder = primary.tls.folder
+    stems = (NODES_CA, CLIENTS_CA, f"client-{primary.tls.client}")
     paths = [folder / f"{stem}.{kind}" for stem in stems for kind in ("crt", "key")]
     if missing := [path.name for path in paths if not path.exists()]:
         raise ConfigError(
@@ -148,7 +153,9 @@ def make_cluster(
     backup, whose keys are created too, and `lease_s` and `is_synchronous` are its settings. `zones` maps each node to
     its zone. Raises ConfigError if the arguments do not describe a valid cluster, or if the folder exists.
     """
-    inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
+    inherited = standby_of or PrimarySettings(
+        head=["", "[tls]"], sections="", addresses=set(), keys={}, certificates={}
+    )
     check_zones(list(hosts), zones or {}, leader_zone)
     head = [f"leader_zone = {json.dumps(leader_zone)}", *inherited.head] if leader_zone else inherited.head
     text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), head, spares=spares, zones=zones or {})
@@ -290,7 +297,7 @@ def _render(
         _check_new_node(name, given)
         host = bare_host(name, given)
         offset = on_host[host] = on_host.get(host, -1) + 1
-        table = node_table(name, host, [port and port + offset for port in ports])
+        table = node_table(name, host, [port + offset if port else 0 for port in ports])
         if name in zones:
             table["zone"] = zones[name]
         text += section(f"nodes.{name}", table | ({"spare": True} if name in spares else {}))

@@ -98,8 +98,8 @@ class NamedNode:
     def liveness_problem(self, *, timeout_s: float, certificate: Path | None) -> str:
         """Return why the node fails a liveness check, or "".
 
-        An answer without a name counts, such as a rejection of our certificate. Such a problem affects all nodes alike,
-        so a failed check would restart the whole cluster.
+        An answer that names no node passes the check, for example a rejection of our certificate. Such a problem
+        affects all nodes alike, so a failed check would restart the whole cluster.
         """
         answers = self._ask(timeout_s, certificate)
         if self._try_find(answers) is not None:
@@ -122,7 +122,10 @@ class NamedNode:
         return ask_all(addresses, lambda address: _identify(address, timeout_s, certificate))
 
     def _try_find(self, answers: Mapping[str, NodeStatus | str | None]) -> str | None:
-        """Return the node's address. A standby has the same names as its primary, so the first ledger counts."""
+        """Return the address at which the node has answered, or None.
+
+        A standby's nodes may have the same names as its primary's. So only the first bootstrap id that answers counts.
+        """
         bootstrap_id = 0
         for address, status in answers.items():
             if isinstance(status, NodeStatus) and self.cluster_id in (None, status.cluster_id):
@@ -163,7 +166,9 @@ def catch_up_problem(
         why = f"it {status.catch_up.progress}"
     elif why and status.history is not None:
         why += f" ({status.history.progress})"
-    return why and (status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`")
+    if not why:
+        return ""
+    return status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`"
 
 
 def readiness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
@@ -187,7 +192,9 @@ def readiness_problem(address: str, *, timeout_s: float, certificate: Path | Non
     if leader is None or leader.role != "leader" or leader.cluster_id != status.cluster_id:
         where = f" ({status.leader} at {status.leader_address})" if status.leader_address else ""
         return f"no leader{where} confirms that it takes payments. Run `raftpay status`"
-    return leader.refusal and f"the leader {leader.name} takes no payments: {leader.refusal}. See `raftpay status`"
+    if leader.refusal:
+        return f"the leader {leader.name} takes no payments: {leader.refusal}. See `raftpay status`"
+    return ""
 
 
 def wait_for(problem_of: Callable[..., str], *subject: str, deadline_s: float, certificate: Path | None = None) -> str:
