@@ -37,10 +37,10 @@ class BackupFinding(NamedTuple):
 def inspect(
     backups: BackupRepository, history: BackupHistory, check: Callable[[BackupHistory], str | None]
 ) -> BackupFinding | None:
-    """Run a check, which returns what it has left out. Returns None if the whole backup expires meanwhile.
+    """Run `check`, which returns what it could not look at. Returns None if the whole backup expires meanwhile.
 
-    Expiry removes saved states before their snapshots and log. So a failure does not count if the oldest of the
-    history's states has gone since, and the check is repeated on what is left.
+    Expiry removes saved states before their snapshots and log. So if the check fails and the oldest state has gone
+    since, the failure may be due to an expiry, and the check is repeated on what is left.
     """
     while history.states or history.damage:
         try:
@@ -52,12 +52,12 @@ def inspect(
             if not is_damage or not history.states:
                 return BackupFinding(history, str(error), "its backup could not be read")
             finding = BackupFinding(history, str(error))
-        present = {one.bootstrap_id: one for one in backups.histories(history.cluster_id, is_whole=False)}
+        present = {other.bootstrap_id: other for other in backups.histories(history.cluster_id, is_whole=False)}
         current = present.get(history.bootstrap_id)
         if current is None:
             return None
         if _is_expiring(current, present.get(current.successor)):
-            # Only states that have gone meanwhile prove an expiry. Without them, damage looks the same.
+            # If the backup had several states a moment ago, an expiry is under way. Otherwise it may be damaged.
             return None if len(history.states) > 1 else finding._replace(unchecked=_MAY_BE_EXPIRING)
         if backups.oldest_start(current) <= min(state.start for state in history.states):
             return finding
@@ -74,7 +74,7 @@ def check_present(backups: BackupRepository, history: BackupHistory) -> str | No
     """Check that the target has each object that a restore of the last entry needs, and its oldest snapshot."""
     recipe = _last_recipe(history)
     for state in backups.state_list(history).oldest(1)[:1]:
-        # The state is looked for last, because an expiry removes it first.
+        # An expiry removes a state before its snapshot. So a snapshot is lost only if its state is still there.
         is_missing = state.snapshot is not None and not backups.store.has(_snapshot_object(history, state.snapshot))
         if is_missing and backups.store.has(state.name):
             raise CorruptionError(f"the oldest snapshot, of entry {state.start:,}, is missing from the backup")

@@ -235,7 +235,7 @@ def put_files(
         try:
             backups.objects.put_file(name, read_parts(disk, path), what=path)
         except CorruptionError as error:
-            if _is_own_copy(disk, files[name]):
+            if _has_own_encoding(disk, files[name]):
                 raise StorageError(_FOREIGN_SNAPSHOT.format(path=path)) from error
             raise DamagedFileError(path, str(error)) from error
     if absent:
@@ -243,8 +243,8 @@ def put_files(
         raise HistoryMissingError(number_in(path), f"the backup lacks {path}, which this node has not fetched yet")
 
 
-def _is_own_copy(disk: Disk, named: StateFile) -> bool:
-    """Return whether a sealed file is sound, and differs from the named one only because another node wrote that."""
+def _has_own_encoding(disk: Disk, named: StateFile) -> bool:
+    """Return whether this node's sealed file is intact, and `named` describes another node's encoding of its rows."""
     if named.name.endswith(LIST_SUFFIX):
         _, is_sound = next(expand_file_lists(disk, [named]))
         return is_sound and not is_intact(disk, named)

@@ -192,7 +192,7 @@ def open_log(path: Path, opened: ExitStack) -> RaftLog:
 
 
 def read_log(path: Path, opened: ExitStack) -> RaftLog:
-    """Do as `open_log` without the lock. Raises StorageError, also if a running node writes at the wrong moment."""
+    """Open a log like `open_log`, but without the lock. Raises StorageError, also if a node writes meanwhile."""
     cluster_id, _ = read_identity(path)
     disk = OverlayDisk(path)
     check_not_diverged(disk)

@@ -42,7 +42,7 @@ def derive(
 ) -> None:
     """Write a segment's lookup file and index file. Raises CorruptionError if its rows do not match its digest.
 
-    Without `takes_turns`, the caller must limit how many large segments are in memory at once.
+    With `takes_turns`, only one thread at a time has a large segment in memory. Otherwise the caller must limit that.
     """
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
     with ExitStack() as alone:
@@ -86,8 +86,9 @@ class BackgroundDeriver:
                 known = self._names.setdefault(at, {})
                 known[digest] = sorted({*known.get(digest, ()), arrived})
         if self._waiting:
-            number = self._waiting[-1][0].number + 1
-            previous = self._waiting[-1][0].digest
+            last_queued, _ = self._waiting[-1]
+            number = last_queued.number + 1
+            previous = last_queued.digest
         return list(self._chain_reader.manifests_among(self._names, number, previous))
 
     def ready(
@@ -113,8 +114,11 @@ class BackgroundDeriver:
             self.stop()
 
     def _derived(self, waiting_max: int) -> Iterator[Manifest]:
-        while self._waiting and (len(self._waiting) > waiting_max or self._waiting[0][1].done()):
-            manifest, work = self._waiting.popleft()
+        while self._waiting:
+            manifest, work = self._waiting[0]
+            if len(self._waiting) <= waiting_max and not work.done():
+                return
+            self._waiting.popleft()
             work.result()
             yield manifest
 

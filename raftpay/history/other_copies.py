@@ -23,7 +23,8 @@ logger = logging.getLogger("raftpay.node")
 def adopt_other_copies(disk: Disk, store: TableStore, lacking: Iterable[str], adopted: set[str]) -> Steps:
     """Put the copies of the `lacking` files in place if they have the right rows, and remove them otherwise.
 
-    Their names are added to `adopted`. A copy stays aside while another lacking file of its segment has none.
+    The names of the accepted files are added to `adopted`. A segment is judged only once each of its lacking files has
+    a copy. Until then, the copies stay aside.
     """
     by_segment: dict[int, dict[str, str]] = {}
     for name in filter(is_segment_file, lacking):

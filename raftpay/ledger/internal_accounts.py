@@ -27,4 +27,4 @@ PREFIXES: Final = {NO_CURRENCY: (SYSTEM_PREFIX, FILES_ACCOUNT, RUNS_ACCOUNT), TE
 
 
 def are_internal(currency: str, *account_ids: str) -> bool:
-    return currency in PREFIXES and all(one.startswith(PREFIXES[currency]) for one in account_ids)
+    return currency in PREFIXES and all(id_.startswith(PREFIXES[currency]) for id_ in account_ids)

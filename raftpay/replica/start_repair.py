@@ -57,6 +57,7 @@ class StartRepair:
     is_stopping: Callable[[], bool]
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     wait_s: float = PEERS_WAIT_S
+    # Decodes the sealed files that peers send.
     segments: TableStore = field(default_factory=ParquetStore)
 
     async def open_replica(self) -> StoredReplica:

@@ -68,22 +68,24 @@ _decoder: Final = msgspec.msgpack.Decoder(list[StateFile])
 
 def encode_list(files: list[StateFile]) -> bytes:
     body = msgspec.msgpack.encode(files)
-    return crc32c(body).to_bytes(4, "little") + body
+    return _CRC.pack(crc32c(body)) + body
 
 
 def decode_list(name: str, data: bytes) -> list[StateFile]:
     """Decode a file that lists history files. Raises CorruptionError if its crc is wrong."""
-    # The crc of no bytes is 0, so an empty file would pass.
-    if len(data) <= 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
+    crc = data[: _CRC.size]
+    body = data[_CRC.size :]
+    # The crc of no bytes is 0, so four zero bytes would pass without the first test.
+    if not body or crc != _CRC.pack(crc32c(body)):
         raise CorruptionError(f"{name}: the crc is wrong", files=[name])
-    return _decoder.decode(data[4:])
+    return _decoder.decode(body)
 
 
 def _read_list(disk: Disk, path: str, wanted: StateFile) -> list[StateFile] | None:
     """Return the files that the list at `path` names, or None if it is corrupt or not the wanted list.
 
-    Another node's list of the same segments has another digest if their files have other bytes. A list is named after
-    its last segment, so that name identifies it.
+    Two nodes may encode the same segments differently, and their lists then have different digests. A list is named
+    after its last segment, so any list that ends with that segment is accepted.
     """
     try:
         data = read_whole(disk, path)
@@ -533,7 +535,7 @@ def _blocks(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeader, int]:
     head = file.pread(_HEAD.size + _CRC.size, 0)
-    if len(head) < _HEAD.size + _CRC.size or head[:8] != _MAGIC:
+    if len(head) < _HEAD.size + _CRC.size or not head.startswith(_MAGIC):
         raise _damaged(name, 0, "it does not begin like a snapshot")
     _, version, length = _HEAD.unpack_from(head)
     # The header has no fixed size limit, because it can list any number of history files.

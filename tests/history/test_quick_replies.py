@@ -515,7 +515,7 @@ def test_a_flipped_bit_is_left_to_the_path_that_repairs_it(story, section, tmp_p
 def garble_run(dice, run, path, whole):
     """Changes some bytes of an index file's B-tree, and gives the pages right checksums."""
     path.write_bytes(whole)
-    data = bytearray(PagedFile(run._open()[0]).pages(0, len(whole) // PAGE_BYTES))
+    data = bytearray(PagedFile(run._open().file).pages(0, len(whole) // PAGE_BYTES))
     for first, count in run.layout.levels:
         for start, width in dice.choices(((0, 8), (8 * 341, 4)), k=dice.choice((1, 10))):
             data[first * CONTENT_BYTES + start + dice.randrange(width * min(count, 341))] = dice.choice((0, 1, 255))

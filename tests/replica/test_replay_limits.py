@@ -179,6 +179,6 @@ def test_a_segment_with_another_number_of_accounts_is_reported(node):
     last = node.pay(SIZES.segment_entries + 1)
     node.take_snapshot()
 
-    differences = replayed(node).beside(node.archive.sealed.manifest(0), [[0, 0]] * 4)
+    differences = replayed(node).differences_from(node.archive.sealed.manifest(0), [[0, 0]] * 4)
 
     assert list(differences) == [f"2 accounts are open at its end, 3 in the snapshot of entry {last}"]

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import chain, islice
 from mmap import mmap
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -128,6 +128,11 @@ class RunLayout:
         self.pages = page
 
 
+class _OpenedRun(NamedTuple):
+    file: DiskFile
+    paged: PagedFile
+
+
 class IndexRun:
     """Reads one index file. Use it only within `ReadCache.do`. Raises PageDamagedError if it is missing or corrupt.
 
@@ -149,7 +154,7 @@ class IndexRun:
         self.has_bad_filter = False
         self._read_cache = read_cache
         self._open_file = open_file
-        self._opened: tuple[DiskFile, PagedFile] | None = None
+        self._opened: _OpenedRun | None = None
         # While the file is open, this describes it to the compiled code in native/paging.pyx.
         self.compiled: native.paging.Run | None = None
         # Identifies this index file in the page cache. Using `self` would keep this object alive after it is replaced.
@@ -167,16 +172,16 @@ class IndexRun:
         self._opened = None
         self.compiled = None
         if opened is not None:
-            opened[1].close()
+            opened.paged.close()
 
-    def _open(self) -> tuple[DiskFile, PagedFile]:
+    def _open(self) -> _OpenedRun:
         if self._opened is None:
             file = self._open_file(self.name)
             if file is None:
                 raise PageDamagedError(self.name, 0)
-            self._opened = file, PagedFile(file, self._read_cache, start=self.head.encode())
-            if self._opened[1].descriptor is not None:
-                self.compiled = native.paging.Run(self._opened[1], self._shape, self.layout.levels)
+            self._opened = _OpenedRun(file, PagedFile(file, self._read_cache, start=self.head.encode()))
+            if self._opened.paged.descriptor is not None:
+                self.compiled = native.paging.Run(self._opened.paged, self._shape, self.layout.levels)
         return self._opened
 
     def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
@@ -200,7 +205,7 @@ class IndexRun:
             return
         count = min(_LOADED_PAGES, -(-(len(memory) - start) // size))
         try:
-            data = memoryview(self._open()[1].pages(self.layout.filter.first_page + self._loaded_pages, count))
+            data = memoryview(self._open().paged.pages(self.layout.filter.first_page + self._loaded_pages, count))
         except CorruptionError:
             self.has_bad_filter = True
             return
@@ -210,7 +215,7 @@ class IndexRun:
 
     def _blocks(self, offsets: "array[int]") -> bytes:
         try:
-            data = self._read_cache.gather(self._open()[0], offsets, BLOCK_BYTES)
+            data = self._read_cache.gather(self._open().file, offsets, BLOCK_BYTES)
         except CorruptionError:
             data = b""
         # After a failed read, return zeros, which fail the checksum and so mark the filter as corrupt.
@@ -221,7 +226,7 @@ class IndexRun:
 
         With `is_sifted`, the Bloom filter is tested first.
         """
-        pages = self._open()[1]
+        pages = self._open().paged
         base = self.head.base
         if pages.descriptor is not None:
             shape = self._shape if is_sifted else None
@@ -280,9 +285,10 @@ class IndexRun:
         return self._read_cache.page(self._owner, (level, number), self._read_page)
 
     def _read_page(self, place: tuple[int, int]) -> tuple[memoryview, memoryview]:
-        first, count = self.layout.levels[place[0]]
-        view = memoryview(self._open()[1].pages(first + place[1]))
-        count = min(PAGE_ENTRIES, count - place[1] * PAGE_ENTRIES)
+        level, number = place
+        first, count = self.layout.levels[level]
+        view = memoryview(self._open().paged.pages(first + number))
+        count = min(PAGE_ENTRIES, count - number * PAGE_ENTRIES)
         return view[: 8 * count].cast("Q"), view[OFFSETS_START : OFFSETS_START + 4 * count].cast("I")
 
 
@@ -316,7 +322,9 @@ def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
     """Return the header for the merge of consecutive index files, given their headers, oldest first."""
     first = heads[0]
     last = heads[-1]
-    count, id_keys, other_keys = map(sum, zip(*((it.count, it.id_keys, it.other_keys) for it in heads), strict=True))
+    count = sum(head.count for head in heads)
+    id_keys = sum(head.id_keys for head in heads)
+    other_keys = sum(head.other_keys for head in heads)
     bounds = widest(head.bounds for head in heads)
     return RunHeader(
         first.seed, first.first, last.last, last.digest, first.base, last.end, count, id_keys, other_keys, bounds
@@ -354,7 +362,9 @@ class _MergeInput:
     def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
         self._pages = PagedFile(file, start=head.encode())
         self._shift = np.uint32(head.base - base)
-        self._page, self._left = (RunLayout(head).levels or [(0, 0)])[0]
+        levels = RunLayout(head).levels
+        # The next page to read from the lowest level, which has all entries, and how many entries are left there.
+        self._page, self._left = levels[0] if levels else (0, 0)
         # The entries that were read but not yet merged. Their offsets are already adjusted for the merged file.
         self.held = _NO_ENTRIES
 
@@ -455,7 +465,9 @@ class _LevelWriter:
             cells.reshape(-1)[:count] = column[:count]
             pages[:, start : start + PAGE_ENTRIES * column.itemsize] = cells.view(np.uint8)
         self._write(self._page, pages)
-        self._page, self.left, self._held = self._page + len(pages), self.left - count, _joined((held[count:],))
+        self._page += len(pages)
+        self.left -= count
+        self._held = _joined((held[count:],))
         return held[:count:PAGE_ENTRIES]
 
 

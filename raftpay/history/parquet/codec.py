@@ -274,6 +274,10 @@ DECODE_ERRORS: Final = (
     zstd.ZstdError,
 )
 _LENGTH_BYTES: Final = 4
+# The decoder reads these fields of parquet.thrift's FileMetaData.
+_SCHEMA, _ROW_GROUPS, _KEY_VALUES, _CREATED_BY = 2, 4, 5, 6
+# It reads these fields of each RowGroup.
+_CHUNKS, _TOTAL_BYTE_SIZE, _NUM_ROWS = 1, 2, 3
 
 
 def own_footer(data: bytes) -> Fields | None:
@@ -285,32 +289,32 @@ def own_footer(data: bytes) -> Fields | None:
         footer = ThriftReader(data, end - int.from_bytes(data[end : end + _LENGTH_BYTES], "little")).struct()
     except DECODE_ERRORS:
         return None
-    return footer if footer.get(6) == AUTHOR else None
+    return footer if footer.get(_CREATED_BY) == AUTHOR else None
 
 
 def metadata_of(footer: Fields) -> dict[str, str]:
-    return {pair[1].decode(): pair[2].decode() for pair in footer[5]}
+    return {pair[1].decode(): pair[2].decode() for pair in footer[_KEY_VALUES]}
 
 
 def unpacked_bytes(footer: Fields) -> int:
     """Return the size of a file's pages before compression. Texts take about as much once they are decoded."""
-    return sum(int(group[2]) for group in footer[4])
+    return sum(int(group[_TOTAL_BYTE_SIZE]) for group in footer[_ROW_GROUPS])
 
 
 def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> TableColumns:
     """Decode a Parquet file's columns. Raises one of DECODE_ERRORS unless it has exactly the given `rows`."""
-    if [column[4].decode() for column in footer[2][1:]] != ["row", *table.texts, *table.numbers]:
+    if [column[4].decode() for column in footer[_SCHEMA][1:]] != ["row", *table.texts, *table.numbers]:
         raise ValueError("it has other columns")
     texts = {name: new_texts() for name in table.texts}
     numbers = {name: np.empty(len(rows), dtype) for name, dtype in {"row": "<i8", **table.numbers}.items()}
     done = 0
-    for group in footer[4]:
-        count = group[3]
+    for group in footer[_ROW_GROUPS]:
+        count = group[_NUM_ROWS]
         if not 0 < count <= len(rows) - done:
             raise ValueError("it has more rows")
-        for name, chunk in zip(("row", *texts, *table.numbers), group[1], strict=True):
-            reader = ThriftReader(data, chunk[3][9])
-            size = reader.struct()[3]
+        for name, chunk in zip(("row", *texts, *table.numbers), group[_CHUNKS], strict=True):
+            reader = ThriftReader(data, chunk[3][9])  # ColumnChunk.meta_data.data_page_offset
+            size = reader.struct()[3]  # PageHeader.compressed_page_size
             page = data[reader.at : reader.at + size]
             if name in texts:
                 _add_texts(texts[name], zstd.decompress(page), count)
@@ -329,7 +333,7 @@ def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> 
 def _unpack(page: bytes, cells: Ints) -> int:
     """Decode the delta-packed numbers at the start of `page` into `cells`, and return the offset at which they end."""
     reader = ThriftReader(page, 0)
-    if (reader.varint(), reader.varint(), reader.varint()) != (128, 4, len(cells)):
+    if (reader.varint(), reader.varint(), reader.varint()) != (_BLOCK, _BLOCK // _MINIBLOCK, len(cells)):
         raise ValueError("a page has other blocks than expected")
     cells[0] = reader.zigzag()
     return native.sealing.unpack_deltas(page, reader.at, cells)

@@ -116,7 +116,7 @@ class FileFetcher:
             if not lacking:
                 return True
             wanted = first_to_fetch(lacking)
-            # A file that is lacking again has not stayed on the disk.
+            # If a file that was fetched is lacking again, the disk has not kept it, and another fetch would not help.
             unavailable = [file for file in wanted if file in fetched] or await self.fetch(wanted)
             if unavailable:
                 self._inventory.note_unavailable(unavailable[0])

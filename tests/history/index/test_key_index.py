@@ -444,7 +444,7 @@ def test_compiled_code_takes_no_damaged_filter_or_short_file_for_a_missing_key(t
     head, path = written(disk, 0, hashes), tmp_path / "index/0"
     with closing(reader(disk, "index/0", head)) as whole:
         assert whole.few(hashes, 2, is_sifted=True) == [head.base]
-        pages, levels, shape = whole._open()[1], whole.layout.levels, whole._shape
+        pages, levels, shape = whole._open().paged, whole.layout.levels, whole._shape
         data = path.read_bytes()
         flipped = bytes(byte ^ 1 for byte in data)
         path.write_bytes(flipped if damage == "flipped" else data[:4096])
