@@ -27,7 +27,7 @@ from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
-from raftpay_cli.recovery.backup import identity_option
+from raftpay_cli.recovery.backup import identity_option, try_cluster
 from raftpay_cli.recovery.in_place import check_directories, move_advice
 from raftpay_cli.recovery.restore import advice, check_none_runs, disarm_for, restored_facts, where_restored
 from raftpay_cli.settings import CONFIG_NAME, CliSettings
@@ -190,17 +190,9 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     return ExitCode.OK
 
 
-def _try_cluster(settings: CliSettings) -> ClusterConfig | None:
-    """Making a plan does not require a cluster file."""
-    try:
-        return settings.cluster()
-    except ConfigError:
-        return None
-
-
 def _configured(settings: CliSettings) -> str | None:
     """Return the backup target named in the cluster file, or None."""
-    config = _try_cluster(settings)
+    config = try_cluster(settings)
     return None if config is None or config.backup is None else config.backup.target
 
 
@@ -266,7 +258,7 @@ def _next_steps(settings: CliSettings, made: RecoveryPlan, out: Path, identity: 
     key = f" --identity {shlex.quote(str(identity))}" if identity else ""
     apply_with = f"raftpay recover apply {shlex.quote(str(out))} --config"
     stop = "If you accept that, make sure that every old node is permanently stopped"
-    config = _try_cluster(settings)
+    config = try_cluster(settings)
     if config is not None and (moves := move_advice(made, out, config, identity)):
         yield f"{stop}. To recover into the directories of another cluster file, run `{apply_with} FILE{key}`."
         yield moves
