@@ -6,7 +6,7 @@ snapshots contain only committed entries, and each node records how far it knew 
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -237,8 +237,7 @@ def surviving_ledger(
     `identity`.
     """
     best = survey.best
-    replica = StoredReplica.open(OverlayDisk(Path(best.path)), replica_options(survey, sizes))
-    try:
+    with closing(StoredReplica.open(OverlayDisk(Path(best.path)), replica_options(survey, sizes))) as replica:
         missing = MissingHistory(replica.disk, backup_urls, identity)
         if missing.urls:
             replica.archive.read_missing = missing.read
@@ -271,8 +270,6 @@ def surviving_ledger(
             is_forked=any(disk.forked for disk in survey.survivors),
             unapplied=tuple(events_in(entries_between(replica.journal, last_index + 1, best.last_index))),
         )
-    finally:
-        replica.close()
 
 
 def replica_options(survey: DiskSurvey, sizes: WindowSizes) -> ReplicaOptions:

@@ -250,11 +250,8 @@ class Archive:
         return encode_lookup(segment, manifest, files, is_row_major=self.writes_row_major)
 
     def _read_header(self, name: str) -> LookupHeader:
-        file = self.disk.open(name)
-        try:
+        with closing(self.disk.open(name)) as file:
             return read_header(file)[0]
-        finally:
-            file.close()
 
     # ---- Loading segments that are already on disk
 
@@ -329,12 +326,9 @@ class Archive:
 
     def _has_sizes(self, files: Iterable[StateFile]) -> bool:
         for known in files:
-            file = self.disk.open(known.name)
-            try:
+            with closing(self.disk.open(known.name)) as file:
                 if file.size() != known.size_bytes:
                     return False
-            finally:
-                file.close()
         return True
 
     def _names(self, folder: str) -> list[str]:

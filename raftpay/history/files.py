@@ -3,6 +3,7 @@
 import errno
 import hashlib
 from collections.abc import Iterable
+from contextlib import closing
 from typing import Final
 
 from raftpay.errors import CorruptionError, StorageError
@@ -21,9 +22,8 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     """
     parts = list(parts)
     yield from write_file(disk, name, parts)
-    file = disk.open(name)
     offset = 0
-    try:
+    with closing(disk.open(name)) as file:
         for part in parts:
             if file.pread(len(part), offset) != part:
                 raise CorruptionError(f"{name}: the data read back differs from what was written, after byte {offset}")
@@ -31,8 +31,6 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
             yield
         if file.size() != offset:
             raise CorruptionError(f"{name}: {offset} bytes were written, {file.size()} are there")
-    finally:
-        file.close()
 
 
 def parts_of(data: bytes) -> list[bytes]:

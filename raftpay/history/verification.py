@@ -49,31 +49,25 @@ from raftpay.storage.snapshots import LIST_SUFFIX, SUMMARY_SUFFIX, OpenFile, Sta
 
 def check_file(known: StateFile, open_file: OpenFile) -> Steps:
     """Check a segment's file. Raises CorruptionError if its bytes have changed, StorageError if it is missing."""
-    file = open_file(known.name)
     digest = hashlib.sha256()
-    try:
+    with contextlib.closing(open_file(known.name)) as file:
         size = file.size()
         for offset in range(0, size, STEP_BYTES):
             digest.update(file.pread(STEP_BYTES, offset))
             yield
-    finally:
-        file.close()
     if (size, digest.digest()) != (known.size_bytes, known.digest):
         raise CorruptionError(f"{known.name}: its bytes differ from those sealed")
 
 
 def check_derived(name: str, open_file: OpenFile) -> Steps:
     """Check a rebuildable file, such as an index file. Raises CorruptionError, or StorageError if it is missing."""
-    file = open_file(name)
-    try:
+    with contextlib.closing(open_file(name)) as file:
         if name.endswith(LIST_SUFFIX):
             decode_list(name, file.pread(file.size(), 0))
         elif name.endswith(SUMMARY_SUFFIX):
             decode_summary_file(name, file.pread(file.size(), 0))
         else:
             yield from check_pages(file)
-    finally:
-        file.close()
 
 
 # What a later row may have to match. `captured` is the amount captured so far if the row continues a hold, or else 0.

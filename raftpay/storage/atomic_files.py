@@ -6,7 +6,7 @@ instead.
 """
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 from raftpay.errors import DiskFullError, StorageError
@@ -86,14 +86,11 @@ def run_steps(steps: Steps) -> None:
 
 
 def read_parts(disk: Disk, name: str) -> Iterator[bytes]:
-    file = disk.open(name)
-    try:
+    with closing(disk.open(name)) as file:
         offset = 0
         while part := file.pread(_PART_BYTES, offset):
             yield part
             offset += len(part)
-    finally:
-        file.close()
 
 
 def read_whole(disk: Disk, name: str) -> bytes:

@@ -10,7 +10,7 @@ disk is full, so that the node can start. It is only for files that can be rebui
 import os
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -163,11 +163,8 @@ class OverlayDisk:
         """Do nothing, because a folder in the overlay is only a prefix of file names."""
 
     def rename(self, old: str, new: str) -> None:
-        file = self.open(old)
-        try:
+        with closing(self.open(old)) as file:
             data = bytearray(file.pread(file.size(), 0))
-        finally:
-            file.close()
         self._contents[old] = None
         self._contents[new] = _Content(data)
 

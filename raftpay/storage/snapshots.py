@@ -29,7 +29,7 @@ from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, FormatVersionError, StorageError
 from raftpay.storage.advice import REBUILD_ADVICE
-from raftpay.storage.atomic_files import put_in_place, read_whole, write_file
+from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, write_file
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.journal_format import check_cluster, cluster_hash
@@ -446,11 +446,8 @@ class SnapshotStore:
     def part_bytes(self, part: str) -> int:
         if not self.disk.exists(part):
             return 0
-        file = self.disk.open(part)
-        try:
+        with closing(self.disk.open(part)) as file:
             return file.size()
-        finally:
-            file.close()
 
     def parts(self) -> list[str]:
         names = (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER))
@@ -460,8 +457,7 @@ class SnapshotStore:
 
     def chunks(self, info: SnapshotInfo) -> Iterator[bytes]:
         """Yield the state's bytes from a snapshot, checking their crcs. Raises CorruptionError."""
-        file = self.disk.open(info.name)
-        try:
+        with closing(self.disk.open(info.name)) as file:
             _, offset = _read_header(file, info.name, self.cluster)
             total = 0
             while True:
@@ -472,20 +468,17 @@ class SnapshotStore:
                     return
                 total = crc32c(data, total)
                 yield data
-        finally:
-            file.close()
 
     def _verify_at_once(self, name: str) -> SnapshotInfo:
         written = SnapshotResult()
-        for _ in self._verify(name, written):
-            continue
+        run_steps(self._verify(name, written))
         assert written.info is not None
         return written.info
 
     def _verify(self, name: str, written: SnapshotResult, open_file: OpenFile | None = None) -> Steps:
         """Verify a whole snapshot file, and store its SnapshotInfo in `written.info`. Raises CorruptionError."""
-        file = (open_file or self.disk.open)(name)
-        try:
+        open_file = open_file or self.disk.open
+        with closing(open_file(name)) as file:
             header, offset = _read_header(file, name, self.cluster)
             digest = hashlib.sha256(file.pread(offset, 0))
             total = 0
@@ -503,8 +496,6 @@ class SnapshotStore:
                 raise _damaged(name, start, "the crc of the whole file is wrong")
             if file.size() != offset:
                 raise _damaged(name, offset, f"the file has {file.size()} bytes and should end here")
-        finally:
-            file.close()
         written.info = SnapshotInfo(name, header, offset, digest.digest())
 
 
