@@ -38,6 +38,10 @@ logger = logging.getLogger("raftpay.node")
 DIVERGED_NAME: Final = "wrong-books"
 
 
+def _read_or_empty(disk: Disk, name: str) -> bytes:
+    return read_whole(disk, name) if disk.exists(name) else b""
+
+
 def mark_if_diverged(disk: Disk, error: Exception) -> None:
     """Write the marker file that blocks a restart, if `error` says that the ledger diverged. Raises StorageError."""
     if isinstance(error, DivergedLedgerError):
@@ -77,11 +81,7 @@ def may_be_standby(disk: Disk) -> bool:
 
 def read_restore_point(disk: Disk) -> str:
     """Return the point to which this directory was restored, or "" if none is recorded. Raises StorageError."""
-    return (
-        read_whole(disk, _RESTORE_POINT_NAME).decode(errors="replace").strip()
-        if disk.exists(_RESTORE_POINT_NAME)
-        else ""
-    )
+    return _read_or_empty(disk, _RESTORE_POINT_NAME).decode(errors="replace").strip()
 
 
 _ORIGIN_NODES_NAME: Final = "origin-nodes"
@@ -95,11 +95,7 @@ def save_origin_nodes(disk: Disk, peers: Mapping[str, str]) -> None:
 def read_origin_nodes(disk: Disk) -> dict[str, str]:
     """Return the peer addresses of the cluster that was backed up, or {} if the file is missing or damaged."""
     try:
-        return (
-            msgspec.json.decode(read_whole(disk, _ORIGIN_NODES_NAME), type=dict[str, str])
-            if disk.exists(_ORIGIN_NODES_NAME)
-            else {}
-        )
+        return msgspec.json.decode(_read_or_empty(disk, _ORIGIN_NODES_NAME), type=dict[str, str])
     except ValueError:
         return {}
 
@@ -154,12 +150,11 @@ def has_history_source(disk: Disk) -> bool:
 
 def read_history_source(disk: Disk) -> str:
     """Return the URL of the backup that has the missing history, or "" if none is recorded."""
-    data = read_whole(disk, HISTORY_SOURCE_NAME) if disk.exists(HISTORY_SOURCE_NAME) else b""
-    return data.decode("utf-8-sig", errors="replace").strip()
+    return _read_or_empty(disk, HISTORY_SOURCE_NAME).decode("utf-8-sig", errors="replace").strip()
 
 
 def read_history_key(disk: Disk) -> bytes:
-    return read_whole(disk, HISTORY_KEY_NAME) if disk.exists(HISTORY_KEY_NAME) else b""
+    return _read_or_empty(disk, HISTORY_KEY_NAME)
 
 
 def forget_history_key(disk: Disk) -> None:
@@ -191,11 +186,7 @@ def forget_leased_target(disk: Disk, url: str) -> None:
 
 
 def _read_leased_targets(disk: Disk) -> list[str]:
-    return (
-        read_whole(disk, LEASED_TARGETS_NAME).decode(errors="replace").splitlines()
-        if disk.exists(LEASED_TARGETS_NAME)
-        else []
-    )
+    return _read_or_empty(disk, LEASED_TARGETS_NAME).decode(errors="replace").splitlines()
 
 
 def _write_leased_targets(disk: Disk, urls: list[str]) -> None:
