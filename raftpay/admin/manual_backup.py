@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from raftpay.admin.check import ANSWER_TIMEOUT_S
@@ -30,16 +31,12 @@ def back_up(
     its directory on this machine, and NotCommitted if the node has not caught up with a leader.
     """
     seen, path = _source(view, in_file, node)
-
-    def applied() -> AppliedState:
-        return _applied(seen, peers, deadline_s, certificate)
-
     peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
     if problem := wait_for(_lag, seen.address, deadline_s=deadline_s, certificate=certificate):
         raise NotCommitted(f"{seen.name} ({seen.address}): {problem}. No backup was made")
     if (status := probe(seen.address, certificate=certificate)) is not None:
         _check_is_no_copy(status)
-    return take_backup(path, open_target(), applied)
+    return take_backup(path, open_target(), partial(_applied, seen, peers, deadline_s, certificate))
 
 
 def _lag(address: str, *, timeout_s: float, certificate: Path | None) -> str:

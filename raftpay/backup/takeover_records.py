@@ -63,14 +63,6 @@ def _marker(term: int, place: str) -> str:
     return f"{_MARKER}{term}-{place}"
 
 
-def _promises_in(names: Collection[str]) -> Promises:
-    return Promises(
-        leases_s=[float(match[1]) for match in map(_LEASE.fullmatch, names) if match],
-        markers=[name for name in names if name.startswith(_MARKER)],
-        has_successor=_SUCCESSOR in names,
-    )
-
-
 class SuccessorRecord:
     """Reads and writes one cluster's successor and leases in the backup target. All methods raise StorageError."""
 
@@ -134,7 +126,12 @@ class SuccessorRecord:
         return self.promises().leases_s
 
     def promises(self) -> Promises:
-        return _promises_in(self._store.list(self.folder))
+        names = self._store.list(self.folder)
+        return Promises(
+            leases_s=[float(match[1]) for match in map(_LEASE.fullmatch, names) if match],
+            markers=[name for name in names if name.startswith(_MARKER)],
+            has_successor=_SUCCESSOR in names,
+        )
 
     def leader_place(self, url: str) -> str:
         """Return the location whose marker a leader needs to release entries. It is the same on every machine."""

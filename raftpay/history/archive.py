@@ -28,7 +28,7 @@ from raftpay.history.groups import GroupFiles
 from raftpay.history.index.account_index import AccountSegmentIndex
 from raftpay.history.index.catalog import CatalogEntry, SealedSegments
 from raftpay.history.index.key_index import KeyIndex
-from raftpay.history.index.lookup_format import LookupHeader, encode_lookup, read_header, without_notes
+from raftpay.history.index.lookup_format import encode_lookup, read_header, without_notes
 from raftpay.history.index.lookup_reader import LookupFile, open_lookup
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import CACHE_BYTES, ReadCache
@@ -192,12 +192,10 @@ class Archive:
         assert segment.number <= self.segments, f"segment {segment.number} comes after {self.segments}"
         manifest = manifest_of(segment, self._previous(segment.number))
         yield
-        files = []
+        files: list[StateFile] = []
         for table in TABLES:
             if len(segment.tables[table.name]):
-                sealed: list[StateFile] = []
-                yield from self._seal_table(segment, manifest, table, sealed)
-                files += sealed
+                yield from self._seal_table(segment, manifest, table, files)
         yield from self._derive(segment, manifest, files)
         self.by_account.retry_deferred()
         self.summaries.retry_deferred()
@@ -235,7 +233,8 @@ class Archive:
                 f"segment {number} differs from the summary that this node relied on", advice=REBUILD_ADVICE
             )
         yield from publish(self.disk, lookup_name(manifest), self._encode_lookup(segment, manifest, files))
-        header = self._read_header(lookup_name(manifest))
+        with closing(self.disk.open(lookup_name(manifest))) as file:
+            header, _ = read_header(file)
         self.summaries.expect(number)
         yield from self.summaries.add(number, summary)
         if not self.index.covers(number):
@@ -248,10 +247,6 @@ class Archive:
 
     def _encode_lookup(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Iterable[bytes]:
         return encode_lookup(segment, manifest, files, is_row_major=self.writes_row_major)
-
-    def _read_header(self, name: str) -> LookupHeader:
-        with closing(self.disk.open(name)) as file:
-            return read_header(file)[0]
 
     # ---- Loading segments that are already on disk
 

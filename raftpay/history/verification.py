@@ -35,13 +35,14 @@ from raftpay.history.columns import (
     genesis,
     replay,
 )
+from raftpay.history.files import state_file
 from raftpay.history.index.pages import check_pages
 from raftpay.history.parquet.store import TableStore
 from raftpay.history.summaries import decode_summary_file, summary_of
 from raftpay.ledger.fields import decode_metadata, encode_metadata
 from raftpay.ledger.flags import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, SUCCESSOR, TARGETED, VOID
 from raftpay.ledger.sealed_history import BalanceColumns
-from raftpay.storage.atomic_files import read_parts, read_whole
+from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import STEP_BYTES, Steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.snapshots import LIST_SUFFIX, SUMMARY_SUFFIX, OpenFile, StateFile, decode_list
@@ -203,10 +204,7 @@ def _file_problems(disk: Disk, chain_reader: ChainReader, manifest: Manifest) ->
     """Yield a message for each file of the segment whose bytes have changed since it was sealed on this node."""
     header = chain_reader.header(lookup_name(manifest))
     for known in header.files if header is not None else ():
-        digest = hashlib.sha256()
-        for part in read_parts(disk, known.name):
-            digest.update(part)
-        if digest.digest() != known.digest:
+        if state_file(disk, known.name).digest != known.digest:
             yield f"{known.name}: its bytes differ from those sealed"
 
 
