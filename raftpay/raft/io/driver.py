@@ -54,9 +54,10 @@ class Driver:
         self._has_just_begun_sync = False
         self._is_step_due = False
         self._timer: asyncio.TimerHandle | None = None
-        # This event wakes the callers of `until` each time the engine has run. It stays set once the driver stops.
-        self._stepped = asyncio.Event()
+        # This event wakes the callers of `until` each time the engine has run, and when the driver stops.
+        self._wakeup = asyncio.Event()
         self._waiter_count = 0
+        self._has_stopped = False
 
     def start(self, make_fsync_runner: FsyncRunnerFactory) -> None:
         self._fsync_runner = make_fsync_runner(self._loop, self._on_sync_done)
@@ -72,7 +73,8 @@ class Driver:
             await asyncio.to_thread(self._fsync_runner.stop)
             # From Python 3.15 on, `to_thread` need not yield. Report the last fsync before the journal closes.
             await asyncio.sleep(0)
-        self._stepped.set()
+        self._has_stopped = True
+        self._wakeup.set()
 
     def call(self, method: Callable[..., None], *args: object) -> None:
         """Call an engine method, and schedule `_step` if the engine has work left. A fatal error stops the node."""
@@ -100,7 +102,8 @@ class Driver:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self._engine.options.tick_s, self._tick)
-        # The event loop reads its sockets between any two ticks. So all that arrived before the previous tick is read.
+        # An election timeout may count only time in which messages were read. The event loop reads its sockets between
+        # any two ticks, so every message that arrived before the previous tick has been read.
         self._engine.elections.read_until_s = self._ticked_s
         self._ticked_s = self._now()
         self._step(is_timer=True)
@@ -129,8 +132,8 @@ class Driver:
             self.fail(error)
             return
         if self._waiter_count:
-            self._stepped.set()
-            self._stepped.clear()
+            self._wakeup.set()
+            self._wakeup.clear()
         if self._engine.should_apply_now:
             # Apply the remaining entries in the next loop iteration, so that messages are handled in between.
             self._step_soon()
@@ -169,12 +172,11 @@ class Driver:
     async def until(self, is_met: Callable[[], bool]) -> None:
         """Wait until `is_met` returns True. Raises LeadershipLostError if this node stops first."""
         while not is_met():
-            has_stopped = self._stepped.is_set()  # A step clears the event again at once.
-            if has_stopped:
+            if self._has_stopped:
                 raise LeadershipLostError("this node has stopped")
             self._waiter_count += 1
             try:
-                await self._stepped.wait()
+                await self._wakeup.wait()
             finally:
                 self._waiter_count -= 1
 
@@ -184,4 +186,5 @@ class Driver:
         logger.critical("raft stops error=%s", error, exc_info=is_bug)
         resolve(self.failure, error)
         self._engine.applier.abandon()
-        self._stepped.set()
+        self._has_stopped = True
+        self._wakeup.set()
