@@ -208,7 +208,7 @@ class RaftNode:
         return self._engine.state.role
 
     @property
-    def standing(self) -> tuple[RaftRole, int, int, int]:
+    def watched_state(self) -> tuple[RaftRole, int, int, int]:
         """Return the role, term, commit index and configuration index, for callers that poll for changes."""
         state = self._engine.state
         return state.role, state.term, state.commit_index, self._engine.log.configurations.index

@@ -61,11 +61,11 @@ class PaymentFile:
 
     lines: list[SentPayment]
     # Maps the id of each invalid line to the part that is invalid: "amount" or "accounts".
-    flawed: dict[str, str]
+    flaws: dict[str, str]
 
     @property
     def ids(self) -> list[str]:
-        return [*(line.id for line in self.lines), *self.flawed]
+        return [*(line.id for line in self.lines), *self.flaws]
 
 
 def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
@@ -81,10 +81,10 @@ def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
             try:
                 line = SentPayment(row["id"], debit, credit, money.parse(row["amount"], currency), currency)
             except money.AmountError:
-                payment_file.flawed[row["id"]] = "amount"
+                payment_file.flaws[row["id"]] = "amount"
                 continue
             if debit == credit or not {debit, credit} <= known:
-                payment_file.flawed[line.id] = "accounts"
+                payment_file.flaws[line.id] = "accounts"
             else:
                 payment_file.lines.append(line)
     return payment_file
@@ -108,32 +108,37 @@ def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, dea
     """
     node = NodeReader(addresses[asked])
     walked = list[str]()
-    notes = list[str]()
+    note_count = 0
     for transfer in node.walk():
-        (notes if transfer.debit_account == FILES else walked).append(transfer.id)
+        if transfer.debit_account == FILES:
+            note_count += 1
+        else:
+            walked.append(transfer.id)
     counts = {name: ledger_size(address).transfers for name, address in addresses.items()}
     ledger_check = check_ledgers(addresses, deadline_s=deadline_s)
     return ObservedLedger(
-        list(node.transfers(ids)), walked, list(node.all_accounts()), counts, ledger_check, len(notes)
+        list(node.transfers(ids)), walked, list(node.all_accounts()), counts, ledger_check, note_count
     )
 
 
 # --- comparing the ledgers with the file
 
 
-def prove(payment_file: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed: int) -> Proof:
+def prove(
+    payment_file: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed_count: int
+) -> Proof:
     """Compare the observed ledgers with the payment file.
 
-    `refused` maps the id of each payment that was reported as refused to the reason. `flawed` is the number of lines
-    that were made invalid on purpose.
+    `refused` maps the id of each payment that was reported as refused to the reason. `flawed_count` is the number of
+    lines that were made invalid on purpose.
     """
     lines = payment_file.lines
-    held = dict(zip(payment_file.ids, observed.looked_up, strict=True))
+    records = dict(zip(payment_file.ids, observed.looked_up, strict=True))
     tally = PaymentTally()
     known = {line.id for line in lines}
     for line in lines:
-        tally.enter(line, held[line.id])
-        tally.count(line)
+        tally.enter(line, records[line.id])  # Notes whether the payment is missing or altered.
+        tally.count(line)  # Adds the payment to the expected sums of its accounts.
     lost = tally.missing
     altered = tally.altered
     # `doubled` lists the ids that occur twice, and also any transfer that matches no valid line of the payment file.
@@ -145,7 +150,7 @@ def prove(payment_file: PaymentFile, refused: Mapping[str, str], observed: Obser
         finding("each as the file has it", altered, "accounts, amounts and currencies equal", "differ"),
         finding("none is there twice", doubled, f"{len(observed.walked):,} transfers walked, all known", "too many"),
         _counts({name: count - observed.notes for name, count in observed.counts.items()}, len(known)),
-        _refusals(payment_file.flawed, refused, held, flawed=flawed),
+        _refusals(payment_file.flaws, refused, records, flawed_count),
         finding("balances = sums of the file", unequal, f"{len(names):,} accounts recomputed, all equal", "differ"),
         _trial_balances(lines, observed.ledger_check),
         same_ledger("digests equal on every node", observed.ledger_check, "{} at index {:,}"),
@@ -162,17 +167,20 @@ def _counts(counts: Mapping[str, int], distinct: int) -> DrillFinding:
 
 
 def _refusals(
-    expected: Mapping[str, str], refused: Mapping[str, str], held: Mapping[str, TransferRecord | None], *, flawed: int
+    expected: Mapping[str, str],
+    refused: Mapping[str, str],
+    records: Mapping[str, TransferRecord | None],
+    flawed_count: int,
 ) -> DrillFinding:
     faults = {
         "not refused": [name for name in expected if name not in refused],
         "wrongly refused": [name for name in refused if name not in expected],
-        "wrongly accepted": [name for name in expected if held[name] is not None],
+        "wrongly accepted": [name for name in expected if records[name] is not None],
     }
     reasons = ", ".join(f"{count} {result}" for result, count in sorted(Counter(refused.values()).items()))
-    said = f"{len(refused):,} of {flawed:,} expected" + (f": {reasons}" if reasons else "")
+    said = f"{len(refused):,} of {flawed_count:,} expected" + (f": {reasons}" if reasons else "")
     said += "".join(f"; {fault}: {abbreviate(names)}" for fault, names in faults.items() if names)
-    is_good = len(refused) == flawed and not any(faults.values())
+    is_good = len(refused) == flawed_count and not any(faults.values())
     return DrillFinding("flawed lines are refused, no others", is_good, said)
 
 

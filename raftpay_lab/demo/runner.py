@@ -201,7 +201,7 @@ def _run_on_cluster(options: DemoOptions, listener: DemoListener, sample: Sample
         addresses = {name: cluster.address(name) for name in cluster.names}
         # Scan the ledger of the node that was killed, because that node is the most likely to be wrong.
         observed = observe(addresses, payment_file.ids, asked=moments.killed, deadline_s=_CHECK_DEADLINE_S)
-        proof = prove(payment_file, read_refused(summary.report), observed, flawed=options.flawed)
+        proof = prove(payment_file, read_refused(summary.report), observed, flawed_count=options.flawed)
         listener.say("stopping the nodes")
     processors = os.cpu_count() or 1
     setting = DemoSetting(

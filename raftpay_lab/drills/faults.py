@@ -238,7 +238,7 @@ class LocalFaultInjector:
 # This many payments must succeed between two faults.
 _PAID_BETWEEN: Final = 200
 _DISK_MB: Final = 512
-# About twice as many payments would fill such a disk for good, so the load of a long drill is paced.
+# A drill with small disks spreads this many payments over its duration. About twice as many would fill a disk for good.
 _PAYMENTS_MAX: Final = 1_000_000
 # With small journal segments, a node soon needs more space and so notices a full disk. Frequent snapshots keep the
 # journal from filling the disk for good, and force a wiped node to fetch a snapshot.

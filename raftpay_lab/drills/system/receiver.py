@@ -43,7 +43,11 @@ class WebhookReceiver:
                 self.repeat_count += 1
                 return
             if event["kind"] == "ledger.rewound":
-                self._handled = {cursor: one for cursor, one in self._handled.items() if one[0] <= event["sequence"]}
+                self._handled = {
+                    cursor: (sequence, booking)
+                    for cursor, (sequence, booking) in self._handled.items()
+                    if sequence <= event["sequence"]
+                }
             self._handled[event["cursor"]] = event["sequence"], self._booking(event["kind"], event.get("transfer"))
             self._changed.notify_all()
 

@@ -43,7 +43,7 @@ class CheckedProcess(Protocol):
     raft: RaftNode
     commit_seen: int
     role_seen: str
-    standing_seen: tuple[RaftRole, int, int, int] | None
+    state_seen: tuple[RaftRole, int, int, int] | None
     applied_index: int
 
 
@@ -352,10 +352,10 @@ class RaftInvariants:
         self.incarnations[process.name] = process.hard_state.incarnation
         if raft._engine.forks.peers:
             raise self.trace.violated("the log does not fork", raft.fork)
-        standing = raft.standing
-        if standing == process.standing_seen:
-            return standing
-        process.standing_seen = standing
+        state = raft.watched_state
+        if state == process.state_seen:
+            return state
+        process.state_seen = state
         if self.configurations.get(process.name, (0, {}))[0] != raft.members_index:
             self.configurations[process.name] = raft.members_index, raft.members
             self.trace.note("members", process.name, raft.members_index, _shown(raft.members))
@@ -387,7 +387,7 @@ class RaftInvariants:
                     f"{process.journal.term_at(commit_index)}",
                 )
             process.commit_seen = commit_index
-        return standing
+        return state
 
     def _check_members(self, process: CheckedProcess, index: int) -> None:
         """Check that a node's membership comes from an entry in its log, or from a snapshot that covers that entry."""

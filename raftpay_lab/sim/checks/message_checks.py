@@ -58,9 +58,9 @@ class TimingChecker:
         self._voters: frozenset[str] = frozenset()
         # The time at which a majority last answered, or None if it has to be recomputed after a new answer.
         self._majority_s: float | None = None
-        # When this leader was seen without a majority. These times are more than half of STEP_DOWN_SLACK_S apart, so
-        # that it has ticked between any two of them.
-        self._lonely_s: list[float] = []
+        # The times at which this node was seen still leading, although it should have stepped down. They are more than
+        # half of STEP_DOWN_SLACK_S apart, so the node has ticked between any two. The third is a violation.
+        self._overdue_s: list[float] = []
 
     def received(self, raft: RaftNode, message: Message) -> None:
         """Record when the node hears from its leader. Call this before the node handles the message."""
@@ -90,19 +90,20 @@ class TimingChecker:
                     f"{self._options.name} grants {message}, {heard_for_s:.3f} s after hearing the leader",
                 )
 
-    def check_iteration(self, raft: RaftNode, standing: tuple[RaftRole, int, int, int]) -> None:
-        """Check that a leader steps down in time if no majority answers. `standing` is from `RaftNode.standing`."""
+    def check_iteration(self, raft: RaftNode, state: tuple[RaftRole, int, int, int]) -> None:
+        """Check that a leader steps down in time if no majority answers. `state` is `RaftNode.watched_state`."""
         now_s = self._clock()
-        if standing[1] != self._term or standing[3] != self._members_index:
+        _role, term, _commit_index, members_index = state
+        if term != self._term or members_index != self._members_index:
             self._begin(raft, now_s)
         latest_s = self._majority_s
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
         if now_s - latest_s <= 2 * raft._engine.timeouts.election_timeout_max_s:
-            self._lonely_s.clear()
-        elif not self._lonely_s or now_s - self._lonely_s[-1] > STEP_DOWN_SLACK_S / 2:
-            self._lonely_s.append(now_s)
-        if len(self._lonely_s) > 2:
+            self._overdue_s.clear()
+        elif not self._overdue_s or now_s - self._overdue_s[-1] > STEP_DOWN_SLACK_S / 2:
+            self._overdue_s.append(now_s)
+        if len(self._overdue_s) > 2:
             raise self._trace.violated(
                 "a leader without a majority steps down",
                 f"{self._options.name} leads in term {raft.term}, {now_s - latest_s:.3f} s after a majority answered",
@@ -110,8 +111,11 @@ class TimingChecker:
 
     def _latest_majority_s(self) -> float:
         """Return the latest time by which a majority of the voters, counting this node, had answered."""
-        needed = (len(self._voters) + 1) // 2
-        return sorted(self._answered_s[name] for name in self._voters)[-needed] if needed else float("inf")
+        if not self._voters:
+            return float("inf")  # This node is a majority by itself.
+        peers_needed = (len(self._voters) + 1) // 2
+        newest_first = sorted((self._answered_s[name] for name in self._voters), reverse=True)
+        return newest_first[peers_needed - 1]
 
     def _begin(self, raft: RaftNode, now_s: float) -> None:
         """Start tracking a new term as leader or a new membership, and give each new voter time to answer."""
@@ -122,7 +126,7 @@ class TimingChecker:
         self._members_index = raft.members_index
         self._voters = others
         self._majority_s = None
-        self._lonely_s.clear()
+        self._overdue_s.clear()
 
 
 CHECKED_MESSAGES: Final = (ReadIndex, FileChunk)

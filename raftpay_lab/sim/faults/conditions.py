@@ -48,7 +48,12 @@ class LastingConditions:
     def _after(self, seconds: float, action: Callable[[], object]) -> None:
         """Do something later, unless the conditions are lifted before."""
         lift_count = self._lift_count
-        self._world.schedule.after(seconds, lambda: lift_count == self._lift_count and action())
+
+        def act_unless_lifted() -> None:
+            if lift_count == self._lift_count:
+                action()
+
+        self._world.schedule.after(seconds, act_unless_lifted)
 
     # ---- the conditions of a node
 

@@ -17,7 +17,7 @@ from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 KIND: Final = "sick"
 # A slow leader hands over its leadership after this time. The product's default is too long for a simulated run.
 STEP_ASIDE_S: Final = 2.0
-# As with the product's defaults, the time after which followers desert a stalled leader is this much longer.
+# Followers desert a stalled leader this many seconds later than a slow leader hands over, as in the product's defaults.
 STALL_MORE_S: Final = 2
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1

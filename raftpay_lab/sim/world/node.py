@@ -139,8 +139,8 @@ class SimNode:
         self.last_words = ""
         self.starts = 0
         self.rng = random.Random(seed)
-        # Nodes often differ in the bytes of their sealed files.
-        self.segment_store = PlainStore(padding_bytes=seed % 2 * (seed % 7))
+        # Half of the nodes pad their sealed files with up to 6 bytes, so nodes often encode the same rows differently.
+        self.segment_store = PlainStore(padding_bytes=seed % 7 if seed % 2 else 0)
 
     # ---- starting and stopping the node's process
 
@@ -444,9 +444,9 @@ class SimNode:
         if process.loop.has_crashed:
             self.end(why="within a write", is_power_lost=self.crashes_by_power_loss)
         elif process.is_open:
-            standing = self.world.invariants.check_iteration(process)
+            state = self.world.invariants.check_iteration(process)
             if process.role_seen == "leader":
-                process.timing_checker.check_iteration(process.raft, standing)
+                process.timing_checker.check_iteration(process.raft, state)
             if process.node.shipping is not None:
                 self.world.site.on_shipped(process.node.shipping.shipped_index)
 

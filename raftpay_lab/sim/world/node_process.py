@@ -120,7 +120,7 @@ class SimProcess:
         self.commit_seen = 1
         self.role_seen = "follower"
         # The node's role, term, commit index and membership index at the last check of the invariants.
-        self.standing_seen: tuple[RaftRole, int, int, int] | None = None
+        self.state_seen: tuple[RaftRole, int, int, int] | None = None
         self.applied_index = 1
         # The incarnation (random id) that the data directory had when this process started.
         self.first_incarnation = 0

@@ -101,7 +101,7 @@ class ForkedInvariants(RaftInvariants):
     def check_iteration(self, process):
         process.role_seen = process.raft.role
         self.commit_max = max(self.commit_max, process.raft.commit_index)
-        return process.raft.standing
+        return process.raft.watched_state
 
     def applied(self, process, index, *_):
         process.applied_index = index

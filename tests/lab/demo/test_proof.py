@@ -20,7 +20,7 @@ SHEET = PaymentFile(
         SentPayment("p2", "bob", "shop", 250, "EUR"),
         SentPayment("p3", "shop", "alice", 100, "EUR"),
     ],
-    flawed={"p4": "amount"},
+    flaws={"p4": "amount"},
 )
 REFUSED = {"p4": "amount_invalid"}
 
@@ -82,7 +82,7 @@ def failed(proof: Proof) -> dict[str, str]:
 
 
 def test_all_holds_when_the_nodes_have_what_the_file_says() -> None:
-    proof = prove(SHEET, REFUSED, ALL_WELL, flawed=1)
+    proof = prove(SHEET, REFUSED, ALL_WELL, flawed_count=1)
 
     assert failed(proof) == {}
     assert (proof.lost, proof.altered, proof.doubled) == (0, 0, 0)
@@ -92,7 +92,7 @@ def test_all_holds_when_the_nodes_have_what_the_file_says() -> None:
 def test_a_missing_transfer_is_lost() -> None:
     observed = replace(ALL_WELL, looked_up=[ALL_WELL.looked_up[0], None, ALL_WELL.looked_up[2], None])
 
-    proof = prove(SHEET, REFUSED, observed, flawed=1)
+    proof = prove(SHEET, REFUSED, observed, flawed_count=1)
 
     assert proof.lost == 1
     assert failed(proof) == {"every payment is there": "1 lost: p2"}
@@ -106,7 +106,7 @@ def test_a_missing_transfer_is_lost() -> None:
 def test_a_transfer_with_something_changed_is_altered(change: dict[str, object]) -> None:
     changed = msgspec.structs.replace(record(SHEET.lines[0]), **change)
 
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, looked_up=[changed, *ALL_WELL.looked_up[1:]]), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, looked_up=[changed, *ALL_WELL.looked_up[1:]]), flawed_count=1)
 
     assert proof.altered == 1
     assert failed(proof) == {"each as the file has it": "1 differ: p1"}
@@ -122,14 +122,14 @@ def test_a_transfer_with_something_changed_is_altered(change: dict[str, object])
     ],
 )
 def test_a_transfer_too_many_is_doubled(walked: list[str], said: str) -> None:
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, walked=walked), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, walked=walked), flawed_count=1)
 
     assert proof.doubled > 0
     assert failed(proof) == {"none is there twice": said}
 
 
 def test_a_node_with_another_count_of_transfers_is_named() -> None:
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, counts={"n1": 3, "n2": 4, "n3": 3}), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, counts={"n1": 3, "n2": 4, "n3": 3}), flawed_count=1)
 
     assert failed(proof) == {"transfers = distinct payment ids": "n2 has 4; expected 3"}
 
@@ -144,7 +144,7 @@ def test_a_node_with_another_count_of_transfers_is_named() -> None:
     ],
 )
 def test_a_balance_that_is_not_the_sum_of_the_file_is_named(accounts: list[AccountRecord], said: str) -> None:
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, accounts=accounts), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, accounts=accounts), flawed_count=1)
 
     assert failed(proof) == {"balances = sums of the file": said}
 
@@ -158,7 +158,9 @@ def test_a_balance_that_is_not_the_sum_of_the_file_is_named(accounts: list[Accou
     ],
 )
 def test_a_trial_balance_that_is_off_is_named_with_its_node(wrong: NodeCheck, said: str) -> None:
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, ledger_check=ledger_check(node("n1"), wrong, node("n3"))), flawed=1)
+    proof = prove(
+        SHEET, REFUSED, replace(ALL_WELL, ledger_check=ledger_check(node("n1"), wrong, node("n3"))), flawed_count=1
+    )
 
     assert failed(proof) == {"ledger balanced on every node": said}
 
@@ -167,7 +169,7 @@ def test_a_node_that_does_not_answer_proves_nothing() -> None:
     silent = NodeCheck("n3", "127.0.0.1:1", None, {}, "no answer")
 
     proof = prove(
-        SHEET, REFUSED, replace(ALL_WELL, ledger_check=ledger_check(node("n1"), node("n2"), silent)), flawed=1
+        SHEET, REFUSED, replace(ALL_WELL, ledger_check=ledger_check(node("n1"), node("n2"), silent)), flawed_count=1
     )
 
     assert failed(proof).keys() == {"ledger balanced on every node", "digests equal on every node"}
@@ -176,7 +178,7 @@ def test_a_node_that_does_not_answer_proves_nothing() -> None:
 def test_digests_that_differ_are_shown() -> None:
     found = ledger_check(node("n1"), node("n2"), node("n3"), digests=("d" * 64, "e" * 64, "d" * 64))
 
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, ledger_check=found), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, ledger_check=found), flawed_count=1)
 
     assert failed(proof) == {"digests equal on every node": f"not so: n1 {'d' * 12}, n2 {'e' * 12}, n3 {'d' * 12}"}
 
@@ -193,7 +195,7 @@ def test_digests_that_differ_are_shown() -> None:
 def test_refusals_other_than_those_of_the_flawed_lines_are_named(
     refused: dict[str, str], flawed: int, part: str
 ) -> None:
-    proof = prove(SHEET, refused, ALL_WELL, flawed=flawed)
+    proof = prove(SHEET, refused, ALL_WELL, flawed_count=flawed)
 
     assert part in failed(proof)["flawed lines are refused, no others"]
 
@@ -201,15 +203,15 @@ def test_refusals_other_than_those_of_the_flawed_lines_are_named(
 def test_a_flawed_line_that_is_in_the_ledger_all_the_same_is_named() -> None:
     smuggled = record(SentPayment("p4", "alice", "bob", 1, "EUR"))
 
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, looked_up=[*ALL_WELL.looked_up[:3], smuggled]), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, looked_up=[*ALL_WELL.looked_up[:3], smuggled]), flawed_count=1)
 
     assert "wrongly accepted: p4" in failed(proof)["flawed lines are refused, no others"]
 
 
 def test_a_doctored_file_is_found_out() -> None:
-    doctored = PaymentFile([SentPayment("p1", "alice", "shop", 499, "EUR"), *SHEET.lines[1:]], SHEET.flawed)
+    doctored = PaymentFile([SentPayment("p1", "alice", "shop", 499, "EUR"), *SHEET.lines[1:]], SHEET.flaws)
 
-    proof = prove(doctored, REFUSED, ALL_WELL, flawed=1)
+    proof = prove(doctored, REFUSED, ALL_WELL, flawed_count=1)
 
     assert failed(proof).keys() == {
         "each as the file has it",
@@ -237,7 +239,7 @@ def test_the_file_is_read_without_the_payer_and_its_flaws_are_seen(tmp_path: Pat
         SentPayment("p1", "alice", "shop", 1234, "EUR"),
         SentPayment("p2", "yuki", "mise", 500, "JPY"),
     ]
-    assert sheet.flawed == {"p3": "accounts", "p4": "accounts", "p5": "accounts", "p6": "amount"}
+    assert sheet.flaws == {"p3": "accounts", "p4": "accounts", "p5": "accounts", "p6": "amount"}
     assert sheet.ids == ["p1", "p2", "p3", "p4", "p5", "p6"]
 
 
