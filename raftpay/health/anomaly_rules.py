@@ -18,6 +18,7 @@ from raftpay.indicators import SAMPLES_MAX, Sample
 # A slow node or link is reported only if the decision tree also blamed it this many seconds ago. The symptoms of a new
 # fault appear in any order, so the tree's first answer can be wrong.
 CONFIRM_S: Final = 2.0
+# A link is suspicious once its round trip is this many times the usual one, or that of the fast links.
 _NEARLY_SLOW: Final = 2.0
 _LINK_CAUSES: Final = (Cause.SLOW_LINK, Cause.LOSSY_LINK)
 # Payments count as slow if, for the last _SLOW_FOR_S seconds, commits have taken both _SLOWER_MIN times as long as
@@ -27,6 +28,7 @@ _LONGER_S_MIN: Final = 0.02
 _SLOW_FOR_S: Final = 20.0
 # Commit times are not compared with an earlier time if the load has since grown by more than this factor.
 _MORE_LOAD: Final = 1.5
+# The whole cluster is slow if every node waits for a CPU for this share of the time, or has fsyncs this long.
 _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
 
@@ -43,6 +45,11 @@ class SuspectEvidence(NamedTuple):
 
     signals: Signals
     peer: str = ""
+
+
+class CommitTimes(NamedTuple):
+    now_s: float
+    before_s: float
 
 
 def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
@@ -82,13 +89,15 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
     link is bad: the blame goes to an end that is not the leader, and peer is the opposite end.
     """
     signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
-    first, second = (
+    one, other = ends
+    one_badness, other_badness = (
         sum(max(0.0, window.of_links([link])[signal] - good) for link in window.links_of(name) if link != ends)
         for name in ends
     )
-    if first != second:
-        return ends[first < second], ""
-    return ends if (leader := moment.leader) is not None and leader.name == ends[1] else (ends[1], ends[0])
+    if one_badness != other_badness:
+        return (one if one_badness > other_badness else other), ""
+    leader = moment.leader
+    return (one, other) if leader is not None and leader.name == other else (other, one)
 
 
 def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
@@ -145,7 +154,8 @@ def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> floa
         held_s = held_s + step_s
         step_s = min(2 * step_s, 64.0)
     while (step_s := step_s / 2) >= 1:
-        held_s += step_s * (verdict in _verdicts_before(moment, held_s + step_s, model))
+        if verdict in _verdicts_before(moment, held_s + step_s, model):
+            held_s += step_s
     return moment.time_s - held_s - WINDOW_S / 2
 
 
@@ -165,7 +175,11 @@ def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect,
 
 def _link_evidence(window: SignalWindow, verdict: Suspect, only: str) -> str:
     name = verdict.node or next(iter(window.links))[0]
-    own = {ends[ends[0] == name]: window.links[ends] for ends in window.links_of(name) if not only or only in ends}
+    own = {
+        other if one == name else one: window.links[one, other]
+        for one, other in window.links_of(name)
+        if not only or only in (one, other)
+    }
     others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
     if verdict.cause is Cause.LOSSY_LINK:
         lossy = ", ".join(f"{link.loss:.0%} to {peer}" for peer, link in own.items())
@@ -217,7 +231,7 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
         cause = Cause.STARVED_CPU
         evidence = f"Each node is kept from running at least {stalled:.0%} of the time."
-    elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower[0] / 4):
+    elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower.now_s / 4):
         cause = Cause.SLOW_DISK
         evidence = f"On each node an fsync takes at least {span(fsync_s)}."
     elif slower is not None:
@@ -228,8 +242,8 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     explanation = ["the model finds no node worse than the others"]
     node = moment.leader or moment.nodes[0]
     if slower is not None:
-        since_s = moment.since(node, lambda sample: (sample.commit_s or slower[0]) > 2 * slower[1])
-        explanation.append(f"commits against before: {figure(slower[0] / slower[1])}, above {_SLOWER_MIN:g}")
+        since_s = moment.since(node, lambda sample: (sample.commit_s or slower.now_s) > 2 * slower.before_s)
+        explanation.append(f"commits against before: {figure(slower.now_s / slower.before_s)}, above {_SLOWER_MIN:g}")
     else:
         since_s = moment.since(
             node, lambda one: 2 * one.stalled > _ALL_STALLED or 2 * (one.fsync_max_s or 0.0) > _ALL_FSYNC_S
@@ -241,8 +255,8 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=explanation)
 
 
-def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
-    """Return the commit times (now, before) if commits are much slower than before under a similar load, else None."""
+def _try_slower(moment: ClusterMoment) -> CommitTimes | None:
+    """Return the commit times if commits are much slower than before under a similar load, else None."""
     border_s = moment.time_s - _SLOW_FOR_S
     now = _paying(moment, border_s, moment.time_s)
     before = _paying(moment, 0, border_s)
@@ -256,7 +270,7 @@ def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
     if len(alike) < _SLOW_FOR_S / 2:
         return None
     before_s = typical(sample.commit_s for sample in alike) or now_s
-    return (now_s, before_s) if now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN) else None
+    return CommitTimes(now_s, before_s) if now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN) else None
 
 
 def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
@@ -264,6 +278,7 @@ def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
     return len(machines) == 1 and "" not in machines
 
 
+# A reason is unusual if, in this window, it ends this many requests, this share of all, and this many times its usual.
 _WINDOW_S: Final = 20.0
 _COUNT_MIN: Final = 30
 _SHARE_MIN: Final = 0.2

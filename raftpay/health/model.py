@@ -222,9 +222,11 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
         # longest delays if either node is starved of CPU.
         delay_s = sample.loop_delay_s + max((one.loop_delay_s for one in there), default=0.0) if are_running else held_s
         trips.append(max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)))
-        usual += [] if peer.round_trip_usual_s is None else [peer.round_trip_usual_s]
-        if there and are_running:
-            lossy += peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * held_s > _SPIKE_S
+        if peer.round_trip_usual_s is not None:
+            usual.append(peer.round_trip_usual_s)
+        unexplained_s = peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * held_s
+        if there and are_running and unexplained_s > _SPIKE_S:
+            lossy += 1
     if (round_trip_s := typical(trips)) is None:
         return None
     usual_s = min(usual, default=round_trip_s)
