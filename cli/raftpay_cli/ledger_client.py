@@ -89,7 +89,7 @@ def report_limit(settings: CliSettings, client: Client) -> str:
     """If the caller sees only some accounts, say that the output leaves out the others, and return their prefix."""
     prefix = ""
     if settings.certificate() is not None:
-        with contextlib.suppress(ClientError):  # The output itself is there, and must not fail for want of this note.
+        with contextlib.suppress(ClientError):  # The command has its result, so it must not fail over this note.
             prefix = client.status().caller_accounts
     if prefix:
         say(f"Your access is limited to the accounts that begin with {prefix!r}. All others are left out.")

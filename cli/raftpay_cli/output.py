@@ -118,7 +118,7 @@ def emit(value: Any, *, is_json: bool, table: Callable[[], Iterable[Table | Text
         return
     for part in table():
         if isinstance(part, Table):
-            assert isinstance(part, SafeTable), "tables are made by `table` and `facts`"
+            assert isinstance(part, SafeTable), "tables are made by `table` and `key_value_table`"
             # Exceed the terminal's width if necessary, because a truncated number would read as a different number.
             console(width_min=part.width_min()).print(part)
         else:

@@ -165,10 +165,11 @@ class CliSettings:
 
 
 def _is_local_cluster_here() -> bool:
-    """Return whether `up` runs ./cluster.toml, or has run only that. A running ./raftpay-data goes first."""
+    """Return whether the local cluster is that of ./cluster.toml, rather than that of ./raftpay-data."""
     from raftpay.local.control import SOCKET_NAME  # noqa: PLC0415 - as in `CliSettings.cluster`
 
     if Path(DATA_DEFAULT).exists():
+        # Both may exist. Choose this directory only if its cluster runs, and the other does not.
         return Path(SOCKET_NAME).exists() and not Path(DATA_DEFAULT, SOCKET_NAME).exists()
     return Path(SOCKET_NAME).exists() or Path(GATEWAY_URL_NAME).exists()
 

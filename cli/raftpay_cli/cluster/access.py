@@ -268,13 +268,14 @@ def _access_table(found: list[AccessInfo]) -> Table:
     shown = table("name", "role", "accounts", "created", "last used", "expires", whole=["name"])
     for entry in found:
         role = ", without ".join((entry.role or "none (revoked)", *entry.without))
+        expired = "expired " if entry.is_expired else ""
         shown.add_row(
             entry.name,
             ", with ".join((role, *entry.extra)),
             entry.accounts and f"{entry.accounts}…",
             _minute(entry.created_at),
             _minute(entry.last_used_at),
-            f"{'expired ' * entry.is_expired}{_minute(entry.expires_at)}" or ("never" if entry.role else ""),
+            expired + _minute(entry.expires_at) or ("never" if entry.role else ""),
         )
     return shown
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -26,6 +26,9 @@ from raftpay_cli.settings import CliSettings
 if TYPE_CHECKING:
     from raftpay.admin.deep_check import DeepCheck
     from raftpay.replica.replay import ReplayResult
+
+# The tables show this many hex digits of a digest.
+DIGEST_SHOWN: Final = 16
 
 
 def _history_json(checked: "DeepCheck") -> dict[str, Any]:
@@ -50,15 +53,15 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:
     }
 
 
-def _replay_json(made: "ReplayResult | None", common_index: int) -> dict[str, int | bool] | None:
-    if made is None:
+def _replay_json(replay: "ReplayResult | None", common_index: int) -> dict[str, int | bool] | None:
+    if replay is None:
         return None
     return {
-        "snapshot_index": made.snapshot_index,
-        "last_index": made.last_index,
-        "committed_index": made.committed_index,
-        "segments_compared": made.compared,
-        "has_common_entry": common_index in made.digests,
+        "snapshot_index": replay.snapshot_index,
+        "last_index": replay.last_index,
+        "committed_index": replay.committed_index,
+        "segments_compared": replay.compared,
+        "has_common_entry": common_index in replay.digests,
     }
 
 
@@ -70,7 +73,7 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     yield "History, every row read"
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
     for archive in checked.archives:
-        digest = archive.findings[-1].manifest.digest.hex()[:16] if archive.findings else "-"
+        digest = archive.findings[-1].manifest.digest.hex()[:DIGEST_SHOWN] if archive.findings else "-"
         if archive.is_partial:
             verdict = styled_word("incomplete")
         else:
@@ -79,15 +82,13 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     yield shown
     yield ""
     yield from _replay_tables(checked)
-    for problem in (
-        *checked.differences,
-        *(f"{one.node}: {each}" for one in checked.archives for each in one.problems),
-    ):
+    node_problems = [f"{archive.node}: {problem}" for archive in checked.archives for problem in archive.problems]
+    for problem in (*checked.differences, *node_problems):
         yield Text(problem, style="bold red")
     if checked.elsewhere:
         names = ", ".join(checked.elsewhere)
         yield Text(f"Not read, because their directories are not on this machine: {names}.", style="yellow")
-    for name in (one.node for one in checked.archives if one.is_empty):
+    for name in (archive.node for archive in checked.archives if archive.is_empty):
         yield Text(f"{name} has no ledger, so nothing was checked there.", style="yellow")
     if checked.uncompared:
         names = ", ".join(checked.uncompared)
@@ -96,7 +97,7 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
         yield Text('Keep all these directories as they are, and see "The log has forked" in the runbook.', "bold red")
     elif checked.is_good:
         yield Text("Sealed history is intact, and its balances follow from its rows.", style="green")
-    elif checked.differences or any(one.problems and not one.is_partial for one in checked.archives):
+    elif checked.differences or any(archive.problems and not archive.is_partial for archive in checked.archives):
         yield Text(
             "The history has changed: a disk has damaged it, or somebody has altered it. Keep the data directories as "
             "they are until you know which. A running node repairs damage on its disk when it scrubs. Unless "
@@ -113,19 +114,16 @@ def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     yield "Ledger rebuilt from snapshot and journal"
     numbers = ["from entry", "to entry", "known to be\ncommitted to", "segments\ncompared", "compared\nat entry"]
     shown = table("node", *numbers, "", right=numbers)
-    for node, made in replays:
-        cells = (made.snapshot_index + 1, made.last_index, made.committed_index, made.compared)
+    for node, replay in replays:
+        cells = (replay.snapshot_index + 1, replay.last_index, replay.committed_index, replay.compared)
         index = checked.compared_at(node)
         verdict = "not compared" if index is None else "ok"
-        books_at = "-" if index is None else f"{index:,}"
+        compared_at = "-" if index is None else f"{index:,}"
         shown.add_row(
-            node, *(f"{cell:,}" for cell in cells), books_at, styled_word("differs" if made.problems else verdict)
+            node, *(f"{cell:,}" for cell in cells), compared_at, styled_word("differs" if replay.problems else verdict)
         )
     yield shown
     yield ""
-
-
-DIGEST_SHOWN: int = 16
 
 
 @click.command(cls=CliCommand)
@@ -190,8 +188,8 @@ def _exit_code(outcome: ClusterCheck | None, history: "DeepCheck | None") -> Exi
     if history is not None and history.archives and not history.is_good:
         return ExitCode.REFUSED
     # If only one of several nodes answered, its ledger could not be compared with any other.
-    is_alone = outcome is not None and len(outcome.nodes) > 1 == len(outcome.digests)
-    is_unread = history is not None and (not history.archives or any(one.is_empty for one in history.archives))
+    is_alone = outcome is not None and len(outcome.nodes) > 1 and len(outcome.digests) == 1
+    is_unread = history is not None and (not history.archives or any(archive.is_empty for archive in history.archives))
     return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
 
 
@@ -270,7 +268,9 @@ def _totals_table(outcome: ClusterCheck) -> Table:
     numbers = ["accounts", "debits\nposted", "credits\nposted", "debits\npending", "credits\npending"]
     shown = table("node", "currency", *numbers, "", right=numbers, whole=["node", "currency", ""])
     for node in outcome.nodes:
-        for line in node.totals.totals if node.problem is None and node.totals is not None else ():
+        if node.problem is not None or node.totals is None:
+            continue
+        for line in node.totals.totals:
             sums = (line.debits_posted, line.credits_posted, line.debits_pending, line.credits_pending)
             amounts = [format_amount(amount, line.currency) for amount in sums]
             verdict = styled_word("ok" if line.is_balanced else "differs")

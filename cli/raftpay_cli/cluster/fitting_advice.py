@@ -47,7 +47,7 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
 
 
 def _local_advice(finding: Finding, commands: dict[str, str]) -> str:
-    """`commands` has the command that brings back each node that is not running."""
+    """Return the advice for a cluster under `raftpay up`. `commands` says how to bring back each missing node."""
     if finding.condition == "node_down" and finding.node in commands:
         return f"Bring it back with {commands[finding.node]}."
     if not commands:

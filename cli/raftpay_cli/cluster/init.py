@@ -148,16 +148,16 @@ def init(
 
 def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
     _check_backup_options(given)
-    first = None if given.standby_of is None else load(given.standby_of)
-    cluster_id = _cluster_id(given, first)
+    primary = None if given.standby_of is None else load(given.standby_of)
+    cluster_id = _cluster_id(given, primary)
     pods = _kubernetes_site(given, cluster_id) if given.kubernetes else None
     hosts = named_hosts({"--node": given.nodes, "--spare": given.spares}, pods)
-    site = _site_options(given, hosts, first)
+    site = _site_options(given, hosts, primary)
     if pods is not None:
         site = _behind_service(site, pods, hosts)
     variables = site.backup_env or EnvFile()
-    directory = given.folder or Path(cluster_id if first is None else f"{cluster_id}-standby")
-    made = _make_cluster(directory, cluster_id, hosts, given, first)
+    directory = given.folder or Path(cluster_id if primary is None else f"{cluster_id}-standby")
+    made = _make_cluster(directory, cluster_id, hosts, given, primary)
     with removed_on_failure(directory):
         config = load(directory / "cluster.toml")
         gateways, relays = make_site(config, site)
@@ -182,7 +182,7 @@ def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
         _say_compose_steps(directory, config, urls)
     else:
         urls = [gateway.url for gateway in gateways]
-        _say_host_steps(directory, config, first, hosts)
+        _say_host_steps(directory, config, primary, hosts)
     _say_what_to_hand_out(directory, given, urls)
     warn_of_zones(config)
     for warning in variables.warnings:
@@ -191,7 +191,7 @@ def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
 
 
 def _make_cluster(
-    directory: Path, cluster_id: str, hosts: dict[str, str], given: InitOptions, first: ClusterConfig | None
+    directory: Path, cluster_id: str, hosts: dict[str, str], given: InitOptions, primary: ClusterConfig | None
 ) -> dict[str, Path]:
     return make_cluster(
         directory,
@@ -203,7 +203,7 @@ def _make_cluster(
         spares=list(hosts)[len(given.nodes) :],
         zones=given.zones,
         leader_zone=given.leader_zone,
-        standby_of=None if first is None else read_primary_settings(first, given.identity),
+        standby_of=None if primary is None else read_primary_settings(primary, given.identity),
         backup=given.backup,
         lease_s=given.lease_s,
         is_synchronous=given.synchronous,
@@ -257,15 +257,15 @@ def _check_backup_options(given: InitOptions) -> None:
         raise click.UsageError("--synchronous needs a lease: add --lease 3, for example")
 
 
-def _cluster_id(given: InitOptions, first: ClusterConfig | None) -> str:
-    if first is not None:
-        if given.cluster_id not in (None, first.cluster_id):
-            raise click.UsageError(f"a standby has the id of its cluster, {first.cluster_id}: leave out --cluster")
+def _cluster_id(given: InitOptions, primary: ClusterConfig | None) -> str:
+    if primary is not None:
+        if given.cluster_id not in (None, primary.cluster_id):
+            raise click.UsageError(f"a standby has the id of its cluster, {primary.cluster_id}: leave out --cluster")
         if given.backup or given.tokens or given.compose:
             raise click.UsageError(
                 "a standby shares the backup and tokens of its cluster: leave out --backup, --token and --compose"
             )
-        return first.cluster_id
+        return primary.cluster_id
     if given.identity is not None:
         raise click.UsageError("--identity is for a standby: add --standby-of FILE")
     if given.cluster_id is None:
@@ -342,16 +342,18 @@ def _say_compose_steps(directory: Path, config: ClusterConfig, urls: list[str]) 
         say(f"In containers, the gateways answer at {', '.join(urls)}.")
 
 
-def _say_host_steps(directory: Path, config: ClusterConfig, first: ClusterConfig | None, hosts: dict[str, str]) -> None:
-    if first is not None and first.backup is not None:
-        say(f"Fill its data directories, from here: {_restore_command(directory, first.backup)}")
+def _say_host_steps(
+    directory: Path, config: ClusterConfig, primary: ClusterConfig | None, hosts: dict[str, str]
+) -> None:
+    if primary is not None and primary.backup is not None:
+        say(f"Fill its data directories, from here: {_restore_command(directory, primary.backup)}")
         say("Move each data-NAME into the folder NAME.")
     say("Copy each folder to its host, and run there: sudo sh FOLDER/install.sh WHEEL_OR_CLONE")
     say("Or start the nodes without systemd:")
     for name, host in hosts.items():
         say(f"  on {host}: raftpay node run --config {name}/cluster.toml --name {name}")
     file = shlex.quote(os.path.relpath(directory / "cluster.toml"))
-    if first is None:
+    if primary is None:
         say(f"Then bootstrap the cluster, from here: raftpay found --config {file}")
     else:
         say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {file}")

@@ -99,7 +99,7 @@ def _warn_of_contradictions(client: Client, node: NodeConfig, *, peer: str, addr
         for option, given, in_file in options
         if given and in_file and given != in_file
     ]
-    # A node that is a member already is not added, and the advice would remove it.
+    # Do not warn about an existing member. The command changes nothing then, and the advice would remove that member.
     if differences and all(one.name != node.name for one in client.members().members):
         warn(
             f"{'; '.join(differences)}. The options win. If this adds {node.name} wrongly, run "

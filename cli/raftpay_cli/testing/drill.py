@@ -265,7 +265,7 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<8} {meaning}" for kind, meaning in ZONE_FAULTS.items())
 )
 @click.option(
-    "--on", "sites", type=click.Choice(ZONES), multiple=True, help="The zone to lose. Repeatable.  [default: each]"
+    "--on", "lost_zones", type=click.Choice(ZONES), multiple=True, help="The zone to lose. Repeatable.  [default: each]"
 )
 @click.option("--kinds", callback=partial(_kinds, ZONE_FAULTS), metavar="KIND,…", help="The faults.  [default: all]")
 @click.option(
@@ -301,7 +301,7 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
 def zones(
     settings: CliSettings,
     *,
-    sites: tuple[str, ...],
+    lost_zones: tuple[str, ...],
     kinds: list[str] | None,
     store: str | None,
     fault_s: float,
@@ -326,7 +326,7 @@ def zones(
     raftpay drill zones --on main --kinds silence --store away --turns 0
     """
     options = ZonesOptions(
-        zones=sites or ZONES,
+        zones=lost_zones or ZONES,
         faults=kinds or list(ZONE_FAULTS),
         stores_away=[store == "away"] if store else [False, True],
         fault_s=fault_s,
@@ -386,7 +386,7 @@ def restore(
     source = url or (config.backup.target if config.backup else "")
     backups = open_backups(source, identity)
     live_node = choose_live_node(view, settings.certificate())
-    scope = f"The backup is restored{' lazily' * lazy} beside the running cluster, as if that had been lost"
+    scope = f"The backup is restored{' lazily' if lazy else ''} beside the running cluster, as if that had been lost"
     drill_log = DrillLog("restore", scope, cluster_id=config.cluster_id, is_live=True, target=source)
     return _run(settings, drill_log, out, lambda at: drill_restore_live(live_node, backups, at, drill_log, lazy))
 
@@ -528,7 +528,7 @@ def system(
             raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
         drill_log = DrillLog("system", f"The primary is cut off and keeps running ({times}; seed {number})")
         return _run(settings, drill_log, out, lambda folder: drill_cutoff(times, number, folder, drill_log, say))
-    if disasters if unattended else times != _QUICK:
+    if (unattended and disasters) or (not unattended and times != _QUICK):
         raise click.UsageError(
             f"--unattended takes no disasters, and --silence, --lease and --replace-after need it or {CUTOFF}"
         )
