@@ -26,7 +26,7 @@ def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
 
 
 def rewrite(path: Path, data: bytes) -> None:
-    """Write a file atomically. It keeps its rights, its symlinks, and if allowed its owner. Raises OSError."""
+    """Write a file atomically. It keeps its mode, its symlinks, and if allowed its owner. Raises OSError."""
     path = path.resolve()
     old = path.stat() if path.exists() else None
     try:

@@ -40,7 +40,8 @@ def locked(path: Path, *, wait_s: float) -> Iterator[None]:
 def _try_lock(path: Path, held: ExitStack) -> bool:
     """Return False if another holder has the lock. Closing `held` releases it."""
     try:
-        # A hidden file stands in. A file would lose its lock with each write, and raftpay.sh locks its folder itself.
+        # Lock a hidden file, not `path`. An atomic write replaces a file and so drops its lock, and raftpay.sh already
+        # holds the lock of its folder when it calls us.
         target = path / ".raftpay.lock" if path.is_dir() else path.with_name(f".raftpay-{path.name}.lock")
         descriptor = os.open(target, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
         held.callback(os.close, descriptor)
@@ -48,7 +49,7 @@ def _try_lock(path: Path, held: ExitStack) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        return True
+        return True  # No lock can be had here, so go on without one.
     # The last holder removes the hidden file, possibly after we have opened it.
     with suppress(FileNotFoundError):
         if os.path.samestat(os.fstat(descriptor), target.stat()):

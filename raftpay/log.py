@@ -54,8 +54,10 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
+        # There is one key for each placeholder. For example, "%s lost peer=%s" has the keys "" and "peer".
         keys = _PLACEHOLDER.findall(str(record.msg).replace("%%", ""))
-        fields = dict(zip(keys, record.args or (), strict=False)) | getattr(record, _FIELDS, {})
+        fields = dict(zip(keys, record.args or (), strict=False))
+        fields |= getattr(record, _FIELDS, {})
         line |= {key: value for key, value in fields.items() if key and key not in line}
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)

@@ -66,7 +66,7 @@ class Supervisor:
         self._request_lock = asyncio.Lock()
         # The names of the nodes whose death has been reported already.
         self._reported: set[str] = set()
-        # The node that last was paused while it led. `resume leader` means that node, not its successor.
+        # The last leader that was paused. `resume leader` means that node, not its successor.
         self._paused_leader: str | None = None
         self._ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._answering: set[asyncio.Task[None]] = set()
@@ -340,7 +340,7 @@ class Supervisor:
 
     def _answer(self, *, node: str = "", message: str = "", leader: str | None = None) -> ControlReply:
         cluster = self._cluster
-        lines = [
+        nodes = [
             NodeProcess(
                 name,
                 str(cluster.state(name)),
@@ -352,4 +352,4 @@ class Supervisor:
             )
             for name in cluster.names
         ]
-        return ControlReply(node=node, message=message, leader=leader, nodes=lines)
+        return ControlReply(node=node, message=message, leader=leader, nodes=nodes)

@@ -289,7 +289,7 @@ class HealthStats(Struct, frozen=True, array_like=True):
     redirect_count: Count = 0
     # How long ago the node last asked a preferred leader to take over.
     since_asked_preferred_s: Measure | None = None
-    # True if the node leads, and has not committed in time (stalled_leader.py). Releases up to 0.10.0 do not say.
+    # True if the node leads, and has not committed in time (stalled_leader.py). Releases up to 0.10.0 omit it.
     is_late: bool = False
 
 

@@ -69,7 +69,7 @@ class StateMachine(EntryConsumer, Protocol):
         ...
 
     def adopt_other_copies(self, lacking: Sequence[str], adopted: set[str]) -> Steps:
-        """Put in place those fetched files with other bytes whose rows are right, and add their names."""
+        """Install the fetched files that encode the right rows differently, and add their names to `adopted`."""
         ...
 
     def is_fetching(self, name: str) -> bool:

@@ -125,9 +125,9 @@ class Service:
         self.reads = LinearizableReads(
             raft, self._refusals, config.limits, replica.query_jobs.run, protection.lease_clock, priority=self.priority
         )
-        # One check of the ledger's state serves all queries that arrive in an iteration of the event loop, and one
-        # serves all that run in a slice of time. These say whether the first has passed, and when the second did.
+        # True once a query has passed the check for stale data in this iteration of the event loop. Others skip it.
         self._are_reads_admitted = False
+        # The slice of time in which that check, repeated after the read barrier, last passed, or -1.
         self._checked_slice = -1
         self._cursor_epoch = CursorEpoch(replica).current
         answer_changes = partial(self._submit_query, changes_page)
@@ -260,7 +260,7 @@ class Service:
         status = self.reporter.status(self.group_commit.refusal)
         if accounts := with_current_rights(call.caller, self._ledger.access).accounts:
             status = replace(status, caller_accounts=accounts)
-            relays = [one for one in status.relays if one.owner == call.caller.name]
+            relays = [relay for relay in status.relays if relay.owner == call.caller.name]
             status = replace(status, relays=relays, expiring_clients=[], expiring_tokens=[], pause=None, automatic=[])
         call.answer(status)
 

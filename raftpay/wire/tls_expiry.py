@@ -41,8 +41,8 @@ def chain_expiry(chain: Sequence[Expiry]) -> Expiry:
     expires_s = min(link.expires_s for link in chain)
     if expires_s == first_due.expires_s:
         return first_due
-    # One link ends first, and another is due first. Alerts see only one end and one lifetime, and warn in its last
-    # quarter. For example, if the end is 9 days after the warning, the lifetime is given as 36 days.
+    # One link expires first, but another's warning begins first. Alerts warn in the last quarter of the one lifetime
+    # that they see. So if the warning must begin 9 days before the expiry, the lifetime is given as 36 days.
     return Expiry(expires_s, lifetime_s=round(4 * (expires_s - first_due.warns_s)))
 
 

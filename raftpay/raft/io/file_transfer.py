@@ -96,7 +96,7 @@ class Download:
 
     @property
     def accepted_bytes_max(self) -> int:
-        """Return the size limit. Another node may encode sealed rows in more bytes, but not in four times as many."""
+        """Return the size limit. A peer may compress the same sealed rows less well, so such files get a margin."""
         may_have_other_bytes = is_segment_file(self.name) or self.name.endswith(LIST_SUFFIX)
         return 4 * self.size_max + (1 << 20) if may_have_other_bytes else self.size_max
 
@@ -196,8 +196,8 @@ class FileTransfers:
         """Fetch a file from the first of `peers` that delivers it completely.
 
         `take` gets each chunk and its offset, and starts again at 0 when the peer changes. `done` gets the peer that
-        delivered the file, or None if none did. Files longer than `size_max` are refused, except that sealed
-        history may have other bytes on a peer. `have_bytes` resumes an earlier fetch from the same peers.
+        delivered the file, or None if none did. Files longer than `size_max` are refused, with a margin for sealed
+        history (`accepted_bytes_max`). `have_bytes` resumes an earlier fetch from the same peers.
         """
         download = Download(
             name=name,

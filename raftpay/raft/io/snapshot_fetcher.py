@@ -227,7 +227,7 @@ class SnapshotFetcher:
             if isinstance(error, DiskFullError):
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
-                # Unless `_read_snapshot` finds the right rows in other bytes, it fetches the file from another peer.
+                # `_read_snapshot` adopts a copy that only encodes the right rows differently, or asks another peer.
                 if not isinstance(error, OtherBytesError):
                     logger.warning("fetched file rejected from=%s error=%s", peer, error.found)
                 self.damaged.setdefault(file.name, set()).add(peer)

@@ -21,7 +21,7 @@ from raftpay.raft.role import LEADER
 
 logger = logging.getLogger("raftpay.raft")
 
-# A follower is prompt if its fsyncs, timer delays and round trips are shorter than this. It could commit in a second.
+# A follower is prompt if its fsyncs, timer delays and round trips are each shorter than this: together, under a second.
 _PROMPT_S: Final = 0.3
 # The first wait of rule 3, as a multiple of `RaftOptions.stall_s`.
 _WAIT_FACTOR: Final = 2
@@ -37,7 +37,7 @@ class StalledLeaderWatch:
         self._driver = driver
         self._health = health
         self._window_s = engine.options.stall_s
-        # The last entry that this node had a second ago, if it led then.
+        # The index that should be committed by now: this leader's last index of a second ago. It is 0 on a follower.
         self._due_index = 0
         # For each recent second of the term `_term`, whether its leader was late.
         self._was_leader_late: deque[bool] = deque(maxlen=self._window_s)
@@ -90,7 +90,7 @@ class StalledLeaderWatch:
         return slowest_s < _PROMPT_S and engine.membership.is_majority_with_self(near)
 
     def _try_desert(self) -> bool:
-        """Apply rules 2 and 3 to a leader that has stalled."""
+        """Return whether this node deserts the stalled leader, by rules 2 and 3. A new desertion begins a wait."""
         now_s = self._engine.now()
         if now_s > self._stalled_at_s + _FORGET_S:
             self._wait_s = self._wait_end_s = 0.0

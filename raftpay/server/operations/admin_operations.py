@@ -210,7 +210,7 @@ class AdminOperations:
 
         Such a caller must try again, and is then judged by its new rights. So two admins cannot revoke each other.
         """
-        # A call that has timed out may still be in the log.
+        # Forget the answered changes, but not while the log has a write that has timed out: that may still commit.
         in_log = (write.call for batch in self._group_commit.proposer.in_flight.values() for write in batch)
         if all(call.is_open for call in in_log):
             self._access_changes = [(changed, call) for changed, call in self._access_changes if call.is_open]
@@ -357,7 +357,7 @@ class _AuditedCall(CallProxy):
 def unlogged_steps(replica: ReplicatedLedger) -> list[AutomaticStep]:
     """Return the automatic replacements of voters that have no audit event in the ledger yet, oldest first."""
     steps = []
-    for members in replica.raft.configurations[:1]:
+    for members in replica.raft.configurations[:1]:  # The committed configuration, if there is one.
         for name, member in members.items():
             if (made := member.replaced) is not None:
                 steps.append(AutomaticStep(made.time_ns, f"promote_spare {made.by}", made.evidence))
