@@ -64,7 +64,7 @@ SECTIONS: Final = {
         "doctor": "Find out which node is sick, why, and what to do.",
         "check": "Check that the ledger balances and is the same on every node.",
         "member": "List, add, replace and remove nodes.",
-        "maintenance": "Hold back spares and a standby's self-promotion for a time.",
+        "maintenance": "Pause automatic recovery for a time.",
         "upgrade": "Finish an upgrade that is held.",
         "cert": "Create and list TLS certificates.",
         "access": "Grant and revoke roles.",

@@ -2,7 +2,7 @@
 
 `Destination` says which nodes may answer. A long query first tries a follower (connections/read_routing.py).
 A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. Every request
-tries the cluster that serves the ledger before the other site. retries.py decides what a failed attempt means.
+tries the cluster that serves the ledger before the other one. retries.py decides what a failed attempt means.
 """
 
 import logging

@@ -167,7 +167,7 @@ def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect,
     if verdict.cause is Cause.STARVED_CPU:
         was = "" if past is None else f", and it was {past.stalled:.0%} before"
         theirs = typical(other.stalled for other in others)
-        return f"It is kept from running {own.stalled:.0%} of the time. For the others that is {theirs:.0%}{was}."
+        return f"The node waits for a CPU {own.stalled:.0%} of the time. For the others that is {theirs:.0%}{was}."
     was = "" if past is None or past.fsync_s is None else f", and it took {span(past.fsync_s)} before"
     theirs = typical(other.fsync_s for other in others)
     return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{was}."
@@ -230,7 +230,7 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     where = "the machine" if _share_machine(moment.nodes) else "every node"
     if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
         cause = Cause.STARVED_CPU
-        evidence = f"Each node is kept from running at least {stalled:.0%} of the time."
+        evidence = f"Each node waits for a CPU at least {stalled:.0%} of the time."
     elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower.now_s / 4):
         cause = Cause.SLOW_DISK
         evidence = f"On each node an fsync takes at least {span(fsync_s)}."

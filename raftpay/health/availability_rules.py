@@ -43,7 +43,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
             # This finding can be a brief false alarm: a node that is shutting down also answers only its peers.
-            evidence = f"Its peers reach it, but it does not answer at {node.address}.{_dns_note(node)}"
+            evidence = f"Its peers reach the node, but it does not answer at {node.address}.{_dns_note(node)}"
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
         heard_s = _heard_s(moment, node)
@@ -51,7 +51,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
         yield finding(
             "node_down",
             node.name,
-            (f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
+            (f"The node does not answer at {node.address}" if moment.is_present else "The node took no samples")
             + _silence(moment, node)
             + (_dns_note(node) if moment.is_present else "")
             + _outlook(moment, node),
@@ -182,7 +182,7 @@ def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
         if moment.is_present and node.refusal:
             yield finding("unobserved", node.name, f"{node.refusal}.")
         elif leader is not None and node is not leader and (since_s := _cut_since(moment, leader, node)):
-            evidence = f"It runs, but {leader.name} has had no reply from it for {span(moment.time_s - since_s)}."
+            evidence = f"The node runs, but {leader.name} has had no reply from it for {span(moment.time_s - since_s)}."
             why = f"no reply for more than {GRACE_S:g} s in which both ran"
             yield finding("cut_off", node.name, evidence, since_s=since_s, why=[why])
 
@@ -210,8 +210,8 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
             continue
         said = f" It says: {status.waits_for}." if status is not None and status.waits_for else ""
         evidence = (
-            f"It lacks {behind[0]:,} entries that {leader.name} has committed, the oldest for {span(behind[1])}, and "
-            f"is not catching up.{said}"
+            f"The node lacks {behind[0]:,} entries that {leader.name} has committed, the oldest for "
+            f"{span(behind[1])}, and is not catching up.{said}"
         )
         why = f"behind by more than {_BEHIND_S_MAX:g} s, and the gap is not shrinking"
         yield finding("lagging", node.name, evidence, since_s=moment.time_s - behind[1], why=[why])
@@ -250,7 +250,7 @@ def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
             yield finding(
                 "node_down",
                 node.name,
-                f"It has started {len(starts[node.name])} times in {span(_FLAPPING_WINDOW_S)}.",
+                f"The node has started {len(starts[node.name])} times in {span(_FLAPPING_WINDOW_S)}.",
                 title=f"{node.name} keeps restarting",
                 since_s=starts[node.name][0],
                 effect="While it is down, one failure fewer is survived.",
@@ -282,7 +282,7 @@ def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
                 yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")
         if leader is not None and status.waits_for and status.uptime_s > 2 * GRACE_S and not status.members_index:
             title = f"{node.name} does not take part"
-            evidence = f"It says: {status.waits_for}."
+            evidence = f"The node says: {status.waits_for}."
             yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)
         if status.founding_id:
             ledgers.setdefault(status.founding_id, []).append(node.name)

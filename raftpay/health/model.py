@@ -49,8 +49,8 @@ _RUNNING_STALLED_MAX: Final = 0.35
 SIGNALS: Final = {
     "fsync_ms": "fsync time, in ms",
     "fsync_ratio": "fsync time against the other nodes'",
-    "stalled": "share of the time in which it was kept from running",
-    "stalled_ratio": "time kept from running against the other nodes'",
+    "stalled": "share of the time spent waiting for a CPU",
+    "stalled_ratio": "time spent waiting for a CPU against the other nodes'",
     "round_trip_ms": "round trip on its best link, in ms",
     "round_trip_ratio": "round trip on its best link against what is usual there",
     "loss": "share of seconds with lost packets on its best link",

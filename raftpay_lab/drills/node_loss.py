@@ -243,7 +243,7 @@ def _write_config(folder: Path) -> None:
 def _lost(cluster: LocalCluster, names: list[str]) -> Iterator[float]:
     """Freeze the named nodes during the context, then restart them with empty disks.
 
-    They are frozen rather than killed because a lost site closes no connections. The other nodes and the clients then
+    They are frozen rather than killed because a lost zone closes no connections. The other nodes and the clients then
     have to wait for timeouts.
     """
     lost_at = time.monotonic()

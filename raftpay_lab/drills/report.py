@@ -105,7 +105,7 @@ class GrayCase(Struct, frozen=True, kw_only=True):
 
 
 class ZoneCase(Struct, frozen=True, kw_only=True):
-    """The measurements for one fault of one site in `raftpay drill zones`."""
+    """The measurements for one fault of one zone in `raftpay drill zones`."""
 
     zone: str
     kind: str
@@ -116,7 +116,7 @@ class ZoneCase(Struct, frozen=True, kw_only=True):
     http_wait_s: float
     # The p50 latency of the Python caller in the second half of the fault.
     during_ms: float | None
-    # The longest wait of either caller while the site, and the leadership with it, came back.
+    # The longest wait of either caller while the zone, and the leadership with it, came back.
     return_wait_s: float
     # The RPO: how many acknowledged payments were lost, and how old the oldest was. None if that was not checked.
     lost: int | None = None

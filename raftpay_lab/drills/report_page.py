@@ -25,7 +25,7 @@ _TITLES: Final = {
     "gray": "Drill: a node is sick, but does not fail",
     "node": "Drill: a machine is lost",
     "site": "Drill: a whole zone is lost",
-    "zones": "Drill: each of three sites is lost in turn",
+    "zones": "Drill: each of three zones is lost in turn",
     "restore": "Drill: the ledger is restored from the backup",
     "quorum": "Drill: a majority of disks is lost",
     "switch": "Drill: payments move to the standby cluster",
@@ -42,7 +42,7 @@ _PHASES: Final = (
     ("redundant", "Full redundancy", "as many copies of the ledger as before"),
 )
 CASE_HEADS: Final = ("sickness", "of", "detected", "diagnosed", "new leader", "healed", "p50 before", "during", "after")
-ZONE_HEADS: Final = ("site", "fault", "store", "RPO", "RTO Python", "RTO HTTP", "p50 then", "wait at return")
+ZONE_HEADS: Final = ("zone", "fault", "store", "RPO", "RTO Python", "RTO HTTP", "p50 then", "wait at return")
 
 
 def render_page(report: DrillReport) -> str:
@@ -67,7 +67,7 @@ def _footnote(report: DrillReport) -> str:
         return 'In the timeline, "17 (t2)" is entry 17 of the log, written in term 2.'
     return (
         "RTO is the time without payments, RPO the age of the oldest payment lost. Figures that correspond to a level "
-        "of a standard are no proof of compliance, which also covers sites, staff and procedures."
+        "of a standard are no proof of compliance, which also covers premises, staff and procedures."
     )
 
 
@@ -110,7 +110,7 @@ def case_row(case: GrayCase) -> list[str]:
 
 
 def zone_row(case: ZoneCase) -> list[str]:
-    """Return the table row for one fault of a site, with the columns of ZONE_HEADS."""
+    """Return the table row for one fault of a zone, with the columns of ZONE_HEADS."""
     rpo = "unknown" if case.lost is None else seconds(case.lost_age_s or 0.0)
     return [
         case.zone,
@@ -137,9 +137,9 @@ def placement_summary(report: DrillReport) -> Iterator[tuple[str, str]]:
         yield "Error of the delays", f"a message came {cost.link_error_ms:.2f} ms late (p50)"
     main = [case for case in report.zone_cases if case.zone == MAIN]
     groups = {
-        "Main site silent, store away": [case for case in main if case.kind == "silence" and case.is_store_away],
-        "Main site, any fault": main,
-        "Near or far site, any fault": [case for case in report.zone_cases if case.zone != MAIN],
+        "Main zone silent, store away": [case for case in main if case.kind == "silence" and case.is_store_away],
+        "Main zone, any fault": main,
+        "Near or far zone, any fault": [case for case in report.zone_cases if case.zone != MAIN],
     }
     for name, cases in groups.items():
         if cases:
@@ -260,7 +260,7 @@ def _tables(report: DrillReport) -> Iterator[str]:
     if report.zone_cases:
         yield _table("The placement", (), placement_summary(report))
         rows = map(zone_row, report.zone_cases)
-        yield _table("Lost sites", ZONE_HEADS, rows, numbers=range(3, len(ZONE_HEADS)))
+        yield _table("Lost zones", ZONE_HEADS, rows, numbers=range(3, len(ZONE_HEADS)))
         yield _table("Faults", (), {case.kind: ZONE_FAULTS[case.kind] for case in report.zone_cases}.items())
     yield _checks(report)
     if report.is_good:

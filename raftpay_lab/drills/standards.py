@@ -1,6 +1,6 @@
 """Compares a drill's measurements with what disaster-recovery standards such as DORA and GB/T 20988 require.
 
-The standards also cover sites, staff and documents, which a drill cannot assess. So the texts say that figures
+The standards also cover premises, staff and documents, which a drill cannot assess. So the texts say that figures
 "correspond" to a level, and never that they comply with it.
 """
 
@@ -13,11 +13,11 @@ _MINUTE_S: Final = 60.0
 _HOUR_S: Final = 3600.0
 # The longest recovery time (RTO) that the standard GB/T 20988 allows at level 5, in both of its editions.
 _LEVEL_5_S: Final = 2 * _HOUR_S
-# Only these drills are rated against a standard's levels, because only they lose a whole site without warning.
+# Only these drills are rated against a standard's levels, because only they lose a whole zone without warning.
 _DISASTERS: Final = ("site", "zones", "promote", "restore")
 # These drills move the payments to another cluster.
 _SWITCHING: Final = ("switch", "promote")
-_NO_DISASTER: Final = "No site was lost in this drill, so it shows no level. Run raftpay drill site, promote or restore"
+_NO_DISASTER: Final = "No zone was lost in this drill, so it shows no level. Run raftpay drill site, promote or restore"
 
 
 class StandardRow(NamedTuple):
@@ -45,7 +45,7 @@ def answers(report: DrillReport) -> Iterator[StandardRow]:
     )
     yield StandardRow(
         "PFMI, principle 17",
-        "Critical systems resume within 2 h; settlement by the end of the day; a second site",
+        "Critical systems resume within 2 h; settlement by the end of the day; a second zone",
         _rated(report, f"payments resumed {'within' if outage_s <= 2 * _HOUR_S else 'later than'} 2 h"),
     )
     yield StandardRow("DORA, articles 11(6), 24(6)", "Yearly tests, switch-over included", _switched(report))
@@ -64,7 +64,7 @@ def _rated(report: DrillReport, rating: str) -> str:
         return "This drill stalls the backup and pauses for its checks, so it shows no level. Run raftpay drill promote"
     if report.drill not in _DISASTERS:
         return _NO_DISASTER
-    where = "Your backup, restored on one machine" if report.is_live else "A test cluster, all sites on one machine"
+    where = "Your backup, restored on one machine" if report.is_live else "A test cluster, all zones on one machine"
     return f"{where}. RTO {seconds(report.outage_s)}, RPO {seconds(report.lost_age_s)}: {rating}"
 
 

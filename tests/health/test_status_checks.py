@@ -117,7 +117,7 @@ async def test_a_standby_with_its_own_cas_and_an_old_certificate_are_reported_un
             ) as shop:
                 assert (await shop.status()).expiring_clients == []
             for one in await comes_to(first, *conditions):
-                assert one.evidence == "That of ann expires in 5 d."
+                assert one.evidence == "The certificate of ann expires in 5 d."
 
 
 @pytest.mark.parametrize("key", ["missing.key", "other.key"])

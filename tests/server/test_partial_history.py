@@ -46,7 +46,7 @@ async def test_a_wiped_node_votes_without_history_and_is_ready_only_with_it(run_
 
         assert await results_of(client, new(1)) == [0], "the wiped node makes the majority"
         await until(lambda: wiped.replica.ledger.transfer_count == PAID + 1 and status_of(wiped).history.problem)
-        assert "0 of 6 segments. It says: segment" in evidence_in(status_of(wiped))["history_incomplete"]
+        assert "0 of 6 segments. The node says: segment" in evidence_in(status_of(wiped))["history_incomplete"]
         assert "still fetching history (0 of 6" in await asyncio.to_thread(readiness_problem, address, timeout_s=5)
         await until(lambda: wiped.replica.fetcher.probe_refusal())
         assert not await asyncio.to_thread(is_serving, address), "`node ready` of 0.4.0 relies on this"

@@ -141,6 +141,9 @@ async def test_a_warning_lasts_while_a_connection_uses_the_old_certificate(in_pr
             await worker.status(address=address)
             certificates.make_client_certificate("pay", tls, "worker")
             async with AsyncClient([address], certificate=path) as renewed:
-                assert client_certificates(await renewed.status(address=address)) == "That of worker expires in 5 d"
+                assert (
+                    client_certificates(await renewed.status(address=address))
+                    == "The certificate of worker expires in 5 d"
+                )
 
         await until(lambda: not node.service.reporter.status().expiring_clients)

@@ -293,7 +293,7 @@ class AuditRow(msgspec.Struct, frozen=True):
 
 @click.command(cls=CliCommand)
 @period_options
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many events.")
 @pass_settings
 def audit(settings: CliSettings, begin: str | None, end: str | None, limit: int, *, zone: str) -> int:
     """Show who froze accounts, set limits, granted or revoked access, or changed the members; newest first.

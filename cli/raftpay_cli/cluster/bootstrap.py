@@ -28,12 +28,13 @@ _S3_CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE", "A
 def found(settings: CliSettings) -> int:
     """Bootstrap a new cluster with an empty ledger. Run this once, when all its nodes are up for the first time.
 
-    Repeating the command changes nothing, and exits with 0. It exits with 4 if not all nodes are up within --deadline,
-    and with 1 if the bootstrap is refused, for example because a reachable node already has this cluster's data.
-    It also grants the tokens that `raftpay init` has prepared. `raftpay up` and `raftpay demo` bootstrap their own
-    clusters. With --address, such as forwarded ports, it still needs the cluster file for the names of the nodes.
+    Repeating the command changes nothing, and exits with 0. The exit code is 4 if not all nodes are up within
+    --deadline, and 1 if the bootstrap is refused, for example because a reachable node already has this cluster's data.
+    The command also grants the tokens that `raftpay init` has prepared. `raftpay up` and `raftpay demo` bootstrap their
+    own clusters. With --address, such as forwarded ports, the names of the nodes still come from the cluster file.
 
-    It warns if the backup target has an earlier ledger of this cluster. After a loss of disks, use `raftpay restore`.
+    The command warns if the backup target has an earlier ledger of this cluster. If disks were lost, use
+    `raftpay restore`.
     """
     config = settings.cluster()
     tokens = read_first_tokens(config)

@@ -92,7 +92,9 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
         yield Text(f"{name} has no ledger, so nothing was checked there.", style="yellow")
     if checked.uncompared:
         names = ", ".join(checked.uncompared)
-        yield Text(f"Compared with no other ledger, for want of an entry that both can rebuild: {names}.", "yellow")
+        yield Text(
+            f"Compared with no other ledger, because no other can be rebuilt at the same entry: {names}.", "yellow"
+        )
     if checked.forks:
         yield Text('Keep all these directories as they are, and see "The log has forked" in the runbook.', "bold red")
     elif checked.is_good:

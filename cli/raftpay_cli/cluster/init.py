@@ -97,7 +97,7 @@ class InitOptions(KubernetesOptions):
     "lease_s",
     type=Duration(min=2, max=3600),
     metavar="SECONDS",
-    help="Stop payments when the backup's target has been away so long. Automatic failover needs that.",
+    help="Stop payments once the backup target has been unreachable this long. Automatic failover needs a lease.",
 )
 @click.option("--synchronous", is_flag=True, help="Acknowledge a payment only once it is backed up. Needs --lease.")
 @click.option(
@@ -108,7 +108,7 @@ class InitOptions(KubernetesOptions):
 @click.option("--webhook", default="", metavar="URL", help="Where the relays send the ledger's events.")
 @click.option("--allow-http", is_flag=True, help="Allow a --webhook without TLS, on a network that you trust.")
 @click.option("--token", "tokens", multiple=True, metavar="NAME=ROLE", help="A token that `raftpay found` will grant.")
-@click.option("--compose", is_flag=True, help="Also write compose.yaml, which runs all of this on one machine.")
+@click.option("--compose", is_flag=True, help="Also write compose.yaml, to run the deployment on one machine.")
 @kubernetes_options
 @pass_settings
 def init(

@@ -15,7 +15,7 @@ _OPTIONS = (
     click.option("--image", metavar="NAME:TAG", help="For Kubernetes: raftpay's image in your registry."),
     click.option("--namespace", metavar="NAME", help="For Kubernetes: a namespace of its own.  [default: ID]"),
     click.option("--storage", metavar="SIZE", help=f"For Kubernetes: each node's volume.  [default: {STORAGE}]"),
-    click.option("--storage-class", metavar="NAME", help="For Kubernetes: its class.  [default: the default class]"),
+    click.option("--storage-class", metavar="NAME", help="For Kubernetes: the volumes' class.  [default: the default]"),
     click.option(
         "--zone-label",
         multiple=True,

@@ -22,7 +22,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 
 @click.command(cls=CliCommand)
-@click.option("--listen", default="127.0.0.1:7300", show_default=True, metavar="HOST:PORT", help="Where to serve.")
+@click.option("--listen", default="127.0.0.1:7300", show_default=True, metavar="HOST:PORT", help="Where to listen.")
 @click.option(
     "--workers", type=click.IntRange(1, 256), default=1, show_default=True, help="Worker processes; one for each core."
 )
@@ -38,7 +38,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
     default=int(Limits().idle_s_max),
     show_default=True,
     metavar="SECONDS",
-    help="Close a connection that is unused for so long. Choose more than your proxy does.",
+    help="Close a connection that is idle for this long. Choose more than your proxy's idle timeout.",
 )
 @click.option(
     "--wait-max",

@@ -61,7 +61,7 @@ EXIT_CODES: Final = {
     metavar="PORT",
     help="The port of the HTTP API and the dashboard.  [default: as last time, or a free one]",
 )
-@click.option("--webhook", metavar="URL", help="Send the events there, signed with the secret in DIR/webhook.secret.")
+@click.option("--webhook", metavar="URL", help="Send events to URL, signed with the secret in DIR/webhook.secret.")
 @lineage_option
 @pass_settings
 def up(
@@ -85,7 +85,7 @@ def up(
     After that the file is used as it is, and missing data is an error, never the start of a new ledger.
     To run the cluster of ./cluster.toml instead, give --config cluster.toml, and --found the first time.
 
-    It also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
+    The command also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
     Without TLS the dashboard has buttons that start a load, and kill, pause, slow, cut off or wipe a node.
 
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never

@@ -65,7 +65,7 @@ _OPERATOR: Final = "raftpay.drill.operator"
 
 @click.group(cls=CliGroup)
 def drill() -> None:
-    """Break things on purpose, and report what it costs.
+    """Inject faults, and report the downtime and the loss.
 
     Each drill leaves a folder with its report: report.html for people, report.json for programs.
     """
@@ -149,7 +149,9 @@ def _kinds(
 
 
 @drill.command(epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<9} {meaning}" for kind, meaning in KINDS.items()))
-@click.option("--minutes", type=Duration(min=0), default=10.0, metavar="N", help="How long.  [default: 10]")
+@click.option(
+    "--minutes", type=Duration(min=0), default=10.0, metavar="N", help="Duration of the drill.  [default: 10]"
+)
 @click.option(
     "--kinds",
     callback=partial(_kinds, KINDS),
@@ -190,7 +192,7 @@ def faults(
     type=Duration(0, 900),
     default=30.0,
     metavar="N",
-    help="How long each lasts at least, before the p50 after it is measured.  [default: 30]",
+    help="Least duration of each sickness, before the p50 after it is measured.  [default: 30]",
 )
 @out_option
 @operator_option
@@ -466,7 +468,7 @@ def switch(settings: CliSettings, payments: int, live: bool, first: Path | None,
 def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a cluster that has a standby.
 
-    Both clusters are made for the drill. The first is lost under load, and the standby is promoted. Payments that had
+    Both clusters are made for the drill. The primary is lost under load, and the standby is promoted. Payments that had
     not reached the backup are missing on the standby, and are sent again.
     """
     drill_log = DrillLog("promote", "A cluster is lost, and the standby that follows it is promoted", step=payments)
@@ -520,7 +522,7 @@ def system(
     if synchronous or bucket:
         if not (synchronous and unattended) or disasters or times != _QUICK:
             raise click.UsageError("--synchronous needs --unattended, and no disasters or times. --bucket needs both")
-        drill_log = DrillLog("system", f"Two sites are lost in turn, and no payment is ({TIMES}; seed {number})")
+        drill_log = DrillLog("system", f"Two zones are lost in turn, and no payment is ({TIMES}; seed {number})")
         work = partial(drill_synchronous, TIMES, number, drill_log=drill_log, say=say, target=_checked_bucket(bucket))
         return _run(settings, drill_log, out, work)
     if CUTOFF in disasters:
@@ -534,19 +536,19 @@ def system(
         )
     if unattended:
         drill_log = DrillLog(
-            "system", f"Two voters are lost, then their site, with nobody on call ({times}; seed {number})"
+            "system", f"Two voters are lost, then their zone, with nobody on call ({times}; seed {number})"
         )
         return _run(settings, drill_log, out, lambda folder: drill_unattended(times, number, folder, drill_log, say))
     kinds = disasters or random.Random(number).sample([kind for kind in DISASTERS if kind != CUTOFF], k=3)
     drill_log = DrillLog(
-        "system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})"
+        "system", f"Disasters strike two clusters and their application: {', '.join(kinds)} (seed {number})"
     )
     return _run(settings, drill_log, out, lambda folder: drill_system(kinds, number, folder, drill_log, say))
 
 
 @drill.command()
 @click.option(
-    "--minutes", type=Duration(0, 1440, min_open=True), default=5.0, show_default=True, metavar="M", help="How long."
+    "--minutes", type=Duration(0, 1440, min_open=True), default=5.0, show_default=True, metavar="M", help="Duration."
 )
 @click.option("--seed", type=int, metavar="S", help="Determines the order of the events.  [default: a new one]")
 @_time_options(_GENEROUS)
@@ -561,7 +563,7 @@ def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Pa
     """
     number = random.randrange(10**6) if seed is None else seed
     times = _times(given)
-    drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
+    drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events in two clusters ({times}; seed {number})")
     return _run(
         settings, drill_log, out, partial(drill_harmless, times, number, drill_log=drill_log, say=say, minutes=minutes)
     )

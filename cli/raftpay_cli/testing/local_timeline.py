@@ -95,7 +95,7 @@ def logs(
 
 
 @click.command(cls=CliCommand)
-@click.option("--seconds", type=Duration(1, 86_400), metavar="S", help="How long to pay.  [default: until Ctrl-C]")
+@click.option("--seconds", type=Duration(1, 86_400), metavar="S", help="Duration of the load.  [default: until Ctrl-C]")
 @click.option("--rate", type=click.IntRange(1, 1000), default=200, show_default=True, help="Payments a second.")
 @click.option(
     "--out",

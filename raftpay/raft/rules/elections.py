@@ -307,7 +307,7 @@ class Elections:
     def note_granted_pre_vote(self, peer: str) -> None:
         """Abandon this node's own pre-vote if a peer whose name sorts first runs one at the same time.
 
-        Otherwise both would campaign, and split the vote. That often happens between distant sites.
+        Otherwise both would campaign, and split the vote. That often happens between distant zones.
         """
         if peer < self._membership.name:
             self._pre_vote = None

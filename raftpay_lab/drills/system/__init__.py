@@ -22,10 +22,10 @@ DISASTERS: Final = {
     CUTOFF: "the primary is cut off and keeps running, and holds go on at the standby",
 }
 EVENTS: Final = {
-    "restarts": "all nodes of both sites restart, one after the other",
+    "restarts": "all nodes of both clusters restart, one after the other",
     "bulk": "a bulk of transfers is paid",
     "partition": "the leader is cut off for some seconds, then any node",
     "outage": "the backup target is away for longer than the silence",
-    "maintenance": "the live site is stopped for longer than the silence, under a pause",
+    "maintenance": "the primary is stopped for longer than the silence, under a pause",
 }
 STRIKES: Final = DISASTERS | EVENTS | {"voter": "a voter is destroyed with its disk"}

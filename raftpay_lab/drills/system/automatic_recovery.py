@@ -49,7 +49,7 @@ def drill_unattended(times: AutomationTimes, seed: int, folder: Path, drill_log:
         with system.rehearsal("1. voters", rng, _UNATTENDED_STEP) as now:
             _destroy_voters(now, times)
         if all(one.is_good for one in now.findings):
-            say("2. The whole site is lost")
+            say("2. The whole zone is lost")
             _lose_site(system, times, rng, say)
 
 
@@ -87,7 +87,7 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
     drill_log = system.drill_log
     old = sites.live
     new = sites.other
-    with system.rehearsal("2. site", rng, _UNATTENDED_STEP, at=[old]) as before:
+    with system.rehearsal("2. zone", rng, _UNATTENDED_STEP, at=[old]) as before:
         before.pay()
         old.unmount()
         drill_log.struck_at = time.monotonic()
@@ -95,12 +95,12 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
         before.shop.rush(_UNATTENDED_STEP, at_most_s=_UNBACKED_SHARE * times.lease_s)
         old.lose()
         sites.swap()
-        with system.rehearsal("2. site", rng, _UNATTENDED_STEP) as after:
+        with system.rehearsal("2. zone", rng, _UNATTENDED_STEP) as after:
             _time_return(after, times)
             after.shop.finish()
             system.told += after.told()
             before.shop.surprises += after.shop.surprises
-        say("3. An operator reconciles, and makes the old site the standby")
+        say("3. An operator reconciles, and makes the old primary the standby")
         lost = before.count_loss()
         found = f"{len(lost):,} transfers, from the last {drill_log.lost_age_s:.1f} s"
         before.findings.append(

@@ -217,7 +217,7 @@ class Rehearsal:
             return sorted(self._noticed & {*_conditions(self.sites.live), *_conditions(self.sites.other)})
 
         wrong = [] if wait_until(lambda: not left(), pause_s=_STATUS_EVERY_S) else left()
-        self.findings.append(finding("status reports none of that afterwards", wrong, "at both sites"))
+        self.findings.append(finding("status reports none of that afterwards", wrong, "in both zones"))
 
     def check_new_token(self) -> None:
         """Check that both gateways accept a new token, even while an old cluster that lacks the token still runs."""

@@ -38,13 +38,13 @@ def drill_synchronous(
     """Run the drill. `target` is the S3 URL of an empty location for the backup, or "" to back up to a folder."""
     rng = random.Random(seed)
     with running_system(folder, drill_log, times, target) as system:
-        say("1. The live site is killed")
-        if not _fail_over(system, "1. site", DrillSite.lose, times, rng):
+        say("1. The primary is killed")
+        if not _fail_over(system, "1. zone", DrillSite.lose, times, rng):
             return
-        say("2. An operator makes the old site the standby, and arms it")
+        say("2. An operator makes the old primary the standby, and arms it")
         system.sites.rejoin()
         system.sites.arm(times)
-        say("3. The live site is cut off from the backup target, and keeps running")
+        say("3. The primary is cut off from the backup target, and keeps running")
         _fail_over(system, "3. cutoff", lambda site: site.unmount(waits=False), times, rng)
 
 

@@ -1,11 +1,11 @@
-"""Implements `raftpay drill zones`, which rehearses the recommended placement of five nodes at three sites.
+"""Implements `raftpay drill zones`, which rehearses the recommended placement of five nodes at three zones.
 
 The modules are:
-- `links` delays the connections between the sites.
-- `placement` runs the nodes, gateways and relays, and takes a site or the backup store away.
+- `links` delays the connections between the zones.
+- `placement` runs the nodes, gateways and relays, and takes a zone or the backup store away.
 - `callers` pay with the Python client, and through the gateways.
 - `distance` measures what the delays cost a healthy cluster.
-- `cases` loses each site in turn under load, and checks the ledger and the webhooks.
+- `cases` loses each zone in turn under load, and checks the ledger and the webhooks.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""The two applications of the drill: one pays with the Python client, the other through gateways at several sites."""
+"""The two applications of the drill: one pays with the Python client, the other through gateways at several zones."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Loses each site in turn while a Python and an HTTP caller pay, and then checks the ledger and the webhooks."""
+"""Loses each zone in turn while a Python and an HTTP caller pay, and then checks the ledger and the webhooks."""
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -21,7 +21,7 @@ from raftpay_lab.drills.zones.callers import TASKS, HttpCaller, TimedCaller
 from raftpay_lab.drills.zones.distance import measure_distance
 from raftpay_lab.drills.zones.placement import Placement, RoundTrips, running_placement
 
-# The callers pay for this long after a site is back, before the next fault.
+# The callers pay for this long after a zone is back, before the next fault.
 _CALM_S: Final = 1.0
 
 
@@ -70,7 +70,7 @@ def drill_zones(options: ZonesOptions, folder: Path, drill_log: DrillLog, say: C
 
 
 class _Rehearsal:
-    """Strikes the sites while both callers pay, and times the callers."""
+    """Strikes the zones while both callers pay, and times the callers."""
 
     def __init__(self, placement: Placement, python: Payers, http: Payers, fault_s: float) -> None:
         self._placement = placement

@@ -1,4 +1,4 @@
-"""Measures what the distance between the sites costs a healthy cluster, with the loads of `raftpay bench`.
+"""Measures what the distance between the zones costs a healthy cluster, with the loads of `raftpay bench`.
 
 The same cluster is measured with and without delays in turns, so that other work on the machine affects both alike.
 """

@@ -1,4 +1,4 @@
-"""Delays the connections to a drill's nodes, as the distance between their sites would.
+"""Delays the connections to a drill's nodes, as the distance between their zones would.
 
 Every connection passes through one proxy process, with or without a delay, so the proxy's own cost is on both sides of
 a comparison. `LocalCluster.slow` would not do for a link of two milliseconds: it uses the node's event loop, whose

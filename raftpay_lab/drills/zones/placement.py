@@ -1,7 +1,7 @@
-"""Runs the recommended placement on one machine, and takes one of its sites or its backup store away.
+"""Runs the recommended placement on one machine, and takes one of its zones or its backup store away.
 
-The nodes have default settings, and an asynchronous backup without a lease. The main and the near site each have a
-gateway and a relay too. All clients are as far from each node as the main site is.
+The nodes have default settings, and an asynchronous backup without a lease. The main and the near zone each have a
+gateway and a relay too. All clients are as far from each node as the main zone is.
 """
 
 import secrets
@@ -32,7 +32,7 @@ _POLL_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class RoundTrips:
-    """The round trips from the main site. The far site is equally far from the other two."""
+    """The round trips from the main zone. The far zone is equally far from the other two."""
 
     near_ms: float
     far_ms: float
@@ -86,7 +86,7 @@ class _FolderStore:
 
 
 class _BucketStore:
-    """A bucket behind a proxy. While it is away, every call hangs, as after the loss of its site."""
+    """A bucket behind a proxy. While it is away, every call hangs, as after the loss of its zone."""
 
     def __init__(self, url: str, route: BucketRoute) -> None:
         self.url = url
@@ -101,18 +101,18 @@ class _BucketStore:
 
 
 class Placement:
-    """The running sites. Use `running_placement` to get one."""
+    """The running zones. Use `running_placement` to get one."""
 
     def __init__(self, cluster: LocalCluster, links: DelayedLinks, store: _FolderStore | _BucketStore) -> None:
         self.cluster = cluster
         self.links = links
         self.store = store
         self._programs: list[_Program] = []
-        # The gateways' ports, that of the main site first.
+        # The gateways' ports, that of the main zone first.
         self.gateways: list[int] = []
 
     def start_programs(self, webhook_url: str, secret: str) -> None:
-        """Start the gateways and the relays. The main site's relay sends the events from now on."""
+        """Start the gateways and the relays. The main zone's relay sends the events from now on."""
         folder = self.cluster.directory
         for zone in _ZONES_WITH_PROGRAMS:
             gateway_port, relay_port = free_ports(2)
@@ -140,7 +140,7 @@ class Placement:
             program.wait_ready()
 
     def settle(self) -> None:
-        """Wait until every process works and has caught up, and have a node of the main site lead.
+        """Wait until every process works and has caught up, and have a node of the main zone lead.
 
         The cluster would move the leadership there by itself, but only after a longer wait.
         """
@@ -163,7 +163,7 @@ class Placement:
 
     @contextmanager
     def struck(self, zone: str, fault: str) -> Iterator[None]:
-        """Let one of ZONE_FAULTS strike a site during the context."""
+        """Let one of ZONE_FAULTS strike a zone during the context."""
         cluster = self.cluster
         names = cluster.nodes_in(zone)
         programs = [program for program in self._programs if program.zone == zone]

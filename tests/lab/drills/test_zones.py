@@ -90,8 +90,8 @@ def test_the_report_sums_up_the_placement() -> None:
     assert rows["Single payment, p50"].startswith("2.3 ms more")
     assert rows["Balance, p90"].startswith("6.0 ms (5.5 ms")
     assert rows["64 callers"].startswith("0.75 of")
-    assert rows["Main site silent, store away"] == "longest wait 600 ms in Python, 800 ms over HTTP"
-    assert rows["Near or far site, any fault"] == "longest wait 10 ms in Python, 20 ms over HTTP"
+    assert rows["Main zone silent, store away"] == "longest wait 600 ms in Python, 800 ms over HTTP"
+    assert rows["Near or far zone, any fault"] == "longest wait 10 ms in Python, 20 ms over HTTP"
     assert "RTO 800 ms, RPO 0 s: figures correspond to level 6" in render_page(report)
 
 

@@ -85,7 +85,7 @@ async def test_an_expiry_ends_open_connections_and_refuses_new_ones(in_process_n
                 await idle.lookup_accounts(["a"])
                 assert await warning() == ""
                 await move_clocks(85)
-                assert await warning() == "That of shop expires in 5 d"
+                assert await warning() == "The token of shop expires in 5 d"
                 assert await shop.lookup_accounts(["a"]) == [None]
 
                 await move_clocks(90)
@@ -97,7 +97,7 @@ async def test_an_expiry_ends_open_connections_and_refuses_new_ones(in_process_n
             async with bearer(cluster, token) as late:
                 with pytest.raises(Rejected, match="the access of shop expired at"):
                     await late.lookup_accounts(["a"], read="local")
-            assert await warning() == "That of shop has expired"
+            assert await warning() == "The token of shop has expired"
             assert (await admin.list_access())[0].is_expired
             await admin.remove_access("shop")
             assert await warning() == ""
