@@ -12,7 +12,7 @@ import difflib
 import math
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -105,67 +105,61 @@ class Duration(click.FloatRange):
         return number
 
 
-def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """Return a click callback that stores an option's value in this field of CliSettings, if the option was given."""
+def _global_option(flag: str, field: str, **attributes: Any) -> click.Option:
+    """Return an option that stores its value in this field of CliSettings, if the option was given."""
 
     def keep(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         settings = context.ensure_object(CliSettings)
         if value is not None and value != ():
             setattr(settings, field, value)
 
-    return keep
+    return click.Option([flag], expose_value=False, callback=keep, **attributes)
 
 
 def global_options() -> list[click.Parameter]:
     """Return the options that every command accepts. Each call builds new objects, as commands cannot share them."""
     return [
-        click.Option(
-            ["--config"],
+        _global_option(
+            "--config",
+            "config",
             type=click.Path(path_type=Path, dir_okay=False),
             metavar="PATH",
-            expose_value=False,
-            callback=_setter("config"),
             help="The cluster file. Default: $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml.",
         ),
-        click.Option(
-            ["--address"],
+        _global_option(
+            "--address",
+            "given_addresses",
             multiple=True,
             metavar="HOST:PORT",
-            expose_value=False,
-            callback=_setter("given_addresses"),
             help="A node's client address, used instead of the cluster file; repeatable.",
         ),
-        click.Option(
-            ["--certificate"],
+        _global_option(
+            "--certificate",
+            "given_certificate",
             type=click.Path(path_type=Path, dir_okay=False),
             metavar="PATH",
-            expose_value=False,
-            callback=_setter("given_certificate"),
             help="Your certificate or token file. Default: $RAFTPAY_CERTIFICATE, or the one in the cluster file.",
         ),
-        click.Option(
-            ["--deadline"],
+        _global_option(
+            "--deadline",
+            "deadline_s",
             type=Duration(min=0, max=DEADLINE_MAX_S, min_open=True),
             metavar="SECONDS",
-            expose_value=False,
-            callback=_setter("deadline_s"),
             help=f"How long to keep trying. [default: {DEADLINE_DEFAULT_S:g}]",
         ),
-        click.Option(
-            ["--local"],
+        _global_option(
+            "--local",
+            "is_local",
             is_flag=True,
             default=None,
-            expose_value=False,
-            callback=_setter("is_local"),
             help="Read one node's own copy of the ledger, which may be stale. --address chooses the node. "
             "Required on a standby.",
         ),
-        click.Option(
-            ["--json"],
+        _global_option(
+            "--json",
+            "is_json",
             is_flag=True,
             default=None,
-            expose_value=False,
-            callback=_setter("is_json"),
             help="Print data as one JSON document instead of tables.",
         ),
     ]
@@ -244,27 +238,13 @@ class DefaultCommandGroup(CliGroup):
         return {"Common options": common_options(default), **super()._short_lists(context)}
 
 
-def data_option(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the option --data, the directory of a local cluster. `CliSettings.directory` supplies its default."""
-    return click.option(
-        "--data",
-        type=click.Path(path_type=Path, file_okay=False),
-        metavar="DIR",
-        help="Directory of the local cluster.  [default: that of --config, else ./raftpay-data]",
-    )(function)
-
-
-def log_format_option(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the option --log-format to a command that runs a node, a gateway or a relay."""
-    return click.option(
-        "--log-format",
-        type=click.Choice(["text", "json"]),
-        default="text",
-        envvar="RAFTPAY_LOG_FORMAT",
-        is_eager=True,
-        callback=_note_log_format,
-        help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
-    )(function)
+# The option --data, the directory of a local cluster. `CliSettings.directory` supplies its default.
+data_option = click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="Directory of the local cluster.  [default: that of --config, else ./raftpay-data]",
+)
 
 
 def _note_log_format(context: click.Context, _: click.Parameter, log_format: str) -> str:
@@ -272,13 +252,24 @@ def _note_log_format(context: click.Context, _: click.Parameter, log_format: str
     return log_format
 
 
-def lineage_option(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the option --lineage, which lets an HTTP gateway accept writes after a recovery that lost data."""
-    return click.option(
-        "--lineage",
-        type=click.IntRange(0, 2**64 - 1),
-        default=0,
-        metavar="NUMBER",
-        help="After a loss, gateways refuse writes until `raftpay admit`. To let only this one write, give the "
-        "`lineage` of GET /v1/cluster here.",
-    )(function)
+# The option --log-format of a command that runs a node, a gateway or a relay.
+log_format_option = click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    envvar="RAFTPAY_LOG_FORMAT",
+    is_eager=True,
+    callback=_note_log_format,
+    help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
+)
+
+
+# The option --lineage, which lets an HTTP gateway accept writes after a recovery that lost data.
+lineage_option = click.option(
+    "--lineage",
+    type=click.IntRange(0, 2**64 - 1),
+    default=0,
+    metavar="NUMBER",
+    help="After a loss, gateways refuse writes until `raftpay admit`. To let only this one write, give the "
+    "`lineage` of GET /v1/cluster here.",
+)

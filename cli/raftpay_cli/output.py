@@ -156,17 +156,16 @@ def _json_escape(found: re.Match[str]) -> str:
     return found[0] if printable(found[0]) == found[0] else json.dumps(found[0])[1:-1]
 
 
-def format_option(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the option --format to a command that can print CSV. The command receives it as the parameter `is_csv`."""
-    return click.option(
-        "--format",
-        "is_csv",
-        type=click.Choice(["text", "csv"], case_sensitive=False),
-        default="text",
-        show_default=True,
-        callback=lambda _context, _option, name: name == "csv",
-        help="In CSV, text that a spreadsheet would run as a formula starts with an apostrophe.",
-    )(function)
+# The option --format of a command that can print CSV. The command receives it as the parameter `is_csv`.
+format_option = click.option(
+    "--format",
+    "is_csv",
+    type=click.Choice(["text", "csv"], case_sensitive=False),
+    default="text",
+    show_default=True,
+    callback=lambda _context, _option, name: name == "csv",
+    help="In CSV, text that a spreadsheet would run as a formula starts with an apostrophe.",
+)
 
 
 def emit_csv(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:

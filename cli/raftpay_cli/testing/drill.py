@@ -92,26 +92,28 @@ def _times(given: Mapping[str, float]) -> AutomationTimes:
     return times
 
 
-def out_option(function: Callable[..., int]) -> Callable[..., int]:
-    return click.option(
-        "--out",
-        type=click.Path(path_type=Path, file_okay=False),
-        metavar="DIR",
-        help=f"Where reports are kept.  [default: {FOLDER_NAME}, beside the cluster.toml if there is one]",
-    )(function)
+out_option = click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help=f"Where reports are kept.  [default: {FOLDER_NAME}, beside the cluster.toml if there is one]",
+)
 
 
-def operator_option(function: Callable[..., int]) -> Callable[..., int]:
+def report_options(function: Callable[..., int]) -> Callable[..., int]:
+    """Add the options --out and --operator, which every drill has."""
+
     def remember(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
         context.meta[_OPERATOR] = value or _login()
 
-    return click.option(
+    operator_option = click.option(
         "--operator",
         callback=remember,
         expose_value=False,
         metavar="NAME",
         help="Who runs the drill, for its report.  [default: your login name]",
-    )(function)
+    )
+    return out_option(operator_option(function))
 
 
 def _login() -> str:
@@ -121,20 +123,16 @@ def _login() -> str:
         return f"uid {os.getuid()}"
 
 
-def payments_option(function: Callable[..., int]) -> Callable[..., int]:
-    return click.option(
-        "--payments",
-        type=click.IntRange(min=1),
-        default=5_000,
-        metavar="N",
-        help="Payments before the disaster, and again after it. Not used with --live.  [default: 5000]",
-    )(function)
+payments_option = click.option(
+    "--payments",
+    type=click.IntRange(min=1),
+    default=5_000,
+    metavar="N",
+    help="Payments before the disaster, and again after it. Not used with --live.  [default: 5000]",
+)
 
 
-def live_option(function: Callable[..., int]) -> Callable[..., int]:
-    return click.option("--live", is_flag=True, help="Drill the cluster of your cluster.toml, not a test cluster.")(
-        function
-    )
+live_option = click.option("--live", is_flag=True, help="Drill the cluster of your cluster.toml, not a test cluster.")
 
 
 def _kinds(
@@ -160,8 +158,7 @@ def _kinds(
 )
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
 @click.option("--seed", type=int, metavar="S", help="Determines the faults and their targets.  [default: a new one]")
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def faults(
     settings: CliSettings, minutes: float, kinds: list[str] | None, nodes: str, seed: int | None, out: Path | None
@@ -194,8 +191,7 @@ def faults(
     metavar="N",
     help="Least duration of each sickness, before the p50 after it is measured.  [default: 30]",
 )
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def gray(
     settings: CliSettings,
@@ -223,8 +219,7 @@ def gray(
 @drill.command()
 @live_option
 @payments_option
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> int:
     """Lose the leader's machine, and replace it.
@@ -249,8 +244,7 @@ def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> 
 
 @drill.command()
 @payments_option
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a whole zone without losing a payment.
@@ -297,8 +291,7 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     metavar="URL",
     help="Back up to this s3:// prefix of a test server, which falls silent when away. A folder fails at once.",
 )
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def zones(
     settings: CliSettings,
@@ -356,8 +349,7 @@ def _checked_bucket(url: str) -> str:
 @identity_option
 @click.option("--lazy", is_flag=True, help="With --live: restore as `raftpay restore --lazy` does.")
 @payments_option
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def restore(
     settings: CliSettings,
@@ -395,8 +387,7 @@ def restore(
 
 @drill.command()
 @payments_option
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def quorum(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a majority of the disks, and recover from the last one.
@@ -418,8 +409,7 @@ def quorum(settings: CliSettings, payments: int, out: Path | None) -> int:
     help="With --live: the cluster.toml of the cluster that the standby follows.",
 )
 @payments_option
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def switch(settings: CliSettings, payments: int, live: bool, first: Path | None, out: Path | None) -> int:
     """Move payments to a standby cluster.
@@ -462,8 +452,7 @@ def switch(settings: CliSettings, payments: int, live: bool, first: Path | None,
 
 @drill.command()
 @payments_option
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a cluster that has a standby.
@@ -488,8 +477,7 @@ def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
 @click.option("--synchronous", is_flag=True, help="With --unattended: two zones are lost in turn, and no payment is.")
 @click.option("--bucket", default="", metavar="URL", help="With --synchronous: back up to this empty s3:// prefix.")
 @_time_options(_QUICK)
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def system(
     settings: CliSettings,
@@ -552,8 +540,7 @@ def system(
 )
 @click.option("--seed", type=int, metavar="S", help="Determines the order of the events.  [default: a new one]")
 @_time_options(_GENEROUS)
-@out_option
-@operator_option
+@report_options
 @pass_settings
 def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
     """Check that everyday events cause no automatic recovery.
