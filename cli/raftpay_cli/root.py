@@ -193,7 +193,8 @@ def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
 
 def print_error(message: str, *, label: str = "Error:") -> None:
     """Print a message on stderr, after a label that is red on a terminal."""
-    shown = click.style(label, fg="red", bold=True) if _is_colourful() else label
+    is_colourful = sys.stderr.isatty() and "NO_COLOR" not in os.environ
+    shown = click.style(label, fg="red", bold=True) if is_colourful else label
     text = wrapped_for(sys.stderr, printable(f"{label} {message}", kept="\n"))
     click.echo(shown + text.removeprefix(label), err=True)
 
@@ -206,10 +207,6 @@ def _log_error(message: str, *, label: str = "Error:") -> None:
 
     record = logging.makeLogRecord({"name": "raftpay.cli", "levelname": "CRITICAL", "msg": f"{label} {message}"})
     click.echo(JsonFormatter().format(record), err=True)
-
-
-def _is_colourful() -> bool:
-    return sys.stderr.isatty() and "NO_COLOR" not in os.environ
 
 
 def main() -> NoReturn:
