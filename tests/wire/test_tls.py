@@ -25,7 +25,7 @@ from raftpay.local.ports import free_ports
 from raftpay.wire import tls_transport
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.sockets import dial, listen
-from raftpay.wire.tls import ANY_NODE, NodeTls, OutgoingTls, TlsContext, client_in, client_tls, node_name
+from raftpay.wire.tls import ANY_NODE, NodeTls, OutgoingTls, TlsContext, client_of, client_tls, node_name
 from raftpay.wire.tls_transport import Handshakes
 
 DEADLINE_S = 20.0
@@ -486,4 +486,4 @@ async def test_a_session_is_not_resumed_once_its_certificate_has_expired(
 
 
 def test_a_node_is_no_client_whatever_its_cluster_is_called() -> None:
-    assert client_in({"subjectAltName": (("DNS", node_name("clients", "n1")), ("DNS", ANY_NODE))}) is None
+    assert client_of([node_name("clients", "n1"), ANY_NODE]) is None

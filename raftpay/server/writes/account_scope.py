@@ -261,7 +261,6 @@ class TransferVisibility:
 
     def __init__(self, prefix: str, events: Sequence[Transfer], known: Mapping[str, TransferRecord]) -> None:
         self._prefix = prefix
-        self._events = events
         self._known = known
         # Only new events are checked. An event whose id exists is a retry: it changes nothing, and must get its result.
         self._new = [event for event in events if event.id not in known]
