@@ -71,19 +71,14 @@ class ControlReply(Struct, frozen=True):
     nodes: list[NodeProcess] = []
 
 
-_encoder: Final = msgspec.json.Encoder()
-_request_decoder: Final = msgspec.json.Decoder(ControlRequest)
-_reply_decoder: Final = msgspec.json.Decoder(ControlReply)
-
-
 def encode(message: ControlRequest | ControlReply) -> bytes:
-    return _encoder.encode(message) + b"\n"
+    return msgspec.json.encode(message) + b"\n"
 
 
 def decode_control_request(line: bytes) -> ControlRequest:
     """Decode one line from the control socket. Raises LocalClusterError if the line is not a valid request."""
     try:
-        return _request_decoder.decode(line)
+        return msgspec.json.decode(line, type=ControlRequest)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise LocalClusterError(f"not a valid order: {error}") from error
 
@@ -147,7 +142,7 @@ def send(directory: Path, request: ControlRequest, *, timeout_s: float = ANSWER_
         ) from error
     if not line:
         raise LocalClusterError(f"the supervisor in {directory} exited before it answered: see `raftpay status`")
-    answer = _reply_decoder.decode(line)
+    answer = msgspec.json.decode(line, type=ControlReply)
     if answer.error is not None:
         raise ConfigError(answer.error) if answer.is_misuse else LocalClusterError(answer.error)
     return answer
