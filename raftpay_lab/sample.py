@@ -43,9 +43,9 @@ def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator
     """
     payments = 0
     total = Decimal()
-    for row in rows():
-        payments = payments + 1
-        total = total + Decimal(row[3])
+    for _id, _debtor, _creditor, amount, *_ in rows():
+        payments += 1
+        total += Decimal(amount)
     yield (
         f"{values.document_start('pain.001.001.09')}<CstmrCdtTrfInitn>\n"
         f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>{_DAY}T09:00:00Z</CreDtTm><NbOfTxs>{payments}</NbOfTxs>"
@@ -56,7 +56,8 @@ def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator
     while some := list(islice(left, _GROUPED)):
         blocks = defaultdict[str, list[tuple[str, ...]]](list)
         for row in some:
-            blocks[row[1]].append(row)
+            _id, debtor, *_ = row
+            blocks[debtor].append(row)
         for debtor, block in blocks.items():
             yield (
                 f"<PmtInf><PmtInfId>block-{next(numbers)}</PmtInfId><PmtMtd>TRF</PmtMtd>"
@@ -167,15 +168,16 @@ def write_sample(folder: Path, options: SampleOptions | None = None) -> SamplePa
     options.check()
     sample = SamplePaths(folder / "accounts.csv", folder / ("payments.xml" if options.is_iso else "payments.csv"))
     drafts = [path.with_name(path.name + ".part") for path in sample]
+    accounts_draft, payments_draft = drafts
     town = SampleTown(options)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         try:
-            _write(drafts[0], ACCOUNT_COLUMNS, town.account_rows())
+            _write(accounts_draft, ACCOUNT_COLUMNS, town.account_rows())
             if options.is_iso:
-                _write_order(drafts[1], options)
+                _write_order(payments_draft, options)
             else:
-                _write(drafts[1], PAYMENT_COLUMNS, town.payment_rows())
+                _write(payments_draft, PAYMENT_COLUMNS, town.payment_rows())
             for draft, path in zip(drafts, sample, strict=True):
                 if path.exists() and not filecmp.cmp(draft, path, shallow=False):
                     raise ConfigError(f"{path} exists with other content and is kept: name another folder")
@@ -265,6 +267,7 @@ class SampleTown:
         for number in range(options.payments):
             group = rng.choices(self._groups, weights)[0]
             row = self._payment(rng, group, f"pay-{options.seed}-{number + 1:09d}")
+            # Spread the flawed payments evenly: this one is flawed if it raises their due number to the next whole one.
             is_flawed = (number + 1) * options.flawed // options.payments > number * options.flawed // options.payments
             # An ISO 20022 file never gets fault 0, a malformed amount, because the whole message would then be refused.
             fault = 1 + number % 3 if options.is_iso else number % 4

@@ -150,7 +150,10 @@ class LocalFaultInjector:
         others = [name for name in self._cluster.names if name != victim]
         is_outward = self._rng.random() < 0.5
         for other in self._rng.sample(others, self._rng.randint(1, len(others))):
-            self._cuts.cut(*((victim, other) if is_outward else (other, victim)))
+            if is_outward:
+                self._cuts.cut(victim, other)
+            else:
+                self._cuts.cut(other, victim)
 
     def _lose_some(self, victim: str) -> None:
         """Drop the victim's packets in a series of short bursts."""

@@ -38,6 +38,9 @@ SCRUBBED: Final = 0.5
 NEVER: Final = ScrubConfig(rate_bytes_max=0)
 # Only this many bytes at the start of a journal segment's header carry data.
 HEADER_BYTES: Final = 48
+# A lookup file begins with the magic number of one of its two layouts.
+_LOOKUP_MAGICS: Final = {b"raftpayL", b"raftpayR"}
+_MAGIC_BYTES: Final = 8
 
 
 def draw_scrub_config(seed: int) -> ScrubConfig:
@@ -172,7 +175,7 @@ class WatchedScrubbing(Scrubber):
             return
         # A lookup file may be rebuilt in its other layout. A node writes the row-major one only while it knows that the
         # cluster has been upgraded, which it may have to learn again after a restart.
-        if found != right and {right[:8], found[:8]} != {b"raftpayL", b"raftpayR"}:
+        if found != right and {right[:_MAGIC_BYTES], found[:_MAGIC_BYTES]} != _LOOKUP_MAGICS:
             raise self._violated("repairs are right", f"reports {name} as repaired, and it differs from before")
 
     def _violated(self, promise: str, what: str) -> ViolationError:

@@ -206,7 +206,8 @@ class Network:
         # For each blocked pair of sender and receiver, the number of active faults that block it.
         self._blocked: dict[tuple[str, str], int] = {}
         # The last encoded message is cached, because a leader often sends the same message to several followers.
-        self._encoded: tuple[Message | None, bytes] = (None, b"")
+        self._last_message: Message | None = None
+        self._last_payload = b""
 
     # ---- node processes that join or leave the network
 
@@ -281,10 +282,10 @@ class Network:
         if self._blocked[sender, receiver]:
             return
         del self._blocked[sender, receiver]
-        for way in ((sender, receiver), (receiver, sender)):
-            host = self._hosts.get(way[0])
-            if host is not None and not self.is_blocked(*way) and not self.is_blocked(*way[::-1]):
-                link = host.links.get(way[1])
+        for one, other in ((sender, receiver), (receiver, sender)):
+            host = self._hosts.get(one)
+            if host is not None and not self.is_blocked(one, other) and not self.is_blocked(other, one):
+                link = host.links.get(other)
                 if link is None:
                     continue
                 link.is_stuck = link.is_orphan
@@ -412,19 +413,21 @@ class Network:
             self._stick(link)
             if link.is_broken:
                 return
-        if self._encoded[0] is not message:
-            self._encoded = (message, encode(message))
+        if self._last_message is not message:
+            self._last_payload = encode(message)
+            self._last_message = message
+        payload = self._last_payload
         if (host := self._hosts.get(link.sender)) is not None:
-            host.sent_bytes += len(self._encoded[1])
+            host.sent_bytes += len(payload)
         if not self.wires:
-            self._push(link, self._encoded[1])
+            self._push(link, payload)
             return
         wire = self.wires[link.sender, link.receiver]
         priority = priority_of(message)
         if priority == FramePriority.URGENT and not (wire.is_deep and link.is_sending):
-            self._push(link, self._encoded[1])
+            self._push(link, payload)
         else:
-            link.outbox.put(FramePriority.URGENT if wire.is_deep else priority, [self._encoded[1]])
+            link.outbox.put(FramePriority.URGENT if wire.is_deep else priority, [payload])
             link.written_s = self._schedule.moment_s
             if not link.is_sending:
                 self._send_next(link, link.epoch)
