@@ -1,5 +1,6 @@
 """Which errors stop a node's engine, and what those who wait for it are told."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -76,6 +77,19 @@ async def test_a_stop_reports_the_last_fsync_even_if_waiting_for_its_thread_does
         driver.sync()
 
     assert member.journal.synced_index == member.journal.last_index
+
+
+async def test_a_stop_ends_a_wait_even_if_the_engine_runs_once_more(lab: Lab) -> None:
+    async with leader_driver(lab) as driver:
+        waiter = asyncio.create_task(driver.until(lambda: False))
+        await asyncio.sleep(0)
+        # This schedules a step, which runs after the stop, but before the waiter wakes.
+        driver.call(lambda: None)
+
+        await driver.stop()
+
+        with pytest.raises(LeadershipLostError, match="this node has stopped"):
+            await asyncio.wait_for(waiter, timeout=5)
 
 
 async def test_an_error_in_the_timer_stops_the_node(lab: Lab) -> None:
