@@ -56,9 +56,8 @@ def _former_names(path: str, target: ModuleType) -> dict[str, object]:
 
 def _renamed(path: str) -> str | None:
     """Return the present path of a module that has only followed its package from `payments` to `payment_files`."""
-    package, _, name = path.rpartition(".")
-    present = f"raftpay.payment_files.{name}"
-    return present if package == "raftpay.payments" and find_spec(present) else None
+    present = path.replace("raftpay.payments.", "raftpay.payment_files.", 1)
+    return present if path.startswith("raftpay.payments.") and find_spec(present) else None
 
 
 class _FormerPathFinder:
@@ -77,7 +76,12 @@ class _FormerPathFinder:
 
     def exec_module(self, module: ModuleType) -> None:
         if (present := _renamed(module.__name__)) is not None:
-            sys.modules[module.__name__] = import_module(present)
+            target = import_module(present)
+            if hasattr(target, "__path__"):
+                # With the real package's path, Python would load each of its modules a second time under the old name.
+                vars(module).update(__path__=[], __getattr__=partial(getattr, target))
+            else:
+                sys.modules[module.__name__] = target
         elif module.__name__ in PICKLED_MODULES:
             vars(module)["__getattr__"] = partial(find_class, module.__name__)
         if (target_path := FORMER_PATHS.get(module.__name__)) is not None:

@@ -1,6 +1,7 @@
 """The import paths of earlier releases still offer the names that they offered then."""
 
 from importlib import import_module
+from operator import attrgetter
 
 import pytest
 
@@ -43,6 +44,21 @@ def test_the_former_name_of_payment_files_offers_the_same_objects():
     assert payments.__all__ == payment_files.__all__
     assert all(getattr(payments, name) is getattr(payment_files, name) for name in payments.__all__)
     assert import_module("raftpay.payments.run") is import_module("raftpay.payment_files.run")
+
+
+@pytest.mark.parametrize("name", ["formats.source", "iso20022.camt"])
+def test_a_module_in_a_subpackage_of_payments_is_not_loaded_a_second_time(name):
+    present = import_module(f"raftpay.payment_files.{name}")
+
+    assert import_module(f"raftpay.payments.{name}") is present
+    assert attrgetter(name)(payments) is present
+    assert attrgetter(name)(payment_files) is present
+
+
+def test_a_subpackage_of_payments_offers_the_same_objects():
+    former = import_module("raftpay.payments.iso20022")
+
+    assert former.pay_message is import_module("raftpay.payment_files.iso20022").pay_message
 
 
 def test_a_path_that_was_never_public_is_not_found():
