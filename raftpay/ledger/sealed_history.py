@@ -275,7 +275,6 @@ class SegmentRows(Struct, frozen=True):
 
     number: int
     first: int
-    last: int
     # The ledger's time at the end of the segment. Every later row comes from a command with a later time.
     time: int
     cells: RowColumns

@@ -92,7 +92,6 @@ class HistoryMaker:
         return SegmentRows(
             number=self._made - 1,
             first=first,
-            last=len(state.ids),
             time=state.time,
             cells=made,
             first_failed=first_failed,

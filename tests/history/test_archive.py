@@ -73,7 +73,7 @@ def test_nodes_agree_on_the_digest_whatever_their_files_are() -> None:
 
 def with_last(rows: SegmentRows, name: str, change: Callable[[Any], Any]) -> dict[str, RowColumns]:
     """The rows with one cell of the last one changed."""
-    count = rows.last - rows.first
+    count = len(rows.cells.ids)
     cells, last = rows.cells.only([1] * (count - 1) + [0]), rows.cells.at(count - 1, 0)
     cells.extend([structs.replace(last, **{name: change(getattr(last, name))})])
     return {"cells": cells}

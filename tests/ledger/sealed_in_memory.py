@@ -28,7 +28,7 @@ Row = TypeVar("Row")
 
 
 def movements(segment: SegmentRows) -> Iterator[LedgerRow]:
-    return (segment.cells.at(offset, row) for offset, row in enumerate(range(segment.first, segment.last)))
+    return (segment.cells.at(offset, segment.first + offset) for offset in range(len(segment.cells.ids)))
 
 
 class SealedInMemory:

@@ -97,7 +97,7 @@ def test_a_segment_has_the_rows_accounts_and_balances_of_its_time_also_after_the
     assert rows.accounts.ids == ["a", "b", "c", "closing", "late"]
     assert [transfers[1].target_amount, transfers[1].link] == [7, 0]
     assert [list(column) for column in rows.opening.balances(range(5))] == [[0] * 5] * 4
-    assert [column[0] for column in rows.closing.balances(range(5))] == [0, 5 + rows.last - 2, 0, 0]
+    assert [column[0] for column in rows.closing.balances(range(5))] == [0, 5 + len(rows.cells.ids) - 2, 0, 0]
     assert list(movements(rows)) == pair.sealed.movements
 
 

@@ -96,7 +96,6 @@ class Segment:
         return SegmentRows(
             number=self.number,
             first=self.first,
-            last=self.last,
             time=self._end.time,
             cells=join_columns(blocks),
             first_failed=self._begin.failed,
