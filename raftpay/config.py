@@ -97,7 +97,10 @@ class TlsConfig:
     def of_client(self) -> Path:
         """Return the path of the client certificate. If that file is missing, fall back on a node's certificate."""
         own = self.folder / f"client-{self.client}.crt"
-        return own if own.exists() else next(iter(sorted(self.folder.glob("node-*.crt"))), own)
+        try:
+            return own if own.exists() else next(iter(sorted(self.folder.glob("node-*.crt"))), own)
+        except OSError:
+            return own  # The folder may be another user's. Loading the certificate reports that.
 
 
 @loads_older_pickles

@@ -165,6 +165,17 @@ def test_a_check_needs_no_usable_current_directory(target, monkeypatch, words):
     assert run(target, words).exit_code == 0
 
 
+@pytest.mark.parametrize("words", ["status", "verify"])
+def test_a_check_needs_no_access_to_the_certificates(target, words):
+    # A name that is too long fails like another user's private folder, even for root.
+    text = render_local(cluster_id=CLUSTER, ports=[(1, 2)])
+    Path("cluster.toml").write_text(f'{text}\n[tls]\nfolder = "{"x" * 300}"\n')
+
+    done = run(target, words)
+
+    assert done.exit_code == 0, done.output
+
+
 def running(monkeypatch, **fields):
     shipping = ShippingInfo(is_shipping=True, behind_s=0.5, problem="")
     node = status("n1", **{"founding_id": BOOTSTRAP_ID, "is_ready": True, "has_quorum": True} | fields)
