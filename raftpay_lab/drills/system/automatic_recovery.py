@@ -87,7 +87,7 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
     drill_log = system.drill_log
     old = sites.live
     new = sites.other
-    with system.rehearsal("2. zone", rng, _UNATTENDED_STEP, at=[old]) as before:
+    with system.rehearsal("2. site", rng, _UNATTENDED_STEP, at=[old]) as before:
         before.pay()
         old.unmount()
         drill_log.struck_at = time.monotonic()
@@ -95,7 +95,7 @@ def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random
         before.shop.rush(_UNATTENDED_STEP, at_most_s=_UNBACKED_SHARE * times.lease_s)
         old.lose()
         sites.swap()
-        with system.rehearsal("2. zone", rng, _UNATTENDED_STEP) as after:
+        with system.rehearsal("2. site", rng, _UNATTENDED_STEP) as after:
             _time_return(after, times)
             after.shop.finish()
             system.told += after.told()

@@ -39,7 +39,7 @@ def drill_synchronous(
     rng = random.Random(seed)
     with running_system(folder, drill_log, times, target) as system:
         say("1. The primary is killed")
-        if not _fail_over(system, "1. zone", DrillSite.lose, times, rng):
+        if not _fail_over(system, "1. site", DrillSite.lose, times, rng):
             return
         say("2. An operator makes the old primary the standby, and arms it")
         system.sites.rejoin()
