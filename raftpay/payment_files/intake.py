@@ -5,22 +5,22 @@ the id that has already paid it, the ledger answers `exists` and moves no money.
 record of paying one version of the file (register.py). So the task here is to choose the right run.
 
 These are the cases for a CSV file or a workbook. "Asks" means that a ConfigError lists the lines and the user's
-options.
+options. A row that begins with "..." is a special case of the last row above it that does not.
 
 | the file | decided in | outcome |
 | --- | --- | --- |
 | has known bytes, and is fully paid | `_try_open` | nothing is sent, unless it has holds |
 | has known bytes, and is not fully paid | `_try_open` | its run resumes, with the same ids |
-| is a known file in another format | `_takes_place_of` | it counts as that file, and gets its ids |
-| was begun by the first build | `OlderReleases.adopts` | it continues with that build's ids; asks if in doubt |
+| is a known file in another format | `_try_adopt_original` | it counts as that file, and gets its ids |
+| was begun by the first build of 0.1.0 | `OlderReleases.adopts` | continues with that build's ids; asks if in doubt |
 | is edited, and has a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
-| ... lost a paid line, has unpaid ones | `check_confirmed` | refused even with --rest: one may be the paid line |
+| ... lacks a paid line, has unpaid ones | `check_confirmed` | refused even with --rest: the line may have been edited |
 | ... lost its id column | `_compare_versions` | refused |
 | ... has ids, none of them paid | `_begin_with_ids` | a new run; asks if it mostly repeats a recent version |
 | has ids that lost their leading zeros | `check_leading_zeros` | refused, unless --run is given |
-| has no ids, and overlaps a recent file | `_begin_in_turn` | asks; --rest then pays only the other lines |
-| has no ids, and the rows of any file | `_find_copied` | the same, also if a row is malformed or is read otherwise |
-| has no ids, and corrects an unsettled file | `_begin_in_turn` | the same, for 90 days |
+| has no ids, and overlaps a recent file | `_begin_without_ids` | asks; --rest then pays only the other lines |
+| has no ids, and copies a file of any age | `_find_copied` | asks, even if a row is malformed or parsed differently |
+| has no ids, and corrects a file with unpaid lines | `_begin_without_ids` | asks, for 90 days |
 | is renamed and edited, same --run name | `_begin` | it counts as an edited version of that run's file |
 | has no ids, and a new --run name | `_check_new` | all lines are new; refused if a similar run is under way |
 | is unknown, but --rest is given | `_check_new` | refused |
@@ -29,8 +29,8 @@ options.
 
 A run that has begun counts even before its first payment, since another command may be about to send it.
 
-A line that an earlier version or another file has paid is sent with the id that paid it. Before that, the unused ids of
-those files are used up, so that a late request of theirs cannot pay a line as well.
+A line that an earlier version or another file has paid is sent with the id that paid it. Before that, the ids of those
+files' unpaid lines are spent, so that a delayed request for one of those files cannot pay such a line a second time.
 
 A file of accounts needs no run, since each account has an id. An ISO 20022 message is recognised by its MsgId instead.
 """
@@ -107,6 +107,7 @@ def form_of(
     make_id: MakeId | None = None,
     number: Callable[[int], int] = int,
 ) -> Form:
+    """Return the parser for the file's rows. `number` maps a line number to the number in that line's generated id."""
     own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
     if options.noun is Noun.ACCOUNTS:
         return AccountForm(own_currencies, options.exponents)
@@ -158,10 +159,10 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
     return PreparedFile(checked, is_resumed=not source.record.is_new)
 
 
-async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
+async def _check(source: LineSource, form: Form, on_batch: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
     """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines unless told to skip.
 
-    If given, `see` is called with each batch of payments before the batch is stored, and may change the payments' ids.
+    `on_batch` is called with each batch of payments before the batch is stored, and may change the payments' ids.
     """
     options = source.options
     checked = CheckedBatches(options.noun, options.report_path.parent)
@@ -169,8 +170,8 @@ async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None
     seen = SeenIds()
     try:
         for batch in source.batches(form):
-            if see is not None:
-                see(batch)
+            if on_batch is not None:
+                on_batch(batch)
                 checked.sketch.add(cast("list[Transfer]", batch.events))
             checked.add(batch)
             if source.has_ids and options.noun is Noun.PAYMENTS:
@@ -224,7 +225,7 @@ class _PaymentIntake:
         # If an earlier file had exactly the same payments in different bytes, this describes that file.
         self._original: OriginalFile | None = None
         self._version = FileVersion(source.name, source.content, source.lines, source.has_ids)
-        self._marks = MinHashes()
+        self._min_hashes = MinHashes()
         self._history: Sequence[FileRun] = ()
         # The batches from each pass over the file. `open` returns those of the last pass, and closes the others.
         self._checked: list[CheckedBatches] = []
@@ -237,8 +238,8 @@ class _PaymentIntake:
 
     def _use_register(self, content: str) -> None:
         source = self._given
-        as_bytes = "" if self._original else self._given.copy.content
-        self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=as_bytes)
+        bytes_digest = "" if self._original else self._given.copy.content
+        self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=bytes_digest)
         self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
 
     async def open(self) -> PreparedFile:
@@ -257,8 +258,8 @@ class _PaymentIntake:
     async def _try_open(self) -> PreparedFile | None:
         """Begin or resume the run that pays the file. Return None if the caller has to try again.
 
-        That is needed after taking over an old release's work, after finding that the file is a copy of a known one,
-        and after losing a race with another command.
+        Another try is needed after taking over an old release's work, after finding that the file is a copy of a known
+        one, and after losing a race with another command.
         """
         self._history = await self._register.runs()
         self._paid = {}
@@ -277,7 +278,7 @@ class _PaymentIntake:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
         if is_resumed or earlier or run.listed:
             self._paid = await self._register.paid(run) if run.listed else {}
-            # Use up the own ids of the lines that other files have paid. Release 0.1.0 would pay those lines again.
+            # Spend this run's ids for the lines that other files have paid, or release 0.1.0 would pay them again.
             await self._register.record((own_id, "paid by another file") for own_id in self._paid)
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
@@ -292,10 +293,10 @@ class _PaymentIntake:
         try:
             difference = await self._compare(choice, is_final=False)
         except _MalformedError as error:
-            if await self._older.adopts(choice, VersionDifference(), None, self._marks):
+            if await self._older.adopts(choice, VersionDifference(), None, self._min_hashes):
                 return None
             if not choice.run.has_ids and (copied := await self._find_copied(choice.run, None)):
-                await self._keep_name(copied)
+                await self._register_name(copied)
                 raise ConfigError(
                     f"{error}. This file has the lines of {copied.file}, started at {moment(copied.begun_at)}"
                 ) from error
@@ -303,26 +304,26 @@ class _PaymentIntake:
         checked = self._checked[-1]
         is_whole = self._fingerprint.count > 0 and not checked.malformed
         original = await self._register.original(self._fingerprint) if is_whole else None
-        if original and self._takes_place_of(original):
+        if original and self._try_adopt_original(original):
             return None
-        if await self._older.adopts(choice, difference, checked, self._marks):
+        if await self._older.adopts(choice, difference, checked, self._min_hashes):
             return None
         is_original = is_whole and original is None
         if choice.run.has_ids:
             return await self._begin_with_ids(choice, difference, is_original=is_original)
-        like = await self._register.runs_like([*self._marks, *self._older.marks()])
+        similar_runs = await self._register.runs_like([*self._min_hashes, *self._older.marks()])
         run = choice.run
-        other = choose_run(like, self._version, run_name=self._run_name)
-        if other.run.begun_at:
+        as_copy = choose_run(similar_runs, self._version, run_name=self._run_name)
+        if as_copy.run.begun_at:
             # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
             return None
-        # This file may be a renamed copy of a recent similar file (`like`) if it has no earlier versions of its own,
+        # This file may be a renamed copy of a recent similar file if it has no earlier versions of its own,
         # and treating it as that file would change the run that pays it.
-        is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
-        if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
-            self._history = like
-            return await self._begin(other)
-        return await self._begin_in_turn(choice, difference, repeats=bool(like), is_original=is_original)
+        is_copy = similar_runs and not choice.earlier and as_copy.run != run and (as_copy.earlier or run.number == 1)
+        if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(similar_runs[-1])):
+            self._history = similar_runs
+            return await self._begin(as_copy)
+        return await self._begin_without_ids(choice, difference, repeats=bool(similar_runs), is_original=is_original)
 
     async def _begin_with_ids(
         self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
@@ -340,16 +341,19 @@ class _PaymentIntake:
             self._check_new(repeats=False)
         turn = await self._check_numbered_ids(run)
         await self._register.record_ids(run, (event.id for batch in checked for event in batch.events))
-        notes = await self._notes(run, is_original=is_original)
-        while not (begun := await self._register.begin(run, [*notes, *turn])):
-            taken = turn
+        records = await self._prepare_records(run, is_original=is_original)
+        while not (begun := await self._register.begin(run, [*records, *turn])):
+            tried_turn = turn
             turn = await self._check_numbered_ids(run)
-            if turn == taken:
+            if turn == tried_turn:
                 return None
         return RunChoice(begun, earlier)
 
     async def _check_numbered_ids(self, run: FileRun) -> list[tuple[str, str]]:
-        """Check the ids that are numbers. Return records that let `run` begin only if no other such run has since."""
+        """Check ids that are numbers for lost leading zeros. Return the run's *turn*, as (id, text) records.
+
+        The ledger accepts each record once, so `run` cannot begin if another run with such ids begins after this check.
+        """
         checked = self._checked[-1]
         if not any(is_number(event.id) for batch in checked for event in batch.events):
             return []
@@ -367,12 +371,12 @@ class _PaymentIntake:
             is_repeated |= self._checked[-1].sketch.repeats(theirs)
         return not (is_repeated and last.begun_at > await self._register.fetch_recent_cutoff_ns())
 
-    async def _begin_in_turn(
+    async def _begin_without_ids(
         self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
     ) -> RunChoice | None:
         """Compare a file that has no id column with the files of the last few days, then record that its run begins.
 
-        If another file begins in the meantime, the comparison is repeated.
+        The run claims the day's next *turn* (overlap.py). If another file claims that first, the comparison repeats.
         """
         run = choice.run
         earlier = choice.earlier
@@ -382,16 +386,18 @@ class _PaymentIntake:
         for file in await self._copy_search().find_unsettled(run, checked.sketch):
             recent.files[file.run.family] = file
         if copied := await self._find_copied(run, checked):
-            # That file has this file's lines, and so its sketch, whichever of them it has sent.
+            # The copied file has the same lines, so use this file's sketch for it, even if it sent only some lines.
             versions = await recent.versions(copied)
             recent.files[copied.family] = RecentFile(versions[-1], checked.sketch)
         comparison = OverlapSearch(recent, checked, choice, self._options)
         turn = None
-        notes = None
+        records = None
         while True:
             await recent.read()
             runs = (file.run for file in recent.files.values())
-            if recent.turn == turn or any(one.history == run.history and one.number >= run.number for one in runs):
+            is_overtaken = any(other.history == run.history and other.number >= run.number for other in runs)
+            # An unchanged turn means that `begin` failed for another reason, so the caller must choose the run again.
+            if recent.turn == turn or is_overtaken:
                 return None
             turn = recent.turn
             overlap = await comparison.overlap()
@@ -399,7 +405,7 @@ class _PaymentIntake:
                 await self._ask(choice, difference, overlap, repeats=repeats)
             except ConfigError:
                 if copied and overlap.paid:
-                    await self._keep_name(copied)
+                    await self._register_name(copied)
                 raise
             if overlap.unfinished:
                 await comparison.take_over(overlap.unfinished)
@@ -409,9 +415,9 @@ class _PaymentIntake:
                 overlap = await comparison.overlap()
                 if (overlap.paid, overlap.altered) != (before.paid, before.altered):
                     await self._ask(choice, difference, overlap, repeats=repeats)
-            notes = notes or await self._notes(run, is_original=is_original)
+            records = records or await self._prepare_records(run, is_original=is_original)
             listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
-            if begun := await self._register.begin(listed, [*notes, *turn]):
+            if begun := await self._register.begin(listed, [*records, *turn]):
                 return RunChoice(begun, earlier)
 
     @cached_property
@@ -419,26 +425,26 @@ class _PaymentIntake:
         return self._given.rows_fingerprint()
 
     async def _find_copied(self, run: FileRun, checked: CheckedBatches | None) -> FileRun | None:
-        """Return the run of another file with the same lines, and record the find.
+        """Return the run of another file with the same lines, and record that the run counts as recent again.
 
-        The user may now correct a line of this file. It is then no copy any more, but must still meet that run.
+        If the user now corrects a line, this file is no longer an exact copy, but must still be compared with that run.
         """
         copied = await self._copy_search().find(run, self._rows, checked)
         if copied:
             await self._register.record_copy(copied)
         return copied
 
-    async def _keep_name(self, copied: FileRun) -> None:
-        """Let this file's name lead to the run that it copies, since the user may now edit the file.
+    async def _register_name(self, copied: FileRun) -> None:
+        """Register this file's name for the run that it copies, so that the file is recognised even after an edit.
 
-        A known name keeps its own history, whose payments must still be compared with the file. A name leads to the
-        latest payments of a history, so it is not kept for a copy of earlier ones.
+        Do nothing if this file has runs of its own, because it must still be compared with their payments. Also do
+        nothing if new payments have followed `copied` in its history, because a lookup by name would find those.
         """
         if not self._history and (await self._register.runs_of(copied.history))[-1].base == copied.base:
             await self._register.resume(copied)
 
     def _copy_search(self) -> CopySearch:
-        marks = [*self._marks, self._rows.digest]
+        marks = [*self._min_hashes, self._rows.digest]
         return CopySearch(self._given, form_of(self._options), marks, self._client, self._register)
 
     async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
@@ -451,24 +457,25 @@ class _PaymentIntake:
         else:
             self._check_new(repeats=repeats)
 
-    async def _notes(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
+    async def _prepare_records(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
         """Store the checksums of the file's payments, and return the (id, text) records to write when the run begins.
 
         `is_original` says that no other file is known to have the same payments.
         """
-        notes = [await self._register.record_sketch(run, self._checked[-1].sketch)]
+        records = [await self._register.record_sketch(run, self._checked[-1].sketch)]
         if self._source is self._given:
-            notes.append((run.dialects_record_id, ""))
+            records.append((run.dialects_record_id, ""))
         if not run.has_ids:
-            notes.append((run.rows_record_id, self._rows.digest))
+            records.append((run.rows_record_id, self._rows.digest))
             if self._checked[-1].malformed:
-                # The marks omit malformed lines, so the rows get one too. `begin` records what this lookup misses.
+                # The min-hashes omit malformed lines, so let the digest of all rows serve as one more min-hash.
+                # `begin` records each hash that this lookup does not find.
                 await self._register.runs_like([self._rows.digest])
         if is_original:
-            notes.append(await self._register.record_original(run, self._fingerprint))
-        return notes
+            records.append(await self._register.record_original(run, self._fingerprint))
+        return records
 
-    def _takes_place_of(self, original: OriginalFile) -> bool:
+    def _try_adopt_original(self, original: OriginalFile) -> bool:
         """Adopt the payment ids of `original`, an earlier file with the same payments, and return True.
 
         Return False without a change if, for instance, this very file was begun before and so has ids already.
@@ -485,8 +492,8 @@ class _PaymentIntake:
     def _check_new(self, *, repeats: bool) -> None:
         """Raise ConfigError if the file must not be paid as a new one.
 
-        That is so if --rest was given, since a new file has nothing to continue. It is also so if the file `repeats`
-        payments of a recent file, and another command may still be paying those.
+        The file is refused if --rest was given, since a new file has nothing to continue. It is also refused if it
+        `repeats` payments of a recent file, and another command may still be paying those.
         """
         if self._options.rest and self._options.run:
             raise ConfigError(
@@ -518,13 +525,13 @@ class _PaymentIntake:
 
         Each line that is already paid is given the id of that payment, so that sending it moves no money.
         """
-        self._source = await self._reading(choice)
+        self._source = await self._choose_parser(choice)
         if self._source is self._given and not self._original:
             await self._mark_paid_rows(choice)
         difference = await self._compare_versions(choice, is_final=is_final)
         if self._version.has_ids:
             paid = await self._older.paid_ids(self._source)
-            if (await self._reading(choice) is self._given) != (self._source is self._given):
+            if (await self._choose_parser(choice) is self._given) != (self._source is self._given):
                 return await self._compare(choice, is_final=is_final)
             if paid != self._paid:
                 self._paid = paid
@@ -534,7 +541,7 @@ class _PaymentIntake:
     async def _mark_paid_rows(self, choice: RunChoice) -> None:
         """Read a total or doubtful row as a payment if the chosen run or an earlier version has paid it.
 
-        An earlier release may have done that. Whoever is told that the row was not sent would pay it again.
+        An earlier release may have paid such a row. A user who was told that the row was not sent would pay it again.
         """
         source = self._given
         sendable = set(chain(*source.disputed)).intersection(source.left_out)
@@ -569,12 +576,12 @@ class _PaymentIntake:
         ]
         source.mark_paid(paid_lines)
 
-    async def _reading(self, choice: RunChoice) -> LineSource:
+    async def _choose_parser(self, choice: RunChoice) -> LineSource:
         return self._given if self._original else await self._older.reading(choice)
 
     async def _compare_versions(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
         if not choice.earlier:
-            await self._lines(choice.run)
+            await self._parse_file(choice.run)
             return VersionDifference()
         if choice.earlier[-1].has_ids and not self._version.has_ids:
             raise ConfigError(
@@ -586,7 +593,7 @@ class _PaymentIntake:
             await paid.read(
                 self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
             )
-            await self._lines(choice.run)
+            await self._parse_file(choice.run)
             if not is_final or await paid.replace(self._client, self._options.patience_s):
                 return paid.difference()
         finally:
@@ -594,16 +601,17 @@ class _PaymentIntake:
             paid.close()
         return await self._compare_versions(choice, is_final=True)
 
-    async def _lines(self, run: FileRun) -> None:
+    async def _parse_file(self, run: FileRun) -> None:
         make_id = self._older.make_id(run)
         self._fingerprint = FileFingerprint()
         shift = self._source.shift
         numbers = self._original.numbers() if self._original else None
+        # A copy of `_original` takes that file's line numbers, so that its payments get the same ids.
         number = (lambda _: next(numbers)) if numbers else shift.__add__
-        checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
+        checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._on_batch)
         self._checked.append(checked)
 
-    def _see(self, batch: LineBatch) -> None:
+    def _on_batch(self, batch: LineBatch) -> None:
         """Add a batch to the file's fingerprint, and give each line that is already paid the id of its payment."""
         payments = cast("list[Transfer]", batch.events)
         encode = msgspec.msgpack.encode
@@ -611,7 +619,7 @@ class _PaymentIntake:
         if self._version.has_ids:
             contents = [content + encode(each.id) for content, each in zip(contents, payments, strict=True)]
         else:
-            self._marks.see(contents)
+            self._min_hashes.see(contents)
         for place, payment in enumerate(payments):
             if payment.metadata:
                 contents[place] += encode(payment.metadata, order="sorted")
