@@ -1,4 +1,4 @@
-"""Checks and reads the webhook requests that a relay sends. A receiver needs only `verify`, and no server extra.
+"""Checks and reads a relay's webhook requests. A receiver needs only `verify`, and not `raftpay[server]`.
 
 The format is that of Standard Webhooks (standardwebhooks.com). The relay signs with the functions in this module.
 """
@@ -33,10 +33,11 @@ class WebhookEvent(Change, frozen=True, omit_defaults=True, gc=False):
 
     Webhooks do not carry a transaction's `conditions`, nor the `transfer_id` of balances, so these are empty.
 
-    kind: also `relay.test`, and `ledger.rewound`, on which you undo the events above its `sequence`.
+    kind: a Change's kind, `relay.test` or `ledger.rewound`. For the last, undo the events above its `sequence`.
     rewind_to: for `ledger.rewound`, the cursor of the last event that survived.
     is_truncated: the event was too large, so its records are missing. `Client.changes_page(after, limit=1,
         rewinds=True)` returns it whole.
+    after: for a truncated event, the cursor before the event.
     """
 
     is_internal: bool = False
@@ -74,12 +75,12 @@ def verify(
     """Check that a request comes from your relay, and return its events in order: one, or several for a batch.
 
     body: the bytes of the request, as they arrived.
-    headers: its headers, in any case.
+    headers: the request's headers, whose names may be in upper or lower case.
     secret: the content of the relay's secret file. If it has several secrets, any of them will do.
     tolerance_s: a request that was signed longer ago, or further in the future, is refused.
 
     An event can arrive twice: skip those whose `cursor` you have stored. Raises WebhookError if the request is not
-    genuine or cannot be read, and ConfigError if `secret` is no secret.
+    genuine or cannot be read, and ConfigError if `secret` is malformed or too short.
     """
     if isinstance(secret, bytes | bytearray):
         raise TypeError(f"secret: found {type(secret).__name__}, expected the text of the secret file: decode it")
@@ -88,18 +89,18 @@ def verify(
     keys = decode_secrets(secret, "secret")
     if not isinstance(body, bytes | bytearray | memoryview):
         raise TypeError(f"body: found {type(body).__name__}, expected the request's bytes, because these are signed")
-    given = {name.lower(): value for name, value in headers.items() if value is not None}
+    by_name = {name.lower(): value for name, value in headers.items() if value is not None}
     try:
-        id_, sent, signatures = (given[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
+        id_, signed_at, signatures = (by_name[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
     except KeyError as error:
         raise WebhookError(f"the header {error} is missing, so this is no request of a relay") from None
-    expected = [_signature(key, id_, sent, bytes(body)) for key in keys]
-    if not any(hmac.compare_digest(own, one) for own in expected for one in _bytes_of(signatures).split()):
+    expected = [_signature(key, id_, signed_at, bytes(body)) for key in keys]
+    if not any(hmac.compare_digest(own, given) for own in expected for given in _bytes_of(signatures).split()):
         raise WebhookError(
             "the signature is wrong: check that the relay has this secret, and that the body is unchanged"
         )
     try:
-        if abs(age_s := time.time() - int(sent)) > tolerance_s:
+        if abs(age_s := time.time() - int(signed_at)) > tolerance_s:
             raise WebhookError(
                 f"the request was signed {age_s:.0f} s ago, expected within {tolerance_s:g} s: it is replayed, or a "
                 "clock is wrong"
@@ -133,8 +134,8 @@ def signature_headers(id_: str, body: bytes, keys: Sequence[bytes], now_s: int) 
     return {"webhook-id": id_, "webhook-timestamp": str(now_s), "webhook-signature": signatures.decode()}
 
 
-def _signature(key: bytes, id_: str, sent: str, body: bytes) -> bytes:
-    return b"v1," + base64.b64encode(hmac.digest(key, _bytes_of(f"{id_}.{sent}.") + body, "sha256"))
+def _signature(key: bytes, id_: str, signed_at: str, body: bytes) -> bytes:
+    return b"v1," + base64.b64encode(hmac.digest(key, _bytes_of(f"{id_}.{signed_at}.") + body, "sha256"))
 
 
 def _bytes_of(header: str) -> bytes:
@@ -150,10 +151,10 @@ def _event_of(view: _Json) -> WebhookEvent:
         event["account"] = account | {"flags": flags, "created_at": _nanoseconds(account["created_at"])}
     if transfer := view.get("transfer"):
         event["transfer"] = _transfer_of(transfer)
-    if whole := view.get("transaction"):
-        timestamp = _nanoseconds(whole["time"])
-        legs = [*map(_transfer_of, whole["legs"])]
-        event["transaction"] = _with_balances(whole, timestamp) | {
+    if transaction := view.get("transaction"):
+        timestamp = _nanoseconds(transaction["time"])
+        legs = [*map(_transfer_of, transaction["legs"])]
+        event["transaction"] = _with_balances(transaction, timestamp) | {
             "legs": legs,
             "conditions": [],
             "timestamp": timestamp,
@@ -163,7 +164,8 @@ def _event_of(view: _Json) -> WebhookEvent:
 
 
 def _with_balances(view: _Json, timestamp: int) -> _Json:
-    return view | {"balances": {id_: one | {"timestamp": timestamp} for id_, one in view.get("balances", {}).items()}}
+    balances = view.get("balances", {})
+    return view | {"balances": {id_: balance | {"timestamp": timestamp} for id_, balance in balances.items()}}
 
 
 def _transfer_of(view: _Json) -> _Json:

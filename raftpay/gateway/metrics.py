@@ -26,19 +26,22 @@ _GROUPS: Final = ("read", "write", "changes")
 _CODES: Final = ("ok", "declined", *KINDS)
 _EDGES_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")
-# Each group has a row of these cells, and each worker a row for each group.
-_ROW: Final = {name: at for at, name in enumerate((*_BUCKETS, "sum", *_CODES))}
-_CELLS: Final = {key: at for at, key in enumerate(product(_GROUPS, _ROW))}
-_READ, _WRITE, _CHANGES = (_CELLS[group, _BUCKETS[0]] for group in _GROUPS)
-_SUM = _ROW["sum"]
-_DECLINED = _ROW["declined"]
+# The shared memory is an array of doubles, called cells. Each worker has one row of cells for each group.
+# A row has a cell for each latency bucket, one for the sum of the latencies, and one for each outcome.
+_CELL_BYTES: Final = 8
+_COLUMNS: Final = {name: column for column, name in enumerate((*_BUCKETS, "sum", *_CODES))}
+# The offset of each (group, column name) within one worker's cells.
+_OFFSETS: Final = {key: offset for offset, key in enumerate(product(_GROUPS, _COLUMNS))}
+_READ_ROW, _WRITE_ROW, _CHANGES_ROW = (_OFFSETS[group, _BUCKETS[0]] for group in _GROUPS)
+_SUM_COLUMN = _COLUMNS["sum"]
+_DECLINED_COLUMN = _COLUMNS["declined"]
 
 
 class RequestCounts:
     """Request counters and latency histograms in shared memory. Create them before the workers are forked."""
 
     def __init__(self, workers: int = 1) -> None:
-        self._cells = memoryview(mmap.mmap(-1, 8 * len(_CELLS) * workers)).cast("d")
+        self._cells = memoryview(mmap.mmap(-1, _CELL_BYTES * len(_OFFSETS) * workers)).cast("d")
         # The number of this worker process, from 0, which selects its part of the shared memory.
         self.worker = 0
 
@@ -47,19 +50,19 @@ class RequestCounts:
         if not path.startswith("/v1/"):
             return
         if method not in ("GET", "HEAD"):
-            row = _WRITE
+            row = _WRITE_ROW
         elif path.startswith("/v1/changes"):
-            row = _CHANGES
+            row = _CHANGES_ROW
         else:
-            row = _READ
+            row = _READ_ROW
         cells = self._cells
-        row = row + self.worker * len(_CELLS)
-        cells[row + _ROW.get(code, _DECLINED)] += 1
+        row = row + self.worker * len(_OFFSETS)
+        cells[row + _COLUMNS.get(code, _DECLINED_COLUMN)] += 1
         cells[row + bisect_left(_EDGES_S, seconds)] += 1
-        cells[row + _SUM] += seconds
+        cells[row + _SUM_COLUMN] += seconds
 
     def lines(self, *, reaches_ledger: bool) -> Iterator[str]:
-        total = {key: sum(self._cells[at :: len(_CELLS)]) for key, at in _CELLS.items()}
+        total = {key: sum(self._cells[offset :: len(_OFFSETS)]) for key, offset in _OFFSETS.items()}
         yield f"# HELP {_REACHES} Whether a node of the live ledger has just answered\n# TYPE {_REACHES} gauge\n"
         yield f"{_REACHES} {reaches_ledger:d}\n"
         yield f"# HELP {_REQUESTS} Requests to the API, by how they ended\n# TYPE {_REQUESTS} counter\n"
@@ -77,5 +80,5 @@ class RequestCounts:
 def certificate_lines(expiry: Expiry) -> Iterator[str]:
     yield f"# HELP {_LEFT} Until the HTTPS certificate in use, or a CA in its file, expires\n# TYPE {_LEFT} gauge\n"
     yield f"{_LEFT} {expiry.expires_s - time.time():.0f}\n"
-    yield f"# HELP {_LIFETIME} Lifetime of the one of them that must be renewed first\n# TYPE {_LIFETIME} gauge\n"
+    yield f"# HELP {_LIFETIME} Lifetime of the certificate or CA to be renewed first\n# TYPE {_LIFETIME} gauge\n"
     yield f"{_LIFETIME} {expiry.lifetime_s}\n"

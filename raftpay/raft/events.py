@@ -3,8 +3,8 @@
 Each line has a sentence, the kind of event, and the node's term, last entry and commit index. local/timeline.py merges
 these lines into the timeline of a local cluster.
 
-1. This only observes. No rule reads anything from here, so the log level cannot change what a node does.
-2. Replicating a payment logs nothing. `PeerWatch` and `CatchUpWatch` look at the state from the timer instead.
+1. This module only observes. No Raft rule reads anything from it, so the log level cannot change what a node does.
+2. Replicating a payment logs nothing. `PeerWatch` and `CatchUpWatch` poll the node's state on a timer instead.
 3. The rate of lines is limited, and memory grows only with the number of members.
 """
 
@@ -47,9 +47,9 @@ class RaftEventLog:
         self._state = state
         self._journal = journal
         self._now = state.now
-        # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_counted_s`.
+        # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_refilled_at_s`.
         self._allowance = float(BURST_LINES)
-        self._counted_s: float | None = None
+        self._refilled_at_s: float | None = None
         self._skipped_count = 0
         # The lines that `note_once` has logged since this node last got a leader.
         self._noted: set[str] = set()
@@ -65,9 +65,9 @@ class RaftEventLog:
         if kind in ("follows", "elected"):
             self._noted.clear()
         now_s = self._now()
-        if self._counted_s is not None:
-            self._allowance = min(BURST_LINES, self._allowance + (now_s - self._counted_s) * LINES_PER_S)
-        self._counted_s = now_s
+        if self._refilled_at_s is not None:
+            self._allowance = min(BURST_LINES, self._allowance + (now_s - self._refilled_at_s) * LINES_PER_S)
+        self._refilled_at_s = now_s
         if self._allowance < 1:
             self._skipped_count += 1
             return

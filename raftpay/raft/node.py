@@ -76,8 +76,8 @@ class RaftParts:
 class RaftNode:
     """One member of the Raft cluster. Construct it with an opened journal and hard state, then call `start`.
 
-    If `snapshots` is None, the node keeps its whole log. Other packages use its methods, and five services that it
-    holds: `gate`, `files`, `snapshots`, `history` and `health`. They never use the engine or its rules.
+    If `snapshots` is None, the node keeps its whole log. Other packages never use the engine or its rules. They use
+    this class's methods, and five services that it holds: `gate`, `files`, `snapshots`, `history` and `health`.
     """
 
     def __init__(
@@ -336,12 +336,12 @@ class RaftNode:
 
     @property
     def spare_problem(self) -> str:
-        """Tell the operator which spares could not take over, and why. Only a ready leader knows."""
+        """Return which spares could not take over, and why, as a message. Only a ready leader has one."""
         return self._engine.spares.problem if self.is_ready else ""
 
     @property
     def spare_outlook(self) -> str:
-        """Tell the operator when a spare will replace a silent voter, or why not. Only a ready leader knows."""
+        """Return when a spare will replace a silent voter, or why not, as a message. Only a ready leader has one."""
         return self._engine.spares.outlook if self.is_ready else ""
 
     @property
@@ -351,12 +351,12 @@ class RaftNode:
 
     @property
     def round_trip_us(self) -> int:
-        """Return the shortest recent round trip to a majority."""
+        """Return the shortest recent round trip to a majority, as measured by heartbeats. It rises only slowly."""
         return self._engine.timeouts.round_trip_us
 
     @property
     def distance_us(self) -> int:
-        """Return the round trip to a majority. Unlike `round_trip_us`, it rises at once when a link gets slower."""
+        """Return `round_trip_us`, or the round trip of pings if that is longer. Pings show a slower link at once."""
         timeouts = self._engine.timeouts
         return max(timeouts.round_trip_us, timeouts.distance_us)
 
@@ -388,7 +388,7 @@ class RaftNode:
         return self._engine.forks.evidence
 
     def record_digest(self, index: int, digest: int, digests_per_cycle: int) -> None:
-        """Take the digest of this node's ledger after an entry, to compare it with those of the other members."""
+        """Record the digest that this node's ledger had after entry `index`, for comparison with the other members."""
         self._engine.cross_checks.divergence.record_sample(index, digest, digests_per_cycle)
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -492,10 +492,11 @@ class RaftNode:
         await self._change_members(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
     def read_barrier(self) -> asyncio.Future[object]:
-        """Return a future that is done once this node has everything that any node had reported before this call.
+        """Return a future that is done once this node has applied every entry that any node had shown before the call.
 
-        A leader has a majority confirm its leadership. A follower gets the confirmed commit index from its leader, and
-        applies up to it (Raft thesis 6.4). No clock is trusted. It gets NotLeaderError if no leader could be asked.
+        A leader asks a majority to confirm its leadership. A follower gets the confirmed commit index from its leader,
+        and applies up to that index (Raft thesis 6.4). No clock is trusted. The future fails with NotLeaderError if no
+        leader could be asked.
         """
         future: asyncio.Future[object] = self._loop.create_future()
         done = _completing(future)
@@ -548,11 +549,11 @@ class RaftNode:
             self._engine.keep_alive()
 
     def request_handover(self, why: str) -> None:
-        """Ask another node to take over as leader, unless one was asked a moment ago."""
+        """Record why this leader cannot serve. A later tick starts a handover, unless one was tried a moment ago."""
         self._handover.view.complaint = why
 
     async def take_snapshot(self, timeout_s: float) -> None:
-        """Take a snapshot to speed up the next start, unless there is little log to replay. Failures are ignored."""
+        """Before a stop, take a snapshot for a faster start, unless little log is left to replay. Ignore errors."""
         snapshots = self.snapshots
         if (
             snapshots is None

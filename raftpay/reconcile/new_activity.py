@@ -1,4 +1,4 @@
-"""Remembers what the new ledger has done since the recovery, as far as that may have replaced a lost payment."""
+"""Remembers the transfers of the new (recovered) ledger, because one may have replaced a payment of the old ledger."""
 
 from collections.abc import Callable, Hashable, Iterator
 from mmap import mmap
@@ -9,9 +9,9 @@ from raftpay.ledger.flags import ADJUST, KEEP_REST, VOID
 from raftpay.payment_files.ids import RETRY_PREFIX
 from raftpay.payment_files.register import FILES
 
-# The Bloom filter has 2**_PLACE_BITS bits. Each payment sets two, whose places are two parts of its hash.
-_PLACE_BITS: Final = 30
-_FILTER_BYTES: Final = 2**_PLACE_BITS // 8
+# The Bloom filter has 2**_POSITION_BITS bits. Each payment sets two, whose positions are two parts of its hash.
+_POSITION_BITS: Final = 30
+_FILTER_BYTES: Final = 2**_POSITION_BITS // 8
 
 
 def is_retry(record: TransferRecord) -> bool:
@@ -28,8 +28,8 @@ class NewActivity:
         self._payments = _PaymentFilter(_accounts_and_amount)
         # The pairs of accounts with a payment or hold that the old ledger does not have.
         self._pairs = _PaymentFilter(_accounts_in_either_direction)
-        # For each hold that was adjusted or partly captured: when the old ledger had the same request.
-        # A request that it never had counts as later than all of its own, at TIME_MAX.
+        # For each hold that was adjusted or partly captured: the latest time that the old ledger has for such a change.
+        # If the old ledger never had one of the changes, the time is TIME_MAX, which is later than any real time.
         self._hold_changed_at: dict[str, int] = {}
         # The old ledger's holds that were captured by a request that the old ledger never had.
         self.captured_holds: set[str] = set()
@@ -40,7 +40,7 @@ class NewActivity:
         self.has_transactions = False
 
     def record_transfer(self, now: TransferRecord, then: TransferRecord | None) -> None:
-        """`now` is the new ledger's transfer. `then` is the old ledger's with the same id, if it has one."""
+        """Record the new ledger's transfer `now`. `then` is the old ledger's transfer with the same id, or None."""
         self.has_retries |= is_retry(now)
         self.has_transactions |= bool(now.transaction_id)
         if then is None and not now.flags & ADJUST and not self._trusts_ids:
@@ -53,7 +53,7 @@ class NewActivity:
             self._hold_changed_at[now.hold_id] = max(changed_at, self._hold_changed_at.get(now.hold_id, 0))
 
     def record_hold_step(self, step: TransferRecord, *, is_new_capture: bool) -> None:
-        """Record a capture or void of one of the old ledger's holds, or the successor row that holds its rest."""
+        """Record a capture or void of one of the old ledger's holds, or the transfer that reserves the hold's rest."""
         if step.is_successor:
             self.ended_holds.discard(step.hold_id)
         else:
@@ -71,7 +71,7 @@ class NewActivity:
     def has_changed_hold_of(self, lost: TransferRecord) -> bool:
         """Return whether a request that the old ledger never had has changed the hold of this lost transfer.
 
-        A lost adjustment is also outdated by a later change from the old ledger that has been made again.
+        For a lost adjustment, also return True if the new ledger already has a change that followed it in the old one.
         """
         changed_at = self._hold_changed_at.get(lost.target_id, 0)
         if changed_at == TIME_MAX:
@@ -111,15 +111,15 @@ class _PaymentFilter:
 
     def add(self, payment: TransferRecord) -> None:
         self._has_any = True
-        for byte, bit in self._places(payment):
+        for byte, bit in self._bits_of(payment):
             self._bits[byte] |= bit
 
     def __contains__(self, payment: TransferRecord) -> bool:
-        return self._has_any and all(self._bits[byte] & bit for byte, bit in self._places(payment))
+        return self._has_any and all(self._bits[byte] & bit for byte, bit in self._bits_of(payment))
 
-    def _places(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
+    def _bits_of(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
         """Yield the byte offset and the mask of each of the payment's bits."""
         number = hash(self._key(payment))
-        for part in (number, number >> _PLACE_BITS):
-            place = part % (1 << _PLACE_BITS)
-            yield place >> 3, 1 << (place & 7)
+        for part in (number, number >> _POSITION_BITS):
+            position = part % (1 << _POSITION_BITS)
+            yield position >> 3, 1 << (position & 7)

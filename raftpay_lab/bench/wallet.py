@@ -16,6 +16,7 @@ from raftpay_lab.bench.loads import Load, MeasuredLoad
 from raftpay_lab.bench.shapes import HOLD_TIMEOUT_S, random_uuids
 from raftpay_lab.drills.load import CallSchedule, LoadTarget
 
+# A read of an account's history asks for this many transfers.
 LATEST: Final = 20
 _FEE: Final = 30
 # The ids and amounts of an account's latest transfers, newest first.
@@ -46,7 +47,7 @@ class NativeBackend:
 
     async def history(self, account: str, count: int) -> RecentTransfers:
         page = await self._client.account_transfers(AccountQuery(account, limit=count, newest_first=True))
-        return [(one.id, one.amount) for one in page.items]
+        return [(transfer.id, transfer.amount) for transfer in page.items]
 
     async def write(self, event: Transfer | Transaction) -> str:
         if isinstance(event, Transfer):
@@ -67,8 +68,8 @@ class WalletStep(NamedTuple):
 class Visit:
     """Simulates one customer who opens the wallet app, pays by card, buys something, and checks the balance again."""
 
-    def __init__(self, entrance: WalletBackend, customer: str) -> None:
-        self._entrance = entrance
+    def __init__(self, backend: WalletBackend, customer: str) -> None:
+        self._backend = backend
         self._customer = customer
         # The balance and history that the ledger is expected to return next. Each is None until its first read.
         self._balance: int | None = None
@@ -86,27 +87,28 @@ class Visit:
         ]
         held = Transfer(hold, customer, merchant, 2 * price, flags=TransferFlag.PENDING, timeout_s=HOLD_TIMEOUT_S)
         posted = Transfer(capture, customer, merchant, price, flags=TransferFlag.POST_PENDING, target_id=hold)
-        yield WalletStep(self._see_balance)
-        yield WalletStep(self._see_history)
-        yield WalletStep(lambda: self._write(held, held), 1)
-        yield WalletStep(lambda: self._write(posted, posted), 1, is_owed=True)
-        yield WalletStep(self._see_balance)
-        yield WalletStep(lambda: self._write(Transaction(sale, legs), legs[0]), len(legs))
-        yield WalletStep(self._see_balance)
-        yield WalletStep(self._see_history)
+        yield WalletStep(self._verify_balance)
+        yield WalletStep(self._verify_history)
+        yield WalletStep(lambda: self._write(held, debit=held), transfers=1)
+        yield WalletStep(lambda: self._write(posted, debit=posted), transfers=1, is_owed=True)
+        yield WalletStep(self._verify_balance)
+        yield WalletStep(lambda: self._write(Transaction(sale, legs), debit=legs[0]), transfers=len(legs))
+        yield WalletStep(self._verify_balance)
+        yield WalletStep(self._verify_history)
 
-    async def _see_balance(self) -> str:
-        due = self._balance
-        self._balance = await self._entrance.balance(self._customer)
-        return "" if due in (None, self._balance) else "wrong balance"
+    async def _verify_balance(self) -> str:
+        expected = self._balance
+        self._balance = await self._backend.balance(self._customer)
+        return "" if expected in (None, self._balance) else "wrong balance"
 
-    async def _see_history(self) -> str:
-        due = self._history
-        self._history = await self._entrance.history(self._customer, LATEST)
-        return "" if due in (None, self._history) else "wrong history"
+    async def _verify_history(self) -> str:
+        expected = self._history
+        self._history = await self._backend.history(self._customer, LATEST)
+        return "" if expected in (None, self._history) else "wrong history"
 
-    async def _write(self, event: Transfer | Transaction, debit: Transfer) -> str:
-        if refusal := await self._entrance.write(event):
+    async def _write(self, event: Transfer | Transaction, *, debit: Transfer) -> str:
+        """Send `event`, and update what is expected. `debit` is the event's transfer from the customer's account."""
+        if refusal := await self._backend.write(event):
             return f"{refusal} instead of created"
         amount = debit.amount or 0
         self._history = [(debit.id, amount), *(self._history or ())][:LATEST]
@@ -121,15 +123,15 @@ class WalletCustomers(MeasuredLoad):
     def __init__(
         self, place: LoadTarget, load: Load, accounts: int, *, seconds: float, calls_per_s: float | None
     ) -> None:
-        self._opening: AbstractAsyncContextManager[WalletBackend | None] = nullcontext()
+        self._gateway_context: AbstractAsyncContextManager[WalletBackend | None] = nullcontext()
         if load.gateway:
             # Import here, before the load's clock starts, because loading the HTTP library is slow.
             from raftpay_lab.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
 
-            self._opening = gateway_at(load.gateway, place)
+            self._gateway_context = gateway_at(load.gateway, place)
         payers = min(load.payers, accounts)
         super().__init__(place, CallSchedule(seconds, calls_per_s), payers)
-        self._shares = [range(first, accounts, payers) for first in range(payers)]
+        self._customers_by_payer = [range(first, accounts, payers) for first in range(payers)]
         self._made = 0
         self._gateway: WalletBackend | None = None
 
@@ -138,26 +140,27 @@ class WalletCustomers(MeasuredLoad):
         return self._made
 
     async def _generate(self) -> None:
-        async with self._opening as self._gateway:
+        async with self._gateway_context as self._gateway:
             await super()._generate()
 
     async def _pay(self, client: AsyncClient) -> None:
-        share = self._shares.pop()
-        entrance = self._gateway or NativeBackend(client)
-        rng = random.Random(share.start)
-        visits = (Visit(entrance, account_id(rng.choice(share))).steps(rng) for _ in itertools.count())
+        customers = self._customers_by_payer.pop()
+        backend = self._gateway or NativeBackend(client)
+        rng = random.Random(customers.start)
+        visits = (Visit(backend, account_id(rng.choice(customers))).steps(rng) for _ in itertools.count())
         for step in itertools.chain.from_iterable(visits):
             began_s = await self._schedule.turn()
             if began_s is None and step.is_owed:
                 # Time is up, but the customer's hold still needs its capture. If that fails, the hold will expire.
                 with suppress(NotCommitted, OutcomeUnknown):
-                    await self._take(client, step)
-            if began_s is None or not await self._run_to_completion(self._take, client, step, began_s):
+                    await self._run_step(client, step)
+            if began_s is None or not await self._run_to_completion(self._run_step, client, step, began_s):
                 return
 
-    async def _take(self, _: AsyncClient, step: WalletStep) -> int:
-        if wrong := await step.call():
-            self.record.wrong_results[wrong] += 1
+    async def _run_step(self, _: AsyncClient, step: WalletStep) -> int:
+        """Run one step and record its result. Return the number of requests, which is always one."""
+        if mismatch := await step.call():
+            self.record.wrong_results[mismatch] += 1
         else:
             self._made += step.transfers
         return 1

@@ -1,7 +1,7 @@
 """Describes a deployment as Kubernetes objects.
 
-Each node is a StatefulSet of one pod, because only then can it have its own zone and key, and be stopped alone. The
-sets leave out `replicas`, so that `kubectl apply` does not start a node that the operator has stopped.
+Each node is a StatefulSet of one pod, because only then can a node have its own zone and key, and be stopped alone. The
+StatefulSets omit `replicas`, so that `kubectl apply` does not start a node that the operator has stopped.
 """
 
 from typing import Final
@@ -37,17 +37,19 @@ def site_manifests(config: ClusterConfig, site: KubernetesSite) -> dict[str, str
         "addresses": tuple(f"--address={address}" for address in config.client_addresses),
     }
     ports = _ports(next(iter(config.nodes.values())))
-    # `maxUnavailable` would not count a set that has no pod just now, and so would let a drain stop a second node.
+    # The PodDisruptionBudget uses `minAvailable`. `maxUnavailable` would not count a StatefulSet that has no pod just
+    # now, and so would let a drain stop a second node.
     budget: Values = {"unavailable_max": None, "available_min": len(config.nodes) - 1}
     nodes = [render("node", common | _node(node, site)) for node in config.nodes.values()]
     files = {"nodes": [render("nodes", {**ports, **budget}), *nodes], "operator": [render("operator", common)]}
+    relay_metrics_port = ports["metrics_port"] + 1
     for kind, zones, port in (
         ("gateway", site.gateways, site.gateway_port),
-        ("relay", site.relays, ports["metrics_port"] + 1),
+        ("relay", site.relays, relay_metrics_port),
     ):
         if zones:
-            each = [common | _deployment(kind, name, zone, site) | {"port": port} for name, zone in zones.items()]
-            files[f"{kind}s"] = [render(f"{kind}s", {}), *(render(kind, values) for values in each)]
+            deployments = [_deployment(kind, name, zone, site) | {"port": port} for name, zone in zones.items()]
+            files[f"{kind}s"] = [render(f"{kind}s", {}), *(render(kind, common | values) for values in deployments)]
     if config.backup is not None:
         # Kubernetes reads $$ in an argument as $.
         source = f"--from={config.backup.target.replace('$', '$$')}"
@@ -72,7 +74,7 @@ def _node(node: NodeConfig, site: KubernetesSite) -> Values:
 
 
 def _deployment(kind: str, name: str, zone: str, site: KubernetesSite) -> Values:
-    """A gateway or relay has no volume, so it only prefers its zone, and moves if that is lost."""
+    """Return the values for a gateway or relay. Its pod has no volume, so it may move if its preferred zone is lost."""
     key, value = site.machine_label(zone)
     preferred = {"weight": 100, "preference": {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}}
     return {

@@ -1,7 +1,7 @@
 """Fills in the YAML templates of this package. `make reference` makes the manifests in deploy/ from them too.
 
-`${name}` is replaced by a value in YAML's flow style. A line is left out if its value is None, and is repeated for each
-item if its value is a tuple. A line has at most one placeholder.
+The placeholder `${name}` is replaced by the value of that name, in YAML's flow style. If the value is None, the line is
+left out. If the value is a tuple, the line is repeated for each item. A line has at most one placeholder.
 """
 
 import json
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 TEMPLATES: Final = Path(__file__).with_name("templates")
-_PLACEHOLDER: Final = re.compile(r"\$\{(\w+)\}")
+_PLACEHOLDER: Final = re.compile(r"\$\{(?P<name>\w+)\}")
 _PLAIN: Final = re.compile(r"(?:--|/)?[A-Za-z][\w./=:-]*\w", re.ASCII)
 _KEYWORDS: Final = ("true", "false", "yes", "no", "on", "off", "null")
 
@@ -19,12 +19,12 @@ _KEYWORDS: Final = ("true", "false", "yes", "no", "on", "off", "null")
 def render(template: str, values: Mapping[str, object]) -> str:
     lines = []
     for line in (TEMPLATES / f"{template}.yaml").read_text().splitlines(keepends=True):
-        found = _PLACEHOLDER.search(line)
-        if found is None:
+        placeholder = _PLACEHOLDER.search(line)
+        if placeholder is None:
             lines.append(line)
-        elif (value := values[found[1]]) is not None:
+        elif (value := values[placeholder["name"]]) is not None:
             items = value if isinstance(value, tuple) else (value,)
-            lines += [line.replace(found[0], flow_yaml(item)) for item in items]
+            lines += [line.replace(placeholder.group(), flow_yaml(item)) for item in items]
     return "".join(lines)
 
 
