@@ -239,7 +239,7 @@ class _PaymentIntake:
     def _use_register(self, content: str) -> None:
         source = self._given
         bytes_digest = "" if self._original else self._given.copy.content
-        self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=bytes_digest)
+        self._register = FileRegister(self._client, content=content, name=source.name, bytes_digest=bytes_digest)
         self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
 
     async def open(self) -> PreparedFile:

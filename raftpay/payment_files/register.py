@@ -296,14 +296,14 @@ class FileRegister:
     """Reads and writes the ledger's records about one payment file.
 
     `name` is the file's name without the folder. `content` is the digest of its bytes and of any options that change
-    how they are read. If there are such options, `as_bytes` is the digest of the bytes alone. Methods raise
+    how they are read. If there are such options, `bytes_digest` is the digest of the bytes alone. Methods raise
     OutcomeUnknown if no majority answers, and ConfigError if the cluster refuses a request.
     """
 
-    def __init__(self, client: AsyncClient, *, content: str, name: str, as_bytes: str = "") -> None:
+    def __init__(self, client: AsyncClient, *, content: str, name: str, bytes_digest: str = "") -> None:
         self._client = client
         # The file is looked up by its digests and by its name. The name is normalised, since macOS splits up accents.
-        files = dict.fromkeys(["file:" + content, "file:" + (as_bytes or content)])
+        files = dict.fromkeys(["file:" + content, "file:" + (bytes_digest or content)])
         self._pointers = [*files, "name:" + digest(unicodedata.normalize("NFC", name))]
         # The record ids that were not found when this file was looked up. `begin` creates them for later lookups.
         self._missing: dict[str, None] = {}

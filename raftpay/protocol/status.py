@@ -116,7 +116,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     waits_for: what keeps the node from taking part in the cluster, and what to do; "" if nothing does.
     refusal: why the node refuses payments although it leads an open ledger, and what to do; otherwise "".
     certificate_expires_s: when the node's certificate or CA expires, in seconds since the epoch; None without TLS.
-    certificate_lifetime_s: for how long the one of them that must be renewed first was issued; None before 0.10.0.
+    certificate_lifetime_s: the lifetime of the certificate or CA to be renewed first; None before 0.10.0.
     shipping: the state of the continuous backup; None if the cluster file names no backup target.
     following: the progress of a standby; None if this cluster is not a standby.
     is_compiled: whether the node runs the compiled ledger, rather than the several times slower one in Python.

@@ -59,7 +59,7 @@ _METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float | None]]
     "events_total": ("Events that the endpoint has confirmed.", lambda one: one.delivery.confirmed),
     "failures_total": ("Attempts that have failed.", lambda one: one.delivery.failures),
     "certificate_left_seconds": ("Until the endpoint's certificate_file, or its CA, expires.", _certificate_left_s),
-    "certificate_lifetime_seconds": ("Lifetime of the one that must be renewed first.", _certificate_lifetime_s),
+    "certificate_lifetime_seconds": ("Lifetime of the certificate or CA to renew first.", _certificate_lifetime_s),
 }
 
 
