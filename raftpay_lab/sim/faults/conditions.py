@@ -18,6 +18,8 @@ from raftpay_lab.sim.world.node import SYNC_S, SimNode
 
 _REPEAT_EVERY_S: Final = 0.2
 _FOR_EVER_S: Final = 1e6
+# The sampler begins its next probe of an idle disk at most this long after the last one has ended.
+_PROBE_PAUSE_S: Final = 1.0
 _HOUR_NS: Final = 3600 * 10**9
 # A link's round trip rises in this many steps of a tenth of a second. A jump would look like a short cut.
 _LAG_STEPS: Final = 50
@@ -71,13 +73,24 @@ class LastingConditions:
         self._endings.append(member.process.loop.resume)
 
     def slow_disk(self, member: SimNode, sync_s: float = 3.0) -> None:
+        """Let each fsync take `sync_s`, including the one with which a real node's sampler times an idle disk."""
+
+        def end_probe() -> None:
+            if (process := member.process) is not None and process.is_open:
+                process.loop.deliver(process.raft.health.fsyncs.add, sync_s)
+            self._after(_PROBE_PAUSE_S + sync_s, end_probe)
+
+        self._set_sync_time(member, sync_s)
+        self._after(_PROBE_PAUSE_S + sync_s, end_probe)
+
+    def _set_sync_time(self, member: SimNode, sync_s: float) -> None:
         self._endings.append(partial(member.slow_disk, SYNC_S))
         member.slow_disk((sync_s, sync_s))
 
     def hang_disk(self, member: SimNode) -> None:
         """Let no fsync end. The event loop runs on until it makes an fsync itself, as for a new term."""
         self._endings.append(partial(member.end, why="killed, its disk has hung"))
-        self.slow_disk(member, _FOR_EVER_S)
+        self._set_sync_time(member, _FOR_EVER_S)
 
     def fill_disk(self, member: SimNode) -> None:
         """Take every free byte, also those that the node frees later. The journal notices that at once."""
