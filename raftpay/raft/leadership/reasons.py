@@ -101,18 +101,19 @@ def _peer_that_handed_back(view: LeaderView) -> str | None:
 
 def unhealthy(view: LeaderView) -> list[str]:
     """The leader's processor, disk or links are slow (node_health.py)."""
-    return view.healthier if view.healthier and _may_step_aside(view) else []
-
-
-def unreached(view: LeaderView) -> list[str]:
-    """Clients reach only the followers (client_traffic.py)."""
-    if view.reached_by_clients and view.engine.may_answer and _may_step_aside(view):
-        return view.reached_by_clients
+    if view.engine.options.steps_aside and view.health.step_aside.may_step_aside(view.engine.now()):
+        return view.healthier
     return []
 
 
-def _may_step_aside(view: LeaderView) -> bool:
-    return view.engine.options.steps_aside and view.health.step_aside.may_step_aside(view.engine.now())
+def unreached(view: LeaderView) -> list[str]:
+    """Clients reach only the followers (client_traffic.py).
+
+    Unlike a slow leader, this one does not wait after another handover, because it has no payments to interrupt.
+    """
+    if view.engine.options.steps_aside and view.engine.may_answer:
+        return view.reached_by_clients
+    return []
 
 
 def wrong_clock(view: LeaderView) -> list[str]:

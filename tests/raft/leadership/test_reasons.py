@@ -23,12 +23,11 @@ TAKES_S = {
     "wrong_clock": (0.5, 1),
     "not_preferred": (10, 11),
 }
-# The second does not apply beside the first: a dispute rotates leadership anyway, and steps aside keep their distance.
+# The second does not apply beside the first: a dispute rotates leadership anyway, and a slow leader waits after a handover.
 OVERRULED = {
     ("disputed", "lacks_history"),
     ("disputed", "unreached"),
     ("disputed", "not_preferred"),
-    ("unhealthy", "unreached"),
     ("unreached", "unhealthy"),
 }
 # Only a leader that has just been elected hands over for its backlog (test_backlog.py).
