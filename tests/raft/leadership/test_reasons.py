@@ -23,7 +23,8 @@ TAKES_S = {
     "wrong_clock": (0.5, 1),
     "not_preferred": (10, 11),
 }
-# The second does not apply beside the first: a dispute rotates leadership anyway, and a slow leader waits after a handover.
+# The second does not apply beside the first.
+# A dispute rotates leadership anyway, and a slow leader waits after any handover for a fault.
 OVERRULED = {
     ("disputed", "lacks_history"),
     ("disputed", "unreached"),
