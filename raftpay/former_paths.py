@@ -80,6 +80,8 @@ class _FormerPathFinder:
             if hasattr(target, "__path__"):
                 # With the real package's path, Python would load each of its modules a second time under the old name.
                 vars(module).update(__path__=[], __getattr__=partial(getattr, target))
+                # `import *` reads the module's own dictionary, and does not ask `__getattr__`.
+                vars(module).update({name: value for name, value in vars(target).items() if not name.startswith("__")})
             else:
                 sys.modules[module.__name__] = target
         elif module.__name__ in PICKLED_MODULES:

@@ -61,6 +61,14 @@ def test_a_subpackage_of_payments_offers_the_same_objects():
     assert former.pay_message is import_module("raftpay.payment_files.iso20022").pay_message
 
 
+@pytest.mark.parametrize(("package", "name"), [("formats", "source_of"), ("iso20022", "pay_message")])
+def test_a_star_import_from_a_subpackage_of_payments_gives_its_names(package, name):
+    imported = {}
+    exec(f"from raftpay.payments.{package} import *", imported)
+
+    assert imported[name] is getattr(import_module(f"raftpay.payment_files.{package}"), name)
+
+
 def test_a_path_that_was_never_public_is_not_found():
     with pytest.raises(ModuleNotFoundError):
         import_module("raftpay.ops.probe")
