@@ -39,27 +39,32 @@ def drill_synchronous(
     rng = random.Random(seed)
     with running_system(folder, drill_log, times, target) as system:
         say("1. The primary is killed")
-        if not _fail_over(system, "1. site", DrillSite.lose, times, rng):
+        if not _fail_over(system, 1, "site", DrillSite.lose, times, rng):
             return
         say("2. An operator makes the old primary the standby, and arms it")
         system.sites.rejoin()
         system.sites.arm(times)
         say("3. The primary is cut off from the backup target, and keeps running")
-        _fail_over(system, "3. cutoff", lambda site: site.unmount(waits=False), times, rng)
+        _fail_over(system, 3, "cutoff", lambda site: site.unmount(waits=False), times, rng)
 
 
 def _fail_over(
-    system: PaymentSystem, title: str, strike: Callable[[DrillSite], None], times: AutomationTimes, rng: random.Random
+    system: PaymentSystem,
+    number: int,
+    disaster: str,
+    strike: Callable[[DrillSite], None],
+    times: AutomationTimes,
+    rng: random.Random,
 ) -> bool:
     """Apply `strike` to the live site while the shop pays, and return whether the failover passes all checks."""
     sites = system.sites
     old = sites.live
     new = sites.other
-    with system.rehearsal(title, rng, _STEP) as now:
+    with system.rehearsal(f"{number}. {disaster}", rng, _STEP) as now:
         now.pay()
         now.export()
         lineage = old.leader().epoch.lineage
-        with now.strike(title.split()[1], old.name):
+        with now.strike(disaster, old.name):
             _time_failover(now, strike, times)
         now.findings += [
             finding("nobody typed a command", old.commands + new.commands, "since arming"),
