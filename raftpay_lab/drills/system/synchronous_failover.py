@@ -39,22 +39,23 @@ def drill_synchronous(
     rng = random.Random(seed)
     with running_system(folder, drill_log, times, target) as system:
         say("1. The primary is killed")
-        if not _fail_over(system, 1, "site", DrillSite.lose, times, rng):
+        if not _fail_over(system, DrillSite.lose, times, rng, number=1, disaster="site"):
             return
         say("2. An operator makes the old primary the standby, and arms it")
         system.sites.rejoin()
         system.sites.arm(times)
         say("3. The primary is cut off from the backup target, and keeps running")
-        _fail_over(system, 3, "cutoff", lambda site: site.unmount(waits=False), times, rng)
+        _fail_over(system, lambda site: site.unmount(waits=False), times, rng, number=3, disaster="cutoff")
 
 
 def _fail_over(
     system: PaymentSystem,
-    number: int,
-    disaster: str,
     strike: Callable[[DrillSite], None],
     times: AutomationTimes,
     rng: random.Random,
+    *,
+    number: int,
+    disaster: str,
 ) -> bool:
     """Apply `strike` to the live site while the shop pays, and return whether the failover passes all checks."""
     sites = system.sites
