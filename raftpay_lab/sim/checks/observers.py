@@ -29,6 +29,7 @@ from raftpay.ledger import (
     Loss,
 )
 from raftpay.ledger.change_feed import Lineages, lineage_of, try_position
+from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations
@@ -41,14 +42,16 @@ WAITS_S: Final = (0.0, 0.3, 3.0)
 _EVENTS_PROPERTY: Final = "the events are those of the log"
 
 
-def precedes_opening(change: Change, losses: list[Loss]) -> bool:
-    """Return whether a restored ledger recorded this admin action before it was opened. Each takes one nanosecond.
-
-    If that ledger wrongly expected to have lost nothing, the action had a cursor of the old lineage. Its reader is then
-    rewound like all others, and reads it again.
-    """
-    is_still = any(0 < change.time - loss.time == change.sequence - loss.sequence for loss in losses)
-    return change.kind == "admin.acted" and is_still
+def may_recur(change: Change, losses: list[Loss]) -> bool:
+    """Return whether this event of a restored ledger may rightly equal a lost event in all but its cursor."""
+    if change.kind == "account.opened":
+        # Each ledger opens the audit log's accounts at its first admin action, with the time of the newest account.
+        return change.account_id.startswith(SYSTEM_PREFIX)
+    # Before a restored ledger is opened, each admin action takes one nanosecond.
+    # If that ledger wrongly expected to have lost nothing, the action had a cursor of the old lineage.
+    # Its reader is then rewound like all others, and reads the action again.
+    precedes_opening = any(0 < change.time - loss.time == change.sequence - loss.sequence for loss in losses)
+    return change.kind == "admin.acted" and precedes_opening
 
 
 class ChangeReader:
@@ -120,7 +123,7 @@ class ChangeReader:
         for undone in self._undone:
             for now in logged[undone.sequence - 1 : undone.sequence]:
                 is_same = replace(now, cursor=undone.cursor) == undone
-                if now.cursor == undone.cursor or (is_same and not precedes_opening(now, self._losses)):
+                if now.cursor == undone.cursor or (is_same and not may_recur(now, self._losses)):
                     raise self._trace.violated(_EVENTS_PROPERTY, f"{undone} was called lost, but there is {now}")
         if logged[:count] != self._seen or any(change.kind != "hold.expired" for change in logged[count:]):
             wrong = next((one for one, other in zip(self._seen, logged, strict=False) if one != other), None)

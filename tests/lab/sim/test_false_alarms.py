@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from raftpay import Account, CreateTransferResult, Transfer
-from raftpay.ledger import Change, Command, CreateAccounts, CreateTransfers, Ledger, Loss
-from raftpay.ledger.change_feed import PackedPage
+from raftpay.ledger import AuditEvent, Change, Command, CreateAccounts, CreateTransfers, Ledger, Loss
+from raftpay.ledger.change_feed import Lineages, PackedPage
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations, PackedChangesRequest
 from raftpay.raft.configurations import encode_members
@@ -20,7 +20,7 @@ from raftpay.replica.epochs import Epoch
 from raftpay.server.queries.change_feed import changes_after
 from raftpay_lab.sim.checks.linearizability import RecordedQuery, _meaning
 from raftpay_lab.sim.checks.message_checks import STEP_DOWN_SLACK_S, TimingChecker
-from raftpay_lab.sim.checks.observers import precedes_opening
+from raftpay_lab.sim.checks.observers import all_changes, may_recur
 from raftpay_lab.sim.faults.slow_nodes import APART_S, StepAsideChecker, work
 from raftpay_lab.sim.faults.volume_faults import NOTICED_S
 from raftpay_lab.sim.scenarios.request_generators import ApplicationGenerator
@@ -140,7 +140,21 @@ def test_only_an_admin_action_before_the_opening_may_come_again_after_a_rewind(k
     loss = Loss(rewind_to="a-10-0", sequence=10, time=1000, lineage="b")
     change = Change(sequence=sequence, cursor="", kind=kind, time=time, by="ann")
 
-    assert precedes_opening(change, [loss]) == may_be_read_again
+    assert may_recur(change, [loss]) == may_be_read_again
+
+
+def test_the_audit_accounts_of_a_restored_ledger_may_equal_the_lost_ones():
+    def events_of_a_ledger_at(time):
+        ledger = Ledger()
+        ledger.apply(Command(1000, [CreateAccounts([Account("survivor", "EUR")])]))
+        ledger.apply(Command(time, [AuditEvent("ann", "maintenance 60s")]))
+        ledger.apply(Command(time + 100, [CreateAccounts([Account("later", "XXX")])]))
+        return list(all_changes(ledger, Lineages("a")))[1:]
+
+    lost, new = events_of_a_ledger_at(2000), events_of_a_ledger_at(3000)
+
+    assert [one == other for one, other in zip(lost, new, strict=True)] == [True, True, False, False]
+    assert [may_recur(change, []) for change in new] == [True, True, False, False]
 
 
 def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before(idle):
