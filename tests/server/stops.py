@@ -213,6 +213,8 @@ async def fail_an_entry(stage):
         raise KeyError
 
     leader = await stage.start()
+    # Followers apply later than the leader. If the bug stopped them at the accounts, the payment would never commit.
+    await until(lambda: all(node.replica.ledger.account_count == 2 for node in stage.cluster.nodes.values()))
     stage.monkeypatch.setattr(Ledger, "apply", planted_bug)
     await stage.send_payment(leader, "unlucky")
     await until(leader.raft.failure.done)
