@@ -120,7 +120,8 @@ def use_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-@pytest.mark.parametrize(("share", "is_lent"), [(0.4, True), (0.6, False)])
+# The client samples every 64th descriptor here, and one of those may be among the 20 that the test closes.
+@pytest.mark.parametrize(("share", "is_lent"), [(0.4, True), (0.65, False)])
 def test_nothing_is_lent_once_half_of_the_descriptors_are_in_use(nodes, use_descriptors, share, is_lent):
     opened = use_descriptors(share)
     for _ in range(20):
