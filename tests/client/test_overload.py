@@ -113,3 +113,13 @@ async def test_a_node_that_lacks_time_ends_only_the_hasty_call_of_a_shared_reque
             await hasty
         assert await patient
         assert node.batches() == [["patient", "hasty"], ["patient"]]
+
+
+async def test_a_hasty_call_stays_in_doubt_if_the_node_lacks_time_for_its_retry():
+    async with node_and_client() as (node, client):
+        node.script.append(refuse("unknown"))
+        node.script.append(lambda one: asyncio.get_running_loop().call_later(0.12, one.refuse, "overloaded/deadline"))
+
+        with pytest.raises(OutcomeUnknown, match="too busy") as caught:
+            await client.create_transfer(transfer("hasty"), deadline_s=0.2)
+        assert "never sent" not in str(caught.value)

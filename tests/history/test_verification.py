@@ -146,6 +146,14 @@ def test_a_target_of_another_amount_is_said() -> None:
     )
 
 
+def test_a_target_that_comes_after_its_row_is_said() -> None:
+    def change(segment: SegmentColumns) -> None:
+        targeted = int(np.flatnonzero(segment.transfers.numbers["target_amount"])[0])
+        set_number("link", targeted, 10**6)(segment)
+
+    assert any("a target that does not come before it" in problem for problem in problems(forged(change)))
+
+
 def node(path: Path, name: str, seed: int) -> None:
     directory = DataDirectory.open(path / name, cluster_id=CLUSTER, node_name=name)
     archive = Archive.open(directory.disk, CLUSTER, STORE)

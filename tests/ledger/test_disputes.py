@@ -73,7 +73,11 @@ def test_reversing_a_transaction_cannot_refund_a_payment_twice():
     assert bank.transact(Transaction("y", reverses="x"))[0] == "exceeds_reversible_amount"
 
 
-def test_all_refunds_of_a_payment_are_read_from_sealed_files():
+@pytest.mark.parametrize("is_scattered", [False, True])
+def test_all_refunds_of_a_payment_are_read_from_sealed_files(is_scattered, monkeypatch):
+    if is_scattered:
+        # The refunds then lie too far apart for a scan, and are read in batches through the index.
+        monkeypatch.setattr("raftpay.history.queries._SCANNED_ROWS", 16)
     bank = SealingLedger(6, OnDisk())
     parts = [on("order", f"part{number}", F.REVERSAL, 1) for number in range(600)]
     bank.pay(replace(ORDER, amount=600), *parts)

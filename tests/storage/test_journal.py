@@ -1,6 +1,7 @@
 """What the journal does when nothing is wrong with the disk, and how it behaves when the disk is full or fails."""
 
 import threading
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -476,6 +477,29 @@ def test_half_a_record_that_cannot_be_erased_is_final() -> None:
 
     with pytest.raises(StorageError, match=r"accepts nothing more.*the erasing failed"):
         journal.append(4, 1, b"short")
+
+
+def test_an_entry_that_is_accepted_after_a_reset_found_no_room_survives_a_restart() -> None:
+    kept_moments = []
+    for moment in range(100):
+        disk = SimDisk()
+        journal = filled(disk, 3)
+        journal.sync()
+        disk.interrupt(moment, DiskFullError("no room"))
+        with suppress(StorageError):
+            journal.reset(10, 2)
+            break
+
+        try:
+            journal.append(4, 1, b"later")
+            journal.sync()
+        except StorageError:
+            continue
+        journal.close()
+        assert Journal.open(disk, TINY).last_index == 4, moment
+        kept_moments.append(moment)
+
+    assert 0 < len(kept_moments) < moment
 
 
 def test_a_cut_after_the_last_entry_changes_nothing() -> None:
