@@ -120,12 +120,14 @@ def use_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-# The client samples every 64th descriptor here, and one of those may be among the 20 that the test closes.
-@pytest.mark.parametrize(("share", "is_lent"), [(0.4, True), (0.65, False)])
+@pytest.mark.parametrize(("share", "is_lent"), [(0.4, True), (0.6, False)])
 def test_nothing_is_lent_once_half_of_the_descriptors_are_in_use(nodes, use_descriptors, share, is_lent):
     opened = use_descriptors(share)
-    for _ in range(20):
-        os.close(opened.pop(0))  # That low numbers are free does not show that many are.
+    # The client samples every 64th descriptor here. Closing one of those would lower its estimate by a sixteenth.
+    unsampled = [descriptor for descriptor in opened if descriptor % 64 != 63]
+    for descriptor in unsampled[:20]:
+        opened.remove(descriptor)
+        os.close(descriptor)  # That low numbers are free does not show that many are.
 
     with Client([nodes[0].address]) as client:
         look_up(client, 2)
