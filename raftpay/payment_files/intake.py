@@ -408,6 +408,9 @@ class _PaymentIntake:
                     await self._register_name(copied)
                 raise
             if overlap.unfinished:
+                # The takeover settles these files. If this command stops after it, the next must still find them.
+                for other in overlap.unfinished:
+                    await self._register.record_copy(other)
                 await comparison.take_over(overlap.unfinished)
                 for name in (other.file for other in overlap.unfinished if not other.replaced_at):
                     self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")

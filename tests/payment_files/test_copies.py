@@ -3,6 +3,7 @@
 import pytest
 import xlsxwriter
 
+from raftpay.errors import ConfigError
 from raftpay.ledger import Account, CreateAccounts
 from raftpay.payment_files.fingerprints import fingerprint_rows
 from raftpay.payment_files.formats import totals
@@ -179,6 +180,25 @@ def test_a_corrected_copy_of_an_unsettled_file_pays_only_the_correction(office, 
     office.node.lacks_history = lacks_history
 
     assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("lacks_history", [False, True])
+def test_a_correction_that_stops_right_after_its_takeover_still_finds_the_old_file(office, monkeypatch, lacks_history):
+    async def stop(*_):
+        raise ConfigError("stopped")
+
+    pay(office, "june", SOUND + MALFORMED, SKIP)
+    office.node.ahead_ns = 7 * DAY_NS
+    office.node.lacks_history = lacks_history
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    with monkeypatch.context() as patched:
+        patched.setattr("raftpay.payment_files.register.FileRegister.begin", stop)
+        assert office.pay(None, *office.answer()) == 2
+        assert "stopped" in office.said
+
+    assert office.pay(None) == 2
     assert office.pay(None, *office.answer()) == 0
     assert paid(office) == [1, 2, 3]
 
