@@ -9,6 +9,7 @@ from raftpay.config import render_local
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
+from tests.backup.states import saved_states
 from tests.cli.payments.commands import answer
 from tests.conftest import QUICK
 from tests.gateway.web import in_thread
@@ -36,6 +37,7 @@ def test_payments_survive_a_killed_leader_and_the_loss_of_all_disks(processes, t
             assert web.get("/v1/accounts/ann")["balance"] == "380"
         applied = lost.wait_answer(leader).applied_index
         backups = BackupRepository(FolderStore(target))
+        lost.wait(lambda: saved_states(backups) or None, 30, "the backup has no state")
         lost.wait(lambda: backups.history(lost.config.cluster_id).end >= applied or None, 30, "the backup is behind")
         lost.kill_all()
 
