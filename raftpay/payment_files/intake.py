@@ -407,10 +407,8 @@ class _PaymentIntake:
                 if copied and overlap.paid:
                     await self._register_name(copied)
                 raise
+            settling = comparison.settling_records(overlap.unfinished)
             if overlap.unfinished:
-                # The takeover settles these files. If this command stops after it, the next must still find them.
-                for other in overlap.unfinished:
-                    await self._register.record_copy(other)
                 await comparison.take_over(overlap.unfinished)
                 for name in (other.file for other in overlap.unfinished if not other.replaced_at):
                     self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")
@@ -420,7 +418,7 @@ class _PaymentIntake:
                     await self._ask(choice, difference, overlap, repeats=repeats)
             records = records or await self._prepare_records(run, is_original=is_original)
             listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
-            if begun := await self._register.begin(listed, [*records, *turn]):
+            if begun := await self._register.begin(listed, [*records, *settling, *turn]):
                 return RunChoice(begun, earlier)
 
     @cached_property

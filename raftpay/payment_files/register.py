@@ -21,7 +21,8 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     ids:SKETCH:sketch:1, 2 …    -> BASE64       those checksums
     file:HISTORY:N:rows         -> ROWS         the digest of all rows of a file without ids, see copies.py
     file:HISTORY:N:copy:DAY                     a copy turned up on that day, so the run counts as recent again
-    file:HISTORY:N:replaced     -> [partly]     another file has taken over that run's unpaid lines, see overlap.py
+    file:HISTORY:N:replaced     -> [TAKEOVER]   another file takes over that run's unpaid lines, see overlap.py
+    file:HISTORY:N:settled                      a corrected copy has taken them over, and its run has begun
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
 
@@ -78,13 +79,13 @@ DAY_NS: Final = 24 * 3600 * 10**9
 RECENT_DAYS: Final = 6
 # A file with skipped or refused lines is recognised for this many days if it comes back corrected.
 UNSETTLED_DAYS: Final = 90
-# The text of a `replaced` record if the other file has less than half of the run's lines, and so is no corrected copy.
-PARTLY: Final = "partly"
+# The text of a `replaced` record. Releases up to 0.10.0 wrote no text and no `settled` record, so theirs means both.
+TAKEOVER: Final = "takeover of a file"
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _NUMBERED: Final = ":numbered"
 _RUN: Final = "run:"
-_RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
+_RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced", "file:{}:settled")
 # The advice for the user after the ledger has lost payments, which may already have been paid out by other systems.
 DATA_LOSS_ADVICE: Final = (
     "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
@@ -127,16 +128,12 @@ class FileRun:
     sketch: str = ""
     # The ledger time at which another file took over paying this run's unpaid lines. 0 if none did, or all are paid.
     replaced_at: int = 0
-    is_partly_replaced: bool = False
+    # Whether every line is paid, or the run of a corrected copy has begun in place of the file.
+    is_settled: bool = False
 
     def is_named(self, name: str) -> bool:
         """Return whether the run has this --run name, in whichever form a release has stored either."""
         return _name_key(self.name) == _name_key(name)
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether every line is paid, or a corrected copy has taken the place of the file."""
-        return self.done_at > 0 or (self.replaced_at > 0 and not self.is_partly_replaced)
 
     @property
     def family(self) -> tuple[str, int]:
@@ -175,6 +172,10 @@ class FileRun:
     @property
     def replaced_record_id(self) -> str:
         return f"file:{self.prefix}:replaced"
+
+    @property
+    def settled_record_id(self) -> str:
+        return f"file:{self.prefix}:settled"
 
     @property
     def dialects_record_id(self) -> str:
@@ -220,7 +221,7 @@ def moment(time_ns: int) -> str:
 
 def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> FileRun:
     """Decode a run from its start record `begun` and its `later` records, which are in the order of _RUN_RECORD_IDS."""
-    through, done, sketch, replaced = later or (None, None, None, None)
+    through, done, sketch, replaced, settled = later or (None, None, None, None, None)
     content, lines, ids, base, names = begun.reference.split(" ", 4)
     has_ids, _, key = ids.partition(":")
     adopted, _, listed = key.partition("+")
@@ -243,7 +244,7 @@ def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[Tra
         listed=listed,
         sketch=sketch.reference if sketch else "",
         replaced_at=replaced.timestamp if replaced and not done else 0,
-        is_partly_replaced=replaced is not None and replaced.reference == PARTLY,
+        is_settled=bool(done or settled or (replaced and replaced.reference != TAKEOVER)),
     )
 
 
@@ -460,13 +461,14 @@ class FileRegister:
         """Return the latest runs whose sketch has one of these digests, without their progress."""
         stored = await self._lookup([f"ids:{name}:sketch:1" for name in digests])
         runs = list[FileRun]()
-        for name in {name for name, record in zip(digests, stored, strict=True) if record}:
-            runs += await self.runs_with_note("sketch", name)
+        # A run begins after its sketch is stored, so the search needs no older history.
+        for name, since in {name: one.timestamp for name, one in zip(digests, stored, strict=True) if one}.items():
+            runs += await self.runs_with_note("sketch", name, time_from=since)
         return runs
 
-    async def runs_with_note(self, kind: str, text: str) -> list[FileRun]:
+    async def runs_with_note(self, kind: str, text: str, *, time_from: int = 0) -> list[FileRun]:
         """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
-        keys = await self._search(f"file:{{}}:{kind}", text, count_max=_RUNS_PER_REQUEST)
+        keys = await self._search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
         begun = await self._lookup([f"run:{history}:{number}" for history, number in keys])
         return [run_of(*key, record) for key, record in zip(keys, begun, strict=True) if record]
 
@@ -498,15 +500,18 @@ class FileRegister:
         return [run for history in sorted(histories) for run in await self.runs_of(history)]
 
     async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
-        """Return the runs of the last UNSETTLED_DAYS that have unpaid lines, and may share payments with `sketch`.
+        """Return the unsettled runs that may share payments with `sketch`.
 
+        A run counts for UNSETTLED_DAYS after it has ended with unpaid lines, or after another file took it over.
         Call `runs_like` first, which fetches the time.
         """
-        since = self._now_ns - UNSETTLED_DAYS * DAY_NS
-        keys = await self._search("through:{}", _REFUSED, time_from=max(since, 0))
+        since = max(self._now_ns - UNSETTLED_DAYS * DAY_NS, 0)
+        keys = await self._search("through:{}", _REFUSED, time_from=since)
+        keys += await self._search("file:{}:replaced", TAKEOVER, time_from=since)
         histories = await self._histories_sharing(keys, sketch)
         latest = {run.family: run for history in sorted(histories) for run in await self.runs_of(history)}
-        return [run for run in latest.values() if not run.is_settled and max(run.begun_at, run.through_at) > since]
+        unsettled = [run for run in latest.values() if not run.is_settled]
+        return [run for run in unsettled if max(run.begun_at, run.through_at, run.replaced_at) > since]
 
     async def _histories_sharing(self, keys: Sequence[tuple[str, int]], sketch: Sketch) -> set[str]:
         """Return the histories of the runs that share one of their first payments with `sketch`.

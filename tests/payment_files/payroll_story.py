@@ -30,7 +30,8 @@ class PayrollStory(Story):
         for line in self.file:
             self.mean(line)
 
-    def pay(self):
+    def pay(self, *, pause_days=0):
+        """Follow the advice to the end. The clerk is away for `pause_days` after the first answer that is cut off."""
         self.flags.clear()
         for number in range(COMMANDS_MAX):
             self.is_calm = number > 4
@@ -43,6 +44,9 @@ class PayrollStory(Story):
                 self.flags |= {"--retry-refused": ""} if answer[1] else {}
             elif told.code not in (4, 5, 130):
                 raise Injustice(f"what now? {told.text}")
+            elif "--rest" in self.flags:
+                self.node.ahead_ns += pause_days * DAY_NS
+                pause_days = 0
         raise Injustice(f"{COMMANDS_MAX} commands, and no end")
 
     def run_twin(self, path):
@@ -105,7 +109,7 @@ class PayrollStory(Story):
         self.path = self.path.with_stem(f"{self.path.stem} corrected")
         self.dice.shuffle(self.file)
         self.correct()
-        self.pay()
+        self.pay(pause_days=8)
         self.node.lacks_history = False
 
     def live(self):

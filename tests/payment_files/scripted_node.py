@@ -69,6 +69,10 @@ class Fate(Enum):
 Script = Callable[[int], Fate]
 
 
+def _search_of(request: RpcRequest) -> TransferQuery:
+    return msgspec.msgpack.decode(request.params, type=tuple[TransferQuery, str])[0]
+
+
 class ScriptedNode:
     """with ScriptedNode(lambda number: Fate.ANSWER) as node: … node.address … The first request has the number 1."""
 
@@ -78,8 +82,8 @@ class ScriptedNode:
         self.are_notes_scripted = False
         # How far the ledger's time is ahead of the clock.
         self.ahead_ns = 0
-        # As after a lazy restore. A search by reference, which a real node would let wait, is then refused.
-        self.lacks_history = False
+        # The ledger time up to which history is missing, or 0.
+        self._missing_until_ns = 0
         self.offset_minutes: int | None = None
         # How many of the next queries for the time are refused.
         self.clock_refusals = 0
@@ -100,6 +104,15 @@ class ScriptedNode:
         self._released: asyncio.Event | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._stop: asyncio.Event | None = None
+
+    @property
+    def lacks_history(self) -> bool:
+        """As after a lazy restore. A search in the time before it, which a real node would let wait, is refused."""
+        return self._missing_until_ns > 0
+
+    @lacks_history.setter
+    def lacks_history(self, is_missing: bool) -> None:
+        self._missing_until_ns = time.time_ns() + self.ahead_ns if is_missing else 0
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -184,7 +197,7 @@ class ScriptedNode:
                     if message.method == "members":
                         writer.write(encode_error(message.message_id, "method_not_found", "no part of the script"))
                         continue
-                    if message.method == "query_transfers" and self.lacks_history:
+                    if message.method == "query_transfers" and _search_of(message).time_from < self._missing_until_ns:
                         writer.write(encode_error(message.message_id, "invalid", "a search would wait for history"))
                         continue
                     tasks.add(asyncio.create_task(self._meet(message, self._fate(message), writer)))
@@ -257,7 +270,7 @@ class ScriptedNode:
             query, _ = msgspec.msgpack.decode(request.params, type=tuple[AccountQuery, str])
             return self.ledger.account_transfers(query)
         if request.method == "query_transfers":
-            search, _ = msgspec.msgpack.decode(request.params, type=tuple[TransferQuery, str])
+            search = _search_of(request)
             return self.ledger.query_transfers(search)
         ids, _ = _LOOKUP.decode(request.params)
         return self.ledger.lookup_accounts(ids) if "accounts" in request.method else self.ledger.lookup_transfers(ids)

@@ -1,15 +1,20 @@
 """A renamed and re-saved copy of a file without ids is recognised at any age, however its rows are judged."""
 
+import itertools
+
 import pytest
 import xlsxwriter
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, CreateAccounts
+from raftpay.payment_files import overlap
 from raftpay.payment_files.fingerprints import fingerprint_rows
 from raftpay.payment_files.formats import totals
 from raftpay.payment_files.formats.row_rule import Verdict
 from raftpay.payment_files.formats.wrong_totals import WrongTotalWatch
+from raftpay.payment_files.register import FileRegister
 from tests.payment_files.back_office import DAY_NS, HEADER, bills, paid, pay
+from tests.payment_files.scripted_node import Fate
 
 SKIP = "--skip-malformed"
 SOUND = "firm,ann,1.00,EUR,rent\nfirm,bob,2.00,EUR,fuel\n"
@@ -27,6 +32,16 @@ def pay_a_month_later(office, lines, *flags):
     office.node.ahead_ns += 30 * DAY_NS
     office.path = office.path.with_name(f"later-{office.node.ahead_ns}.csv")
     return office.pay((HEADER + lines).replace(",", ";"), *flags)
+
+
+def stop_before_the_run_begins(office, text, *flags):
+    async def stop(*_):
+        raise ConfigError("stopped")
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(FileRegister, "begin", stop)
+        assert office.pay(text, *flags) == 2
+    assert "stopped" in office.said
 
 
 @pytest.mark.parametrize(
@@ -118,6 +133,14 @@ def test_wages_that_differ_only_in_metadata_do_not_wait_for_history(office):
     assert pay_a_month_later(office, SOUND, "--set", "metadata.month=7") == 0
 
 
+def test_a_file_that_was_stopped_before_it_began_does_not_wait_for_history(office):
+    office.node.lacks_history = True
+    stop_before_the_run_begins(office, HEADER + SOUND)
+
+    assert office.pay(None) == 0
+    assert paid(office) == [1, 2]
+
+
 def test_an_old_copy_is_recognised_although_its_doubtful_row_is_a_payment_now(office):
     lines = "firm,ann,10.00,EUR,rent\nfirm,bob,20.00,EUR,fuel\nfirm,bob,{},EUR,Lump sum\n"
     assert pay(office, "june", lines.format("30.00"), SKIP) == 1
@@ -185,22 +208,73 @@ def test_a_corrected_copy_of_an_unsettled_file_pays_only_the_correction(office, 
 
 
 @pytest.mark.parametrize("lacks_history", [False, True])
-def test_a_correction_that_stops_right_after_its_takeover_still_finds_the_old_file(office, monkeypatch, lacks_history):
-    async def stop(*_):
-        raise ConfigError("stopped")
-
-    pay(office, "june", SOUND + MALFORMED, SKIP)
-    office.node.ahead_ns = 7 * DAY_NS
-    office.node.lacks_history = lacks_history
+@pytest.mark.parametrize(("corrected_on", "resumed_on"), [(0, 7), (7, 7), (7, 15), (89, 170)])
+def test_a_correction_that_stops_before_it_begins_still_finds_the_old_file(
+    office, corrected_on, resumed_on, lacks_history
+):
+    pay(office, "june", JUNE, SKIP)
+    office.node.ahead_ns = corrected_on * DAY_NS
     assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
-    with monkeypatch.context() as patched:
-        patched.setattr("raftpay.payment_files.register.FileRegister.begin", stop)
-        assert office.pay(None, *office.answer()) == 2
-        assert "stopped" in office.said
+    stop_before_the_run_begins(office, None, *office.answer())
+    office.node.ahead_ns = resumed_on * DAY_NS
+    office.node.lacks_history = lacks_history
 
     assert office.pay(None) == 2
     assert office.pay(None, *office.answer()) == 0
     assert paid(office) == [1, 2, 3]
+
+    office.node.lacks_history = False
+    assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
+
+
+@pytest.mark.medium
+def test_a_correction_that_stops_at_any_request_pays_each_line_once_a_week_later(office):
+    node = office.node
+    node.are_notes_scripted = True
+    for month in itertools.count(1):
+        lines = JUNE.replace("EUR,", f"EUR,{month} ")
+        node.ahead_ns += 100 * DAY_NS
+        pay(office, f"wages {month}", lines, SKIP)
+        node.ahead_ns += 7 * DAY_NS
+        assert pay(office, f"corrected {month}", lines.replace("open", "3.00")) == 2
+        stop_at = node.requests + month
+        node.script = lambda number, stop_at=stop_at: Fate.INVALID if number >= stop_at else Fate.ANSWER
+        office.pay(None, *office.answer())
+        is_stopped = node.requests >= stop_at
+        node.script = lambda _: Fate.ANSWER
+        node.ahead_ns += 8 * DAY_NS
+
+        if office.pay(None) == 2:
+            assert office.pay(None, *office.answer()) == 0
+        assert office.has("ann", "bob", "cho") == [month, 2 * month, 3 * month]
+        if not is_stopped:
+            break
+    assert month > 20
+
+
+def test_a_stopped_correction_still_finds_the_interrupted_file_that_it_took_over(office):
+    office.node.script = lambda _: Fate.INVALID if len(office.node.created) == 2 else Fate.ANSWER
+    pay(office, "june", JUNE.replace("open", "30.00"), "--batch", "1")
+    office.node.script = lambda _: Fate.ANSWER
+    assert paid(office) == [1, 2]
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    stop_before_the_run_begins(office, None, *office.answer())
+    office.node.ahead_ns = 30 * DAY_NS
+
+    assert office.pay(None) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+
+
+def test_a_file_that_an_earlier_release_took_over_stays_settled(office, monkeypatch):
+    pay(office, "june", JUNE, SKIP)
+    pay(office, "corrected", JUNE.replace("open", "3.00"))
+    with monkeypatch.context() as as_an_earlier_release:
+        as_an_earlier_release.setattr(overlap, "TAKEOVER", "")
+        as_an_earlier_release.setattr(overlap.OverlapSearch, "settling_records", lambda *_: [])
+        assert office.pay(None, *office.answer()) == 0
+
+    assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
 
 
 def test_the_few_paid_lines_of_a_mostly_malformed_file_are_found_in_its_correction(office):
