@@ -19,6 +19,7 @@ from raftpay.client.connections.live_ledger import KnownClusters
 from raftpay.client.record_client import RecordClient
 from raftpay.gateway.authentication import Logins
 from raftpay.gateway.limits import Limits
+from raftpay.gateway.losses import newest_status
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
 from raftpay.protocol.ledger_state import LedgerState, state_of
@@ -44,19 +45,24 @@ class AdmittedLineage:
     def __init__(self, lineage: int) -> None:
         self.lineage = lineage
         self._epoch_number = 0
+        # The bootstrap ids of the clusters that the admitted ledger has replaced. They may still call themselves live.
+        self._ancestors: Sequence[int] = ()
 
-    async def look(self, reader: RecordClient) -> int:
-        """Check whether `raftpay admit` was run, and return the lineage that writes expect now. Raises ClientError."""
-        status = await reader.status()
-        if status.epoch.is_admitted is False and not status.is_ready and status.leader_address:
-            # Ask the leader too, because a follower may not have applied `raftpay admit` yet.
-            status = await reader.status(address=status.leader_address)
+    async def try_confirm_refusal(self, reader: RecordClient) -> bool:
+        """Adopt any new admission, and return whether the live ledger still has another lineage than writes expect.
+
+        Only the live ledger's leader can confirm that. Any other node may be behind the one that has refused a write.
+        Raises ClientError.
+        """
+        status = await newest_status(reader)
         epoch = status.epoch
         # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
             self.lineage = epoch.lineage
             self._epoch_number = epoch.number
-        return self.lineage
+            self._ancestors = () if epoch.is_copy else status.ancestors
+        is_live = state_of(status) is LedgerState.LIVE and status.founding_id not in self._ancestors
+        return is_live and status.is_ready and epoch.lineage != self.lineage
 
 
 class ClientPool:

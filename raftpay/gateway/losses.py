@@ -6,6 +6,7 @@ from raftpay.client.record_client import RecordClient
 from raftpay.errors import ClientError
 from raftpay.gateway.problems import Problem
 from raftpay.protocol.recovery import LossInfo
+from raftpay.protocol.status import NodeStatus
 from raftpay.times import timestamp_of
 
 
@@ -18,13 +19,19 @@ def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | N
     return min((loss.time for at, loss in enumerate(losses) if loss.is_open or at >= unseen), default=None)
 
 
+async def newest_status(reader: RecordClient) -> NodeStatus:
+    """Return the leader's status, or that of another node if it knows no leader. Raises ClientError."""
+    status = await reader.status()
+    if not status.is_ready and status.leader_address:
+        # A follower may not know yet that the restored ledger was opened, or that writes were admitted.
+        status = await reader.status(address=status.leader_address)
+    return status
+
+
 async def add_loss_time(refused: Problem, reader: RecordClient, lineage: int | None) -> None:
     """Tell a caller who was refused as `restored` when the loss began (`lost_after`), if the cluster answers."""
     try:
-        status = await reader.status()
-        if not status.is_ready and status.leader_address:
-            # Ask the leader, because a follower may not know yet that the restored ledger was opened.
-            status = await reader.status(address=status.leader_address)
+        status = await newest_status(reader)
     except ClientError:
         # The refusal is valid without the time of the loss, so a failed lookup must not replace it with another error.
         return
