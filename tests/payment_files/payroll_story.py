@@ -104,7 +104,8 @@ class PayrollStory(Story):
         self.is_calm = True
         while self.command().code != 1:
             self.check()
-        self.node.ahead_ns += self.dice.randint(7, 20) * DAY_NS
+        # With the pause, this leaves a week until the next month, whose wages would otherwise be questioned.
+        self.node.ahead_ns += self.dice.randint(7, 15) * DAY_NS
         self.node.lacks_history = self.dice.random() < 0.3
         self.path = self.path.with_stem(f"{self.path.stem} corrected")
         self.dice.shuffle(self.file)
