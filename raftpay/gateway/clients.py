@@ -23,6 +23,7 @@ from raftpay.gateway.losses import newest_status
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
 from raftpay.protocol.ledger_state import LedgerState, state_of
+from raftpay.protocol.status import NodeStatus
 
 # One token gets at most this many cached clients. Each Raftpay-Lineage value needs its own, so a caller who makes up
 # values could otherwise evict the clients of other tokens.
@@ -48,21 +49,28 @@ class AdmittedLineage:
         # The bootstrap ids of the clusters that the admitted ledger has replaced. They may still call themselves live.
         self._ancestors: Sequence[int] = ()
 
-    async def try_confirm_refusal(self, reader: RecordClient) -> bool:
+    async def try_confirm_refusal(self, reader: RecordClient, refused: int) -> bool:
         """Adopt any new admission, and return whether the live ledger still has another lineage than writes expect.
 
-        Only the live ledger's leader can confirm that. Any other node may be behind the one that has refused a write.
-        Raises ClientError.
+        `refused` is the lineage of the refused write. Only the live ledger's leader can confirm the refusal, since any
+        other node may be behind the one that has refused. Raises ClientError.
         """
-        status = await newest_status(reader)
+        status = await reader.status()
+        self._adopt(status)
+        if self.lineage != refused:
+            return False
+        status = await newest_status(reader, status)
+        self._adopt(status)
+        is_live = state_of(status) is LedgerState.LIVE and status.founding_id not in self._ancestors
+        return is_live and status.is_ready and status.epoch.lineage != self.lineage
+
+    def _adopt(self, status: NodeStatus) -> None:
         epoch = status.epoch
         # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
             self.lineage = epoch.lineage
             self._epoch_number = epoch.number
             self._ancestors = () if epoch.is_copy else status.ancestors
-        is_live = state_of(status) is LedgerState.LIVE and status.founding_id not in self._ancestors
-        return is_live and status.is_ready and epoch.lineage != self.lineage
 
 
 class ClientPool:

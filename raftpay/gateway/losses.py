@@ -19,9 +19,8 @@ def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | N
     return min((loss.time for at, loss in enumerate(losses) if loss.is_open or at >= unseen), default=None)
 
 
-async def newest_status(reader: RecordClient) -> NodeStatus:
-    """Return the leader's status, or that of another node if it knows no leader. Raises ClientError."""
-    status = await reader.status()
+async def newest_status(reader: RecordClient, status: NodeStatus) -> NodeStatus:
+    """Return the status of the leader that `status` names, or else `status` itself. Raises ClientError."""
     if not status.is_ready and status.leader_address:
         # A follower may not know yet that the restored ledger was opened, or that writes were admitted.
         status = await reader.status(address=status.leader_address)
@@ -31,7 +30,7 @@ async def newest_status(reader: RecordClient) -> NodeStatus:
 async def add_loss_time(refused: Problem, reader: RecordClient, lineage: int | None) -> None:
     """Tell a caller who was refused as `restored` when the loss began (`lost_after`), if the cluster answers."""
     try:
-        status = await newest_status(reader)
+        status = await newest_status(reader, await reader.status())
     except ClientError:
         # The refusal is valid without the time of the loss, so a failed lookup must not replace it with another error.
         return

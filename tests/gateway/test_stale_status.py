@@ -13,6 +13,7 @@ from raftpay.failover import standby as following
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.protocol import NodeStatus
 from raftpay.server.node import Node
+from tests.client.peer import free_address
 from tests.failover.standby_pair import has
 from tests.gateway.web import Http, in_thread
 from tests.waiting import until
@@ -88,6 +89,13 @@ async def test_a_node_that_knows_no_leader_cannot_say_that_writes_are_not_admitt
         site.answer_status_with(replace(site.behind.service.reporter.status(), leader=None, leader_address=None))
         assert (await site.pay()).verdict == UNAVAILABLE
         assert not has(site.leader, "t1")
+
+
+async def test_a_follower_that_knows_of_the_admission_suffices_without_its_leader(promoted):
+    async with promoted(admits=True) as site:
+        status = site.leader.service.reporter.status()
+        site.answer_status_with(replace(status, is_ready=False, leader_address=await free_address()))
+        assert (await site.pay()).status == 201
 
 
 async def test_the_replaced_cluster_cannot_say_that_writes_are_not_admitted(promoted):
