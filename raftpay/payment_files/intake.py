@@ -407,7 +407,6 @@ class _PaymentIntake:
                 if copied and overlap.paid:
                     await self._register_name(copied)
                 raise
-            settling = comparison.settling_records(overlap.unfinished)
             if overlap.unfinished:
                 await comparison.take_over(overlap.unfinished)
                 for name in (other.file for other in overlap.unfinished if not other.replaced_at):
@@ -418,7 +417,7 @@ class _PaymentIntake:
                     await self._ask(choice, difference, overlap, repeats=repeats)
             records = records or await self._prepare_records(run, is_original=is_original)
             listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
-            if begun := await self._register.begin(listed, [*records, *settling, *turn]):
+            if begun := await self._register.begin(listed, [*records, *turn]):
                 return RunChoice(begun, earlier)
 
     @cached_property

@@ -42,7 +42,6 @@ from raftpay.payment_files.register import (
     FILES,
     ITEMS_PER_REQUEST,
     RECENT_DAYS,
-    TAKEOVER,
     FileRegister,
     FileRun,
     before_payments,
@@ -341,7 +340,9 @@ class OverlapSearch:
         recent = self._recent
         submitter = PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
-            await recent.register.record([(last.replaced_record_id, TAKEOVER)])
+            their_keys = recent.files[last.family].sketch.keys
+            is_copied = 2 * sum(map(self._shared.__contains__, their_keys)) >= len(their_keys)
+            await recent.register.record_takeover(last, self._run, is_copy=is_copied)
             for run in await recent.versions(last):
                 sketch = await recent.register.sketch(run) if run.has_ids else None
                 keys = iter(sketch.keys if sketch else ())
@@ -351,18 +352,6 @@ class OverlapSearch:
                         with before_payments():
                             notes = [register_record(each, "replaced by another file") for each in ours]
                             await submitter.pay(notes, deadline_s=recent.deadline_s)
-
-    def settling_records(self, runs: Sequence[FileRun]) -> list[tuple[str, str]]:
-        """Return the (id, text) records that settle those of `runs` of which this file has at least half the lines.
-
-        They are written with this file's start. Until then, the next command must still find the other files.
-        """
-        records = []
-        for run in runs:
-            their_keys = self._recent.files[run.family].sketch.keys
-            if not run.is_settled and 2 * sum(map(self._shared.__contains__, their_keys)) >= len(their_keys):
-                records.append((run.settled_record_id, ""))
-        return records
 
     def _is_comparable(self, other: FileRun) -> bool:
         if self._last is None:

@@ -21,8 +21,9 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     ids:SKETCH:sketch:1, 2 …    -> BASE64       those checksums
     file:HISTORY:N:rows         -> ROWS         the digest of all rows of a file without ids, see copies.py
     file:HISTORY:N:copy:DAY                     a copy turned up on that day, so the run counts as recent again
-    file:HISTORY:N:replaced     -> [TAKEOVER]   another file takes over that run's unpaid lines, see overlap.py
-    file:HISTORY:N:settled                      a corrected copy has taken them over, and its run has begun
+    file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
+    file:HISTORY:N:by:KEY       -> TAKEOVER     one such record for each file that did so, since 0.11.0
+    file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin, see `record_takeover`
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
 
@@ -39,7 +40,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import count, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.client import AsyncClient
 from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnknown, Rejected
@@ -79,13 +80,12 @@ DAY_NS: Final = 24 * 3600 * 10**9
 RECENT_DAYS: Final = 6
 # A file with skipped or refused lines is recognised for this many days if it comes back corrected.
 UNSETTLED_DAYS: Final = 90
-# The text of a `replaced` record. Releases up to 0.10.0 wrote no text and no `settled` record, so theirs means both.
-TAKEOVER: Final = "takeover of a file"
+_TAKEOVER: Final = "takeover of a file"
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _NUMBERED: Final = ":numbered"
 _RUN: Final = "run:"
-_RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced", "file:{}:settled")
+_RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
 # The advice for the user after the ledger has lost payments, which may already have been paid out by other systems.
 DATA_LOSS_ADVICE: Final = (
     "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
@@ -128,8 +128,6 @@ class FileRun:
     sketch: str = ""
     # The ledger time at which another file took over paying this run's unpaid lines. 0 if none did, or all are paid.
     replaced_at: int = 0
-    # Whether every line is paid, or the run of a corrected copy has begun in place of the file.
-    is_settled: bool = False
 
     def is_named(self, name: str) -> bool:
         """Return whether the run has this --run name, in whichever form a release has stored either."""
@@ -174,10 +172,6 @@ class FileRun:
         return f"file:{self.prefix}:replaced"
 
     @property
-    def settled_record_id(self) -> str:
-        return f"file:{self.prefix}:settled"
-
-    @property
     def dialects_record_id(self) -> str:
         return f"file:{self.prefix}:dialects"
 
@@ -189,6 +183,22 @@ class FileRun:
     def text(self) -> str:
         ids = f"{self.has_ids:d}{self._key}"
         return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
+
+
+class _Hit(NamedTuple):
+    """A record that a search has found, and the run to which it belongs."""
+
+    history: str
+    number: int
+    record_id: str
+
+
+class _Successor(NamedTuple):
+    """A run that has taken over the unpaid lines of another."""
+
+    is_copy: bool
+    # Whether every line was answered, in this run or a later version, or a third file has taken over in turn.
+    has_ended: bool
 
 
 def recorded_name(run_name: str) -> str:
@@ -221,7 +231,7 @@ def moment(time_ns: int) -> str:
 
 def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> FileRun:
     """Decode a run from its start record `begun` and its `later` records, which are in the order of _RUN_RECORD_IDS."""
-    through, done, sketch, replaced, settled = later or (None, None, None, None, None)
+    through, done, sketch, replaced = later or (None, None, None, None)
     content, lines, ids, base, names = begun.reference.split(" ", 4)
     has_ids, _, key = ids.partition(":")
     adopted, _, listed = key.partition("+")
@@ -244,7 +254,6 @@ def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[Tra
         listed=listed,
         sketch=sketch.reference if sketch else "",
         replaced_at=replaced.timestamp if replaced and not done else 0,
-        is_settled=bool(done or settled or (replaced and replaced.reference != TAKEOVER)),
     )
 
 
@@ -468,27 +477,25 @@ class FileRegister:
 
     async def runs_with_note(self, kind: str, text: str, *, time_from: int = 0) -> list[FileRun]:
         """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
-        keys = await self._search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
-        begun = await self._lookup([f"run:{history}:{number}" for history, number in keys])
-        return [run_of(*key, record) for key, record in zip(keys, begun, strict=True) if record]
+        hits = await self._search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
+        begun = await self._lookup([f"run:{hit.history}:{hit.number}" for hit in hits])
+        return [run_of(hit.history, hit.number, record) for hit, record in zip(hits, begun, strict=True) if record]
 
-    async def _search(
-        self, record_id: str, text: str, *, time_from: int = 0, count_max: int | None = None
-    ) -> list[tuple[str, int]]:
-        """Return the history and number of each run whose record has this text, newest first.
+    async def _search(self, pattern: str, text: str, *, time_from: int, count_max: int | None = None) -> list[_Hit]:
+        """Return the records with this text whose id matches `pattern`, newest first.
 
-        In `record_id`, {} stands for HISTORY:N. The ledger indexes references.
+        In the regular expression `pattern`, {} stands for HISTORY:N. The ledger indexes references.
         """
         query = TransferQuery(reference=text, time_from=time_from, limit=_RUNS_PER_REQUEST, newest_first=True)
-        keys = list[tuple[str, int]]()
+        hits = list[_Hit]()
         with before_payments():
             async for record in self._client.iter_transfers(query):
-                found = re.fullmatch(record_id.format("([0-9a-f]+):([0-9]+)"), record.id)
+                found = re.fullmatch(pattern.format("([0-9a-f]+):([0-9]+)"), record.id)
                 if found and record.debit_account == FILES:
-                    keys.append((found[1], int(found[2])))
-                if len(keys) == count_max:
+                    hits.append(_Hit(found[1], int(found[2]), record.id))
+                if len(hits) == count_max:
                     break
-        return keys
+        return hits
 
     async def runs_with_marks(self, marks: Iterable[str]) -> list[FileRun]:
         """Return the runs of the files of any age that have a payment with one of these hashes, without a search."""
@@ -499,27 +506,54 @@ class FileRegister:
         histories = {record.reference for record in await self._lookup(pointers) if record}
         return [run for history in sorted(histories) for run in await self.runs_of(history)]
 
-    async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
-        """Return the unsettled runs that may share payments with `sketch`.
+    async def record_takeover(self, run: FileRun, successor: FileRun, *, is_copy: bool) -> None:
+        """Record that the run `successor`, which has not begun yet, takes over the unpaid lines of `run`.
 
-        A run counts for UNSETTLED_DAYS after it has ended with unpaid lines, or after another file took it over.
+        `is_copy` says that the successor has at least half of the run's lines, and so counts as its corrected copy.
+        """
+        text = f"{successor.history} {successor.number} {is_copy:d}"
+        key = digest(text)[:12]
+        notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
+        await self.record([*notes, (run.replaced_record_id, "")])
+
+    async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
+        """Return the runs of the last UNSETTLED_DAYS that may come back corrected, and share payments with `sketch`.
+
+        Those are the runs with unpaid lines that no corrected copy has paid, and the runs whose successor is stopped.
         Call `runs_like` first, which fetches the time.
         """
         since = max(self._now_ns - UNSETTLED_DAYS * DAY_NS, 0)
-        keys = await self._search("through:{}", _REFUSED, time_from=since)
-        keys += await self._search("file:{}:replaced", TAKEOVER, time_from=since)
-        histories = await self._histories_sharing(keys, sketch)
+        refusals = await self._search("through:{}", _REFUSED, time_from=since)
+        takeovers = await self._search("file:{}:by:.+", _TAKEOVER, time_from=since)
+        refused = {hit.history for hit in refusals}
+        histories = await self._histories_sharing([*refusals, *takeovers], sketch)
         latest = {run.family: run for history in sorted(histories) for run in await self.runs_of(history)}
-        unsettled = [run for run in latest.values() if not run.is_settled]
-        return [run for run in unsettled if max(run.begun_at, run.through_at, run.replaced_at) > since]
+        unsettled = []
+        for run in (run for run in latest.values() if not run.done_at):
+            own = [hit for hit in takeovers if (hit.history, hit.number) == (run.history, run.number)]
+            successors = [await self._successor(hit) for hit in own]
+            # Releases up to 0.10.0 did not record the successor, so it counts as a corrected copy that has ended.
+            is_corrected = any(each.is_copy and each.has_ended for each in successors) if own else run.replaced_at > 0
+            has_unpaid = run.history in refused and max(run.begun_at, run.through_at) > since
+            if not is_corrected and (has_unpaid or not all(each.has_ended for each in successors)):
+                unsettled.append(run)
+        return unsettled
 
-    async def _histories_sharing(self, keys: Sequence[tuple[str, int]], sketch: Sketch) -> set[str]:
+    async def _successor(self, takeover: _Hit) -> _Successor:
+        (record,) = await self._lookup([f"file:{takeover.record_id.rpartition(':')[2]}:successor"])
+        if record is None:
+            return _Successor(is_copy=False, has_ended=False)
+        history, number, is_copy = record.reference.split(" ")
+        runs = (await self.runs_of(history))[int(number) - 1 :]
+        return _Successor(is_copy == "1", any(run.through_at or run.replaced_at for run in runs))
+
+    async def _histories_sharing(self, hits: Sequence[_Hit], sketch: Sketch) -> set[str]:
         """Return the histories of the runs that share one of their first payments with `sketch`.
 
         Only the start of each run's sketch is read, because whole sketches may be large.
         """
-        notes = await self._lookup([f"file:{history}:{number}:sketch" for history, number in keys])
-        sketched = [(history, note.reference) for (history, _), note in zip(keys, notes, strict=True) if note]
+        notes = await self._lookup([f"file:{hit.history}:{hit.number}:sketch" for hit in hits])
+        sketched = [(hit.history, note.reference) for hit, note in zip(hits, notes, strict=True) if note]
         pieces = await self._lookup([f"ids:{name}:sketch:1" for _, name in sketched])
         starts = [Sketch.decode_start(piece.reference if piece else "") for piece in pieces]
         shared = sketch.shared_with(starts)

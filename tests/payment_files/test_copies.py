@@ -7,7 +7,6 @@ import xlsxwriter
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, CreateAccounts
-from raftpay.payment_files import overlap
 from raftpay.payment_files.fingerprints import fingerprint_rows
 from raftpay.payment_files.formats import totals
 from raftpay.payment_files.formats.row_rule import Verdict
@@ -34,14 +33,26 @@ def pay_a_month_later(office, lines, *flags):
     return office.pay((HEADER + lines).replace(",", ";"), *flags)
 
 
-def stop_before_the_run_begins(office, text, *flags):
-    async def stop(*_):
+def stop_at_the_start(office, text, *flags, has_begun=False):
+    """Run the file, and stop it just before or just after the start of its run is recorded."""
+    begin = FileRegister.begin
+
+    async def stop(*arguments):
+        if has_begun:
+            await begin(*arguments)
         raise ConfigError("stopped")
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(FileRegister, "begin", stop)
         assert office.pay(text, *flags) == 2
     assert "stopped" in office.said
+
+
+def stop_after_payments(office, count, text):
+    office.node.script = lambda _: Fate.INVALID if len(office.node.created) == count else Fate.ANSWER
+    assert office.pay(text, "--batch", "1") != 0
+    office.node.script = lambda _: Fate.ANSWER
+    assert len(office.node.created) == count
 
 
 @pytest.mark.parametrize(
@@ -135,7 +146,7 @@ def test_wages_that_differ_only_in_metadata_do_not_wait_for_history(office):
 
 def test_a_file_that_was_stopped_before_it_began_does_not_wait_for_history(office):
     office.node.lacks_history = True
-    stop_before_the_run_begins(office, HEADER + SOUND)
+    stop_at_the_start(office, HEADER + SOUND)
 
     assert office.pay(None) == 0
     assert paid(office) == [1, 2]
@@ -215,7 +226,7 @@ def test_a_correction_that_stops_before_it_begins_still_finds_the_old_file(
     pay(office, "june", JUNE, SKIP)
     office.node.ahead_ns = corrected_on * DAY_NS
     assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
-    stop_before_the_run_begins(office, None, *office.answer())
+    stop_at_the_start(office, None, *office.answer())
     office.node.ahead_ns = resumed_on * DAY_NS
     office.node.lacks_history = lacks_history
 
@@ -253,12 +264,9 @@ def test_a_correction_that_stops_at_any_request_pays_each_line_once_a_week_later
 
 
 def test_a_stopped_correction_still_finds_the_interrupted_file_that_it_took_over(office):
-    office.node.script = lambda _: Fate.INVALID if len(office.node.created) == 2 else Fate.ANSWER
-    pay(office, "june", JUNE.replace("open", "30.00"), "--batch", "1")
-    office.node.script = lambda _: Fate.ANSWER
-    assert paid(office) == [1, 2]
+    stop_after_payments(office, 2, HEADER + JUNE.replace("open", "30.00"))
     assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
-    stop_before_the_run_begins(office, None, *office.answer())
+    stop_at_the_start(office, None, *office.answer())
     office.node.ahead_ns = 30 * DAY_NS
 
     assert office.pay(None) == 2
@@ -266,12 +274,48 @@ def test_a_stopped_correction_still_finds_the_interrupted_file_that_it_took_over
     assert paid(office) == [1, 2, 3]
 
 
+def test_a_later_takeover_keeps_the_old_file_for_its_own_90_days(office):
+    pay(office, "june", JUNE + "poor,ann,5.00,EUR,bill 5\n", SKIP)
+    office.fund()
+    assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
+    office.node.ahead_ns = 85 * DAY_NS
+    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
+    stop_at_the_start(office, None, *office.answer())
+    office.node.ahead_ns = 93 * DAY_NS
+
+    assert office.pay(None) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3, 5]
+
+
+def test_a_correction_of_a_stopped_correction_still_finds_the_old_file(office):
+    pay(office, "june", JUNE, SKIP)
+    assert pay(office, "corrected", JUNE.replace("open", "30.00")) == 2
+    stop_at_the_start(office, None, *office.answer(), has_begun=True)
+    office.node.ahead_ns = 8 * DAY_NS
+
+    assert pay(office, "corrected again", JUNE.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3]
+    assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
+
+
+def test_an_interrupted_file_whose_rest_another_has_paid_does_not_stop_next_months(office):
+    stop_after_payments(office, 2, HEADER + JUNE.replace("open", "3.00"))
+    assert pay(office, "rest", MALFORMED.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+
+    assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
+
+
 def test_a_file_that_an_earlier_release_took_over_stays_settled(office, monkeypatch):
+    async def record_only_replaced(register, run, *_, **__):
+        await register.record([(run.replaced_record_id, "")])
+
     pay(office, "june", JUNE, SKIP)
     pay(office, "corrected", JUNE.replace("open", "3.00"))
     with monkeypatch.context() as as_an_earlier_release:
-        as_an_earlier_release.setattr(overlap, "TAKEOVER", "")
-        as_an_earlier_release.setattr(overlap.OverlapSearch, "settling_records", lambda *_: [])
+        as_an_earlier_release.setattr(FileRegister, "record_takeover", record_only_replaced)
         assert office.pay(None, *office.answer()) == 0
 
     assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
