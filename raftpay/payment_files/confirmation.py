@@ -33,6 +33,7 @@ def check_confirmed(
     *,
     rest: str,
     hint: str,
+    has_skipped: bool,
 ) -> None:
     """Raise a ConfigError that asks the user what to do with a partly paid file, unless `rest` is the right code.
 
@@ -58,9 +59,9 @@ def check_confirmed(
                 f"That stops {_named(overlap.unfinished)}. If it has other unpaid lines, run it again afterwards."
             )
     else:
-        parts.append(
-            f"If {'these are the same payments' if overlap.related else 'it is the same file'}, nothing is left to pay."
-        )
+        what = "these are the same payments" if overlap.related else "it is the same file"
+        skipped = ", except for any malformed line that is still owed. `--check` lists them" if has_skipped else ""
+        parts.append(f"If {what}, nothing is left to pay{skipped}.")
     if is_altered and (version.has_ids or overlap.altered):
         parts.append("Lines that are separate payments, not made before, can be moved to a file with another name.")
     if overlap.paid:

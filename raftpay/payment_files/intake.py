@@ -636,4 +636,7 @@ class _PaymentIntake:
         return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id
 
     def _check_answer(self, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap) -> None:
-        check_confirmed(self._version, earlier, difference, overlap, rest=self._options.rest, hint=self._older.hint)
+        rest = self._options.rest
+        hint = self._older.hint
+        has_skipped = self._checked[-1].malformed > 0
+        check_confirmed(self._version, earlier, difference, overlap, rest=rest, hint=hint, has_skipped=has_skipped)
