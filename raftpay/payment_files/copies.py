@@ -86,7 +86,7 @@ class CopySearch:
         return None
 
     async def find_unsettled(self, own: FileRun, sketch: Sketch) -> list[RecentFile]:
-        """Return the unsettled files of which this one may be a corrected copy.
+        """Return the unsettled files of which this one may be a corrected copy, and the files that took over from them.
 
         Half of the shorter file must agree, even in the references. Otherwise one unpaid line in January would stop the
         wages of February and March.
@@ -95,7 +95,7 @@ class CopySearch:
             runs = await self._register.unsettled_runs(sketch)
         else:
             # These stand in for the searches that `find` then omits, so old and corrected files count too.
-            runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
+            runs = {run: [] for run in await self._register.runs_with_marks(self._marks) if not run.done_at}
         files = []
         for run in _comparable(runs, own):
             theirs = await self._files.sketch_of(run)
@@ -105,6 +105,7 @@ class CopySearch:
             paid = await self._paid_details(run)
             if not paid or paid & self._own_details:
                 files.append(RecentFile(run, theirs))
+                files += [RecentFile(later, await self._files.sketch_of(later)) for later in runs[run]]
         return files
 
     @cached_property

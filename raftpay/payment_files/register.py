@@ -23,7 +23,7 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     file:HISTORY:N:copy:DAY                     a copy turned up on that day, so the run counts as recent again
     file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
     file:HISTORY:N:by:KEY       -> TAKEOVER     one such record for each file that did so, since 0.11.0
-    file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin, see `record_takeover`
+    file:KEY:successor          -> HISTORY N SETTLES   the run that this file was about to begin, see `record_takeover`
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
 
@@ -191,14 +191,6 @@ class _Hit(NamedTuple):
     history: str
     number: int
     record_id: str
-
-
-class _Successor(NamedTuple):
-    """A run that has taken over the unpaid lines of another."""
-
-    is_copy: bool
-    # Whether every line was answered, in this run or a later version, or a third file has taken over in turn.
-    has_ended: bool
 
 
 def recorded_name(run_name: str) -> str:
@@ -506,20 +498,20 @@ class FileRegister:
         histories = {record.reference for record in await self._lookup(pointers) if record}
         return [run for history in sorted(histories) for run in await self.runs_of(history)]
 
-    async def record_takeover(self, run: FileRun, successor: FileRun, *, is_copy: bool) -> None:
+    async def record_takeover(self, run: FileRun, successor: FileRun, *, settles: bool) -> None:
         """Record that the run `successor`, which has not begun yet, takes over the unpaid lines of `run`.
 
-        `is_copy` says that the successor has at least half of the run's lines, and so counts as its corrected copy.
+        `settles` says that no further correction of `run` is expected once the successor has ended.
         """
-        text = f"{successor.history} {successor.number} {is_copy:d}"
+        text = f"{successor.history} {successor.number} {settles:d}"
         key = digest(text)[:12]
         notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
         await self.record([*notes, (run.replaced_record_id, "")])
 
-    async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
-        """Return the runs of the last UNSETTLED_DAYS that may come back corrected, and share payments with `sketch`.
+    async def unsettled_runs(self, sketch: Sketch) -> dict[FileRun, list[FileRun]]:
+        """Return the runs that may come back corrected and may share payments with `sketch`, with their successors.
 
-        Those are the runs with unpaid lines that no corrected copy has paid, and the runs whose successor is stopped.
+        A run counts for UNSETTLED_DAYS after it has ended with unpaid lines or was taken over, until it is settled.
         Call `runs_like` first, which fetches the time.
         """
         since = max(self._now_ns - UNSETTLED_DAYS * DAY_NS, 0)
@@ -528,24 +520,30 @@ class FileRegister:
         refused = {hit.history for hit in refusals}
         histories = await self._histories_sharing([*refusals, *takeovers], sketch)
         latest = {run.family: run for history in sorted(histories) for run in await self.runs_of(history)}
-        unsettled = []
+        unsettled = dict[FileRun, list[FileRun]]()
         for run in (run for run in latest.values() if not run.done_at):
             own = [hit for hit in takeovers if (hit.history, hit.number) == (run.history, run.number)]
-            successors = [await self._successor(hit) for hit in own]
-            # Releases up to 0.10.0 did not record the successor, so it counts as a corrected copy that has ended.
-            is_corrected = any(each.is_copy and each.has_ended for each in successors) if own else run.replaced_at > 0
-            has_unpaid = run.history in refused and max(run.begun_at, run.through_at) > since
-            if not is_corrected and (has_unpaid or not all(each.has_ended for each in successors)):
-                unsettled.append(run)
+            # Releases up to 0.10.0 recorded only `replaced`, so their takeovers count as settling.
+            has_unpaid = run.history in refused and max(run.begun_at, run.through_at) > since and not run.replaced_at
+            successors, is_settled = await self._successors(own)
+            if (own or has_unpaid) and not is_settled:
+                unsettled[run] = successors
         return unsettled
 
-    async def _successor(self, takeover: _Hit) -> _Successor:
-        (record,) = await self._lookup([f"file:{takeover.record_id.rpartition(':')[2]}:successor"])
-        if record is None:
-            return _Successor(is_copy=False, has_ended=False)
-        history, number, is_copy = record.reference.split(" ")
-        runs = (await self.runs_of(history))[int(number) - 1 :]
-        return _Successor(is_copy == "1", any(run.through_at or run.replaced_at for run in runs))
+    async def _successors(self, takeovers: Sequence[_Hit]) -> tuple[list[FileRun], bool]:
+        """Return the latest run of each file that has begun after its takeover, and whether one settles the old run.
+
+        It does so only when it has ended. A successor that was taken over in turn has ended, and is unsettled itself.
+        """
+        found = await self._lookup([f"file:{hit.record_id.rpartition(':')[2]}:successor" for hit in takeovers])
+        successors = list[FileRun]()
+        is_settled = False
+        for history, number, settles in (record.reference.split(" ") for record in found if record):
+            runs = (await self.runs_of(history))[int(number) - 1 :]
+            versions = [run for run in runs if run.base == runs[0].base]
+            successors += versions[-1:]
+            is_settled |= settles == "1" and any(run.through_at or run.replaced_at for run in versions)
+        return successors, is_settled
 
     async def _histories_sharing(self, hits: Sequence[_Hit], sketch: Sketch) -> set[str]:
         """Return the histories of the runs that share one of their first payments with `sketch`.

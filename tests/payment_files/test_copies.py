@@ -197,6 +197,13 @@ def test_a_copy_of_an_earlier_month_does_not_become_a_version_of_the_latest(offi
     assert paid(office) == [1, 2, 3]
 
 
+def test_a_version_that_only_adds_a_skipped_line_is_not_called_paid(office):
+    pay(office, "june", SOUND)
+
+    assert pay(office, "june", JUNE, SKIP) == 2
+    assert "nothing is left to pay, except for any malformed line" in office.said
+
+
 def test_a_copy_under_a_known_name_stays_a_version_of_that_file(office):
     pay(office, "june", JUNE, SKIP)
     pay(office, "list", "firm,cho,9.00,EUR,oil\n")
@@ -288,22 +295,35 @@ def test_a_later_takeover_keeps_the_old_file_for_its_own_90_days(office):
     assert paid(office) == [1, 2, 3, 5]
 
 
-def test_a_correction_of_a_stopped_correction_still_finds_the_old_file(office):
+@pytest.mark.parametrize("meanwhile", ["nothing", "its name is used for another run", "one line is paid separately"])
+def test_a_correction_of_a_stopped_correction_still_finds_the_old_file(office, meanwhile):
+    urgent = "firm,ann,7.00,EUR,bill 7\n"
     pay(office, "june", JUNE, SKIP)
-    assert pay(office, "corrected", JUNE.replace("open", "30.00")) == 2
+    assert pay(office, "corrected", JUNE.replace("open", "30.00") + urgent) == 2
     stop_at_the_start(office, None, *office.answer(), has_begun=True)
+    if meanwhile == "its name is used for another run":
+        assert pay(office, "corrected", "firm,bob,9.00,EUR,oil\n", "--run", "oil") == 0
+    elif meanwhile == "one line is paid separately":
+        assert pay(office, "urgent", urgent) == 2
+        assert office.pay(None, *office.answer()) == 0
     office.node.ahead_ns = 8 * DAY_NS
 
-    assert pay(office, "corrected again", JUNE.replace("open", "3.00")) == 2
+    assert pay(office, "corrected again", JUNE.replace("open", "3.00") + urgent) == 2
     assert office.pay(None, *office.answer()) == 0
-    assert paid(office) == [1, 2, 3]
+    assert [amount for amount in paid(office) if amount != 9] == [1, 2, 3, 7]
     assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
 
 
-def test_an_interrupted_file_whose_rest_another_has_paid_does_not_stop_next_months(office):
-    stop_after_payments(office, 2, HEADER + JUNE.replace("open", "3.00"))
-    assert pay(office, "rest", MALFORMED.replace("open", "3.00")) == 2
-    assert office.pay(None, *office.answer()) == 0
+@pytest.mark.parametrize("has_first_attempt", [False, True])
+def test_an_interrupted_file_whose_rest_another_has_paid_does_not_stop_next_months(office, has_first_attempt):
+    rest = MALFORMED.replace("open", "3.00")
+    stop_after_payments(office, 2, HEADER + SOUND + rest)
+    if has_first_attempt:
+        assert pay(office, "abandoned", rest + "\n") == 2
+        stop_at_the_start(office, None, *office.answer())
+    if pay(office, "rest", rest) == 2:
+        office.pay(None, *office.answer())
+    assert paid(office) == [1, 2, 3]
 
     assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
 
@@ -351,8 +371,9 @@ def test_paying_one_refused_line_in_another_file_does_not_settle_the_rest(office
     assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
     office.node.ahead_ns = 7 * DAY_NS
 
-    assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
-    assert paid(office) == [1, 2, 5]
+    assert pay(office, "corrected", lines.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3, 5]
 
 
 def test_next_months_file_leaves_a_wholly_refused_one_alone(office):
