@@ -105,7 +105,8 @@ class CopySearch:
             paid = await self._paid_details(run)
             if not paid or paid & self._own_details:
                 files.append(RecentFile(run, theirs))
-                files += [RecentFile(later, await self._files.sketch_of(later)) for later in runs[run]]
+                successors = [RecentFile(later, await self._files.sketch_of(later)) for later in runs[run]]
+                files += [file for file in successors if _share_a_line(sketch, file.sketch)]
         return files
 
     @cached_property
@@ -151,6 +152,12 @@ def _comparable(runs: Iterable[FileRun], own: FileRun) -> list[FileRun]:
     """Return the runs of other files without ids. With --run the payments are new, except to runs of that name."""
     others = [run for run in runs if run.family != own.family and not run.has_ids]
     return [run for run in others if not own.name or run.is_named(own.name)]
+
+
+def _share_a_line(one: Sketch, other: Sketch) -> bool:
+    """Return whether both files have a line that agrees even in its reference."""
+    shared = one.shared_with([other])
+    return bool(one.count(shared)[1] & other.count(shared)[1])
 
 
 def _choices(groups: list[set[int]]) -> Iterator[set[int]]:

@@ -340,7 +340,9 @@ class OverlapSearch:
         recent = self._recent
         submitter = PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
-            await recent.register.record_takeover(last, self._run, settles=await self._settles(last))
+            their_keys = recent.files[last.family].sketch.keys
+            is_copied = 2 * sum(map(self._shared.__contains__, their_keys)) >= len(their_keys)
+            await recent.register.record_takeover(last, self._run, is_copy=is_copied)
             for run in await recent.versions(last):
                 sketch = await recent.register.sketch(run) if run.has_ids else None
                 keys = iter(sketch.keys if sketch else ())
@@ -350,21 +352,6 @@ class OverlapSearch:
                         with before_payments():
                             notes = [register_record(each, "replaced by another file") for each in ours]
                             await submitter.pay(notes, deadline_s=recent.deadline_s)
-
-    async def _settles(self, other: FileRun) -> bool:
-        """Return whether this file has at least half of the other's lines, or all that an interruption left unpaid.
-
-        The second does not apply to a file that has ended, because its sketch lacks any lines that it has skipped.
-        """
-        their_keys = self._recent.files[other.family].sketch.keys
-        if 2 * sum(map(self._shared.__contains__, their_keys)) >= len(their_keys):
-            return True
-        if other.through_at:
-            return False
-        unpaid = Counter(key for key in their_keys if key not in self._shared)
-        async for payments in self._recent.payments(await self._recent.versions(other)):
-            unpaid.subtract(Sketch().add(payments).keys)
-        return not +unpaid
 
     def _is_comparable(self, other: FileRun) -> bool:
         if self._last is None:

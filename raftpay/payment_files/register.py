@@ -23,7 +23,7 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     file:HISTORY:N:copy:DAY                     a copy turned up on that day, so the run counts as recent again
     file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
     file:HISTORY:N:by:KEY       -> TAKEOVER     one such record for each file that did so, since 0.11.0
-    file:KEY:successor          -> HISTORY N SETTLES   the run that this file was about to begin, see `record_takeover`
+    file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
 
@@ -191,6 +191,19 @@ class _Hit(NamedTuple):
     history: str
     number: int
     record_id: str
+
+
+class _Successor(NamedTuple):
+    """A file that has taken over the unpaid lines of a run."""
+
+    # The file's runs since then, oldest first. There are none if it was stopped before it began.
+    versions: list[FileRun]
+    # Whether the file has at least half of that run's lines, and so counts as a corrected copy.
+    is_copy: bool
+
+    @property
+    def has_ended(self) -> bool:
+        return any(run.through_at for run in self.versions)
 
 
 def recorded_name(run_name: str) -> str:
@@ -498,12 +511,9 @@ class FileRegister:
         histories = {record.reference for record in await self._lookup(pointers) if record}
         return [run for history in sorted(histories) for run in await self.runs_of(history)]
 
-    async def record_takeover(self, run: FileRun, successor: FileRun, *, settles: bool) -> None:
-        """Record that the run `successor`, which has not begun yet, takes over the unpaid lines of `run`.
-
-        `settles` says that no further correction of `run` is expected once the successor has ended.
-        """
-        text = f"{successor.history} {successor.number} {settles:d}"
+    async def record_takeover(self, run: FileRun, successor: FileRun, *, is_copy: bool) -> None:
+        """Record that the run `successor`, which has not begun yet, takes over the unpaid lines of `run`."""
+        text = f"{successor.history} {successor.number} {is_copy:d}"
         key = digest(text)[:12]
         notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
         await self.record([*notes, (run.replaced_record_id, "")])
@@ -511,8 +521,8 @@ class FileRegister:
     async def unsettled_runs(self, sketch: Sketch) -> dict[FileRun, list[FileRun]]:
         """Return the runs that may come back corrected and may share payments with `sketch`, with their successors.
 
-        A run counts for UNSETTLED_DAYS after it has ended with unpaid lines or was taken over, until it is settled.
-        Call `runs_like` first, which fetches the time.
+        A run counts for UNSETTLED_DAYS if it has skipped or refused lines, or if its latest successor was stopped.
+        It is settled when a corrected copy has run to its end. Call `runs_like` first, which fetches the time.
         """
         since = max(self._now_ns - UNSETTLED_DAYS * DAY_NS, 0)
         refusals = await self._search("through:{}", _REFUSED, time_from=since)
@@ -522,28 +532,34 @@ class FileRegister:
         latest = {run.family: run for history in sorted(histories) for run in await self.runs_of(history)}
         unsettled = dict[FileRun, list[FileRun]]()
         for run in (run for run in latest.values() if not run.done_at):
-            own = [hit for hit in takeovers if (hit.history, hit.number) == (run.history, run.number)]
-            # Releases up to 0.10.0 recorded only `replaced`, so their takeovers count as settling.
-            has_unpaid = run.history in refused and max(run.begun_at, run.through_at) > since and not run.replaced_at
-            successors, is_settled = await self._successors(own)
-            if (own or has_unpaid) and not is_settled:
-                unsettled[run] = successors
+            successors = await self._successors(run, takeovers)
+            is_settled = any(each.is_copy and each.has_ended for each in successors)
+            # Releases up to 0.10.0 recorded no successor, so theirs counts as a corrected copy that has ended.
+            is_settled |= run.replaced_at > 0 and not successors
+            has_refused = run.history in refused and max(run.begun_at, run.through_at) > since
+            is_stopped = bool(successors) and not successors[0].has_ended
+            if (has_refused or is_stopped) and not is_settled:
+                unsettled[run] = await self._all_successors(run, takeovers)
         return unsettled
 
-    async def _successors(self, takeovers: Sequence[_Hit]) -> tuple[list[FileRun], bool]:
-        """Return the latest run of each file that has begun after its takeover, and whether one settles the old run.
-
-        It does so only when it has ended. A successor that was taken over in turn has ended, and is unsettled itself.
-        """
-        found = await self._lookup([f"file:{hit.record_id.rpartition(':')[2]}:successor" for hit in takeovers])
-        successors = list[FileRun]()
-        is_settled = False
-        for history, number, settles in (record.reference.split(" ") for record in found if record):
+    async def _successors(self, run: FileRun, takeovers: Sequence[_Hit]) -> list[_Successor]:
+        """Return the files that have taken over from the run, in the order of `takeovers`."""
+        own = [hit for hit in takeovers if (hit.history, hit.number) == (run.history, run.number)]
+        found = await self._lookup([f"file:{hit.record_id.rpartition(':')[2]}:successor" for hit in own])
+        successors = []
+        for history, number, is_copy in (record.reference.split(" ") for record in found if record):
             runs = (await self.runs_of(history))[int(number) - 1 :]
-            versions = [run for run in runs if run.base == runs[0].base]
-            successors += versions[-1:]
-            is_settled |= settles == "1" and any(run.through_at or run.replaced_at for run in versions)
-        return successors, is_settled
+            successors.append(_Successor([each for each in runs if each.base == runs[0].base], is_copy == "1"))
+        return successors
+
+    async def _all_successors(self, run: FileRun, takeovers: Sequence[_Hit]) -> list[FileRun]:
+        """Return the latest run of each file that has begun after taking over from the run, or from such a file."""
+        chain = [run]
+        for earlier in chain:
+            for successor in await self._successors(earlier, takeovers):
+                known = {each.prefix for each in chain}
+                chain += [last for last in successor.versions[-1:] if last.prefix not in known]
+        return chain[1:]
 
     async def _histories_sharing(self, hits: Sequence[_Hit], sketch: Sketch) -> set[str]:
         """Return the histories of the runs that share one of their first payments with `sketch`.

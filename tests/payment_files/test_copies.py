@@ -328,6 +328,28 @@ def test_an_interrupted_file_whose_rest_another_has_paid_does_not_stop_next_mont
     assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
 
 
+def test_an_interrupted_file_whose_rest_two_others_have_paid_does_not_stop_next_months(office):
+    wages = bills(1, 7).splitlines(keepends=True)
+    stop_after_payments(office, len(wages) - 2, HEADER + "".join(wages))
+    for number, line in enumerate(wages[-2:]):
+        if pay(office, f"rest {number}", line) == 2:
+            office.pay(None, *office.answer())
+    assert len(paid(office)) == len(wages)
+
+    assert pay_a_month_later(office, "".join(wages[1:])) == 0
+
+
+def test_an_old_successor_is_compared_only_if_it_has_a_line_of_the_file(office):
+    owed = ["poor,ann,5.00,EUR,rent\n", "poor,bob,6.00,EUR,rent\n"]
+    pay(office, "june", SOUND + "firm,cho,3.00,EUR,tyres\n" + "".join(owed))
+    office.fund()
+    assert pay(office, "first", owed[0] + "firm,cho,9.00,EUR,parking June\n") == 0
+    office.node.ahead_ns = 10 * DAY_NS
+
+    assert pay(office, "second", owed[1] + "firm,cho,9.00,EUR,parking July\n") == 0
+    assert paid(office) == [1, 2, 3, 5, 6, 9, 9]
+
+
 def test_a_file_that_an_earlier_release_took_over_stays_settled(office, monkeypatch):
     async def record_only_replaced(register, run, *_, **__):
         await register.record([(run.replaced_record_id, "")])
