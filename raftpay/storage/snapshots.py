@@ -322,11 +322,14 @@ class SnapshotStore:
         yield
         yield from self._verify(name, written)
 
-    def receive_file(self, part: str, wanted: StateFile) -> Steps:
+    def receive_file(self, part: str, wanted: StateFile, *, keeps_own: bool = False) -> Steps:
         """Verify a fetched history file or table file, and rename it into place.
 
         If it is corrupt or unreadable, it is removed so that it is fetched again, and CorruptionError is raised. A
         segment's file with other bytes is set aside instead (history/other_copies.py), and raises OtherBytesError.
+
+        `keeps_own` is for a running node, which may have sealed the same file meanwhile. That file then stays, because
+        its bytes may differ from the peer's, and the node has recorded their digest.
         """
         yield from self._sync_part(part)
         problem = f"{wanted.name}: the fetched file differs from what the peer had announced"
@@ -343,6 +346,11 @@ class SnapshotStore:
         if not is_wanted:
             put_in_place(self.disk, part, other_copy_name(wanted.name))
             raise OtherBytesError(problem)
+        if keeps_own and not is_table_file(wanted.name):
+            _, is_here = next(expand_file_lists(self.disk, [wanted]))
+            if is_here:
+                self.disk.remove(part)
+                return
         self.disk.make_folder(wanted.name.rpartition("/")[0])
         put_in_place(self.disk, part, wanted.name)
         if is_table_file(wanted.name):

@@ -264,6 +264,20 @@ def test_a_file_of_the_state_is_put_in_its_place_only_if_it_is_what_was_announce
     assert cluster_hash(CLUSTER) == store.cluster
 
 
+@pytest.mark.parametrize(("keeps_own", "expected"), [(True, b"own rows"), (False, b"rows")])
+def test_a_running_node_keeps_the_file_that_it_has_sealed_while_it_fetched_a_copy(keeps_own, expected) -> None:
+    store = reopened(disk := SimDisk(1))
+    wanted = StateFile("archive/1.parquet", 4, hashlib.sha256(b"rows").digest())
+    part = part_name(wanted.digest)
+    disk.create(part).pwrite(b"rows", 0)
+    disk.make_folder("archive")
+    finish(write_file(disk, wanted.name, [b"own rows"]))
+
+    finish(store.receive_file(part, wanted, keeps_own=keeps_own))
+
+    assert (disk.undamaged_bytes(wanted.name), store.parts()) == (expected, [])
+
+
 def test_a_fetched_file_that_cannot_be_read_back_is_removed_and_so_fetched_anew() -> None:
     disk = SimDisk(1)
     store = reopened(disk)

@@ -237,7 +237,8 @@ class SnapshotFetcher:
 
         if not _is_snapshot(file.name):
             self.verifying.add(part)
-            self.run(chain(self.store.receive_file(part, file), self.machine.take_in(file.name)), done)
+            receiving = self.store.receive_file(part, file, keeps_own=True)
+            self.run(chain(receiving, self.machine.take_in(file.name)), done)
 
     def _note_disk_full(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)

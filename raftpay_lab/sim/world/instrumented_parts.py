@@ -81,9 +81,9 @@ class WatchedStore(SnapshotStore):
         self.on_activity(FETCHED)
         yield from super().receive(part, index, term, written)
 
-    def receive_file(self, part: str, wanted: StateFile) -> Steps:
+    def receive_file(self, part: str, wanted: StateFile, *, keeps_own: bool = False) -> Steps:
         self.on_activity("install")
-        yield from super().receive_file(part, wanted)
+        yield from super().receive_file(part, wanted, keeps_own=keeps_own)
         self.counts.tables_fetched += is_table_file(wanted.name)
 
 

@@ -321,3 +321,10 @@ def test_different_seeds_give_different_runs() -> None:
     digests = {simulate(SimPlan(seed, requests=50)).trace_digest for seed in range(3)}
 
     assert len(digests) == 3
+
+
+@pytest.mark.medium
+def test_a_node_that_seals_a_file_while_it_fetches_a_copy_finds_no_damage() -> None:
+    outcome = simulate(SimPlan(527098540361, is_synchronous=True))
+
+    assert outcome.violation == ""
