@@ -325,6 +325,6 @@ def test_different_seeds_give_different_runs() -> None:
 
 @pytest.mark.medium
 def test_a_node_that_seals_a_file_while_it_fetches_a_copy_finds_no_damage() -> None:
-    outcome = simulate(SimPlan(527098540361, is_synchronous=True))
+    outcome = simulate(SimPlan(527098540361, is_synchronous=True, has_lasting_faults=True))
 
     assert outcome.violation == ""
