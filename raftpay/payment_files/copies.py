@@ -86,7 +86,7 @@ class CopySearch:
         return None
 
     async def find_unsettled(self, own: FileRun, sketch: Sketch) -> list[RecentFile]:
-        """Return the unsettled files of which this one may be a corrected copy, and the files that took over from them.
+        """Return the unsettled files of which this one may be a corrected copy.
 
         Half of the shorter file must agree, even in the references. Otherwise one unpaid line in January would stop the
         wages of February and March.
@@ -95,7 +95,7 @@ class CopySearch:
             runs = await self._register.unsettled_runs(sketch)
         else:
             # These stand in for the searches that `find` then omits, so old and corrected files count too.
-            runs = {run: [] for run in await self._register.runs_with_marks(self._marks) if not run.done_at}
+            runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
         files = []
         for run in _comparable(runs, own):
             theirs = await self._files.sketch_of(run)
@@ -105,8 +105,6 @@ class CopySearch:
             paid = await self._paid_details(run)
             if not paid or paid & self._own_details:
                 files.append(RecentFile(run, theirs))
-                successors = [RecentFile(later, await self._files.sketch_of(later)) for later in runs[run]]
-                files += [file for file in successors if _share_a_line(sketch, file.sketch)]
         return files
 
     @cached_property
@@ -152,12 +150,6 @@ def _comparable(runs: Iterable[FileRun], own: FileRun) -> list[FileRun]:
     """Return the runs of other files without ids. With --run the payments are new, except to runs of that name."""
     others = [run for run in runs if run.family != own.family and not run.has_ids]
     return [run for run in others if not own.name or run.is_named(own.name)]
-
-
-def _share_a_line(one: Sketch, other: Sketch) -> bool:
-    """Return whether both files have a line that agrees even in its reference."""
-    shared = one.shared_with([other])
-    return bool(one.count(shared)[1] & other.count(shared)[1])
 
 
 def _choices(groups: list[set[int]]) -> Iterator[set[int]]:

@@ -147,12 +147,16 @@ class Sketch:
         own = list(compress(self.keys, chosen))
         return Counter(own), Counter(zip(own, compress(self.tags, chosen), strict=True))
 
-    def repeats(self, other: "Sketch") -> bool:
-        """Return whether at least half of the shorter sketch is in the longer one, with the same references."""
+    def count_same(self, other: "Sketch") -> int:
+        """Count the payments that both sketches have, with the same references."""
         shared = self.shared_with([other])
         _, own_lines = self.count(shared)
         _, their_lines = other.count(shared)
-        same = (own_lines & their_lines).total()
+        return (own_lines & their_lines).total()
+
+    def repeats(self, other: "Sketch") -> bool:
+        """Return whether at least half of the shorter sketch is in the longer one, with the same references."""
+        same = self.count_same(other)
         return same > 0 and 2 * same >= min(len(self.keys), len(other.keys))
 
     def encode(self) -> str:

@@ -32,7 +32,7 @@ from typing import Final, NamedTuple, cast
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
-from raftpay.ledger import AccountQuery, Transfer, TransferRecord
+from raftpay.ledger import TIME_MAX, AccountQuery, Transfer, TransferRecord
 from raftpay.payment_files import csv_writer
 from raftpay.payment_files.fingerprints import Sketch, normal_reference
 from raftpay.payment_files.ids import digest
@@ -143,9 +143,9 @@ class RecentFiles:
         """
         return [(f"like:{day}:{self._turns[day] + 1:024}", "") for day in (self._today - 1, self._today)]
 
-    async def read(self) -> None:
-        """Load the runs that were recorded in the ledger since the last call."""
-        runs, parts = await self._read_records()
+    async def read(self, *, time_to: int = TIME_MAX) -> None:
+        """Load the runs that were recorded in the ledger since the last call, up to the ledger time `time_to`."""
+        runs, parts = await self._read_records(time_to)
         for run in sorted(runs, key=lambda run: -run.number):
             known = self.files.get(run.family)
             if known is None or known.run.number < run.number:
@@ -153,7 +153,7 @@ class RecentFiles:
                 sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
                 self.files[run.family] = RecentFile(run, sketch)
 
-    async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
+    async def _read_records(self, time_to: int) -> tuple[list[FileRun], dict[str, list[str]]]:
         """Read the records about files that were written to the ledger since the last call.
 
         Return the runs that began, ended or were copied, and the pieces of each new sketch's text by its digest.
@@ -162,7 +162,9 @@ class RecentFiles:
         ended = set[tuple[str, int]]()
         sketches = dict[tuple[str, int], str]()
         parts = defaultdict[str, list[str]](list)
-        query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
+        query = AccountQuery(
+            FILES, time_from=self._unread_from, time_to=time_to, direction="debit", limit=ITEMS_PER_REQUEST
+        )
         with before_payments():
             async for record in self.client.iter_account_transfers(query):
                 self._unread_from = record.timestamp + 1
@@ -203,6 +205,17 @@ class RecentFiles:
     async def versions(self, run: FileRun) -> list[FileRun]:
         """Return the runs of all versions of this run's file, oldest first, freshly read from the ledger."""
         return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
+
+    async def successors(self, run: FileRun) -> list[RecentFile]:
+        """Return the files that have taken over from the run, or may have."""
+        if not run.replaced_at:
+            return []
+        files = [RecentFile(later, await self.sketch_of(later)) for later in await self.register.all_successors(run)]
+        # Releases up to 0.10.0 recorded no successors, so add each file that was compared with the run at that time.
+        then = RecentFiles(self.client, self.register, deadline_s=self.deadline_s, since=run.replaced_at)
+        await then.read(time_to=run.replaced_at + RECENT_DAYS * DAY_NS)
+        later_files = [file for file in then.files.values() if file.run.begun_at > run.replaced_at]
+        return files + [file for file in later_files if not file.run.name or file.run.is_named(run.name)]
 
     async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
         """Yield, in batches, the payments that these runs have made. Expired and voided holds are left out."""
@@ -304,11 +317,14 @@ class OverlapSearch:
         self._own_prefix = f"{choice.run.prefix}:"
         # The checksums of payer, payee and amount that occur both in this file and in another.
         self._shared = set[int]()
+        # The `FileRun.family` of each file that has taken over from a compared file.
+        self._successors = set[tuple[str, int]]()
         # The unpaid lines that were also in the file's previous version, counted by checksum. They are skipped, because
         # they were compared with other files when that version began.
         self._known = Counter[int]()
 
     async def overlap(self) -> Overlap:
+        await self._add_successors()
         files = [file for file in self._recent.files.values() if self._is_comparable(file.run)]
         self._shared = self._checked.sketch.shared_with(file.sketch for file in files)
         related = await self._related(files) if self._shared else []
@@ -353,10 +369,28 @@ class OverlapSearch:
                             notes = [register_record(each, "replaced by another file") for each in ours]
                             await submitter.pay(notes, deadline_s=recent.deadline_s)
 
+    async def _add_successors(self) -> None:
+        """Add the files that took over from a compared file, if both have a line of this one.
+
+        Without them, a line that was refused in the compared file and paid by its successor would seem unpaid.
+        """
+        recent = self._recent
+        own = self._checked.sketch
+        for run, theirs in list(recent.files.values()):
+            # The successors of a new file are recent too, so only --run can exclude them.
+            is_new = run.begun_at >= recent.first_ns and run.number == run.base
+            if (is_new and not self._run.name) or not self._is_comparable(run) or not own.count_same(theirs):
+                continue
+            for version in await recent.versions(run):
+                for file in await recent.successors(version):
+                    if own.count_same(file.sketch):
+                        recent.files.setdefault(file.run.family, file)
+                        self._successors.add(file.run.family)
+
     def _is_comparable(self, other: FileRun) -> bool:
         if self._last is None:
-            # --run declares the payments to be new, so only files that were run under the same name are compared.
-            return not self._run.name or other.is_named(self._run.name)
+            # --run declares the payments to be new, except to the files of that name and to their successors.
+            return not self._run.name or other.is_named(self._run.name) or other.family in self._successors
         was_compared = self._last.content == self._run.content and other.begun_at < self._last.begun_at
         return other.family != self._run.family and not was_compared
 
@@ -376,10 +410,8 @@ class OverlapSearch:
         is_dated = False
         if not (versions[-1].through_at or versions[-1].done_at):
             return False
-        _, own_lines = self._checked.sketch.count(shared)
-        _, their_lines = other.sketch.count(shared)
         # The other file's unpaid lines are not in the ledger, so use its checksums to see if one equals a line here.
-        if not versions[-1].done_at and own_lines & their_lines:
+        if not versions[-1].done_at and self._checked.sketch.count_same(other.sketch):
             return False
         async for payments in self._recent.payments(versions):
             for payment, key in zip(payments, Sketch().add(payments).keys, strict=True):

@@ -81,6 +81,7 @@ RECENT_DAYS: Final = 6
 # A file with skipped or refused lines is recognised for this many days if it comes back corrected.
 UNSETTLED_DAYS: Final = 90
 _TAKEOVER: Final = "takeover of a file"
+_TAKEOVER_ID: Final = "file:{}:by:.+"
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _NUMBERED: Final = ":numbered"
@@ -192,6 +193,10 @@ class _Hit(NamedTuple):
     number: int
     record_id: str
 
+    @property
+    def prefix(self) -> str:
+        return f"{self.history}:{self.number}"
+
 
 class _Successor(NamedTuple):
     """A file that has taken over the unpaid lines of a run."""
@@ -202,8 +207,17 @@ class _Successor(NamedTuple):
     is_copy: bool
 
     @property
-    def has_ended(self) -> bool:
-        return any(run.through_at for run in self.versions)
+    def ended_at(self) -> int:
+        """The last ledger time at which the file had every line answered, or 0."""
+        return max((run.through_at for run in self.versions), default=0)
+
+
+def _is_latest_stopped(successors: Sequence[_Successor]) -> bool:
+    """Return whether the first of these files has not ended, unless it was taken over and another has ended since."""
+    if not successors or successors[0].ended_at:
+        return False
+    ended_at = max(each.ended_at for each in successors)
+    return not any(0 < run.replaced_at < ended_at for run in successors[0].versions[-1:])
 
 
 def recorded_name(run_name: str) -> str:
@@ -483,7 +497,7 @@ class FileRegister:
     async def runs_with_note(self, kind: str, text: str, *, time_from: int = 0) -> list[FileRun]:
         """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
         hits = await self._search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
-        begun = await self._lookup([f"run:{hit.history}:{hit.number}" for hit in hits])
+        begun = await self._lookup([f"run:{hit.prefix}" for hit in hits])
         return [run_of(hit.history, hit.number, record) for hit, record in zip(hits, begun, strict=True) if record]
 
     async def _search(self, pattern: str, text: str, *, time_from: int, count_max: int | None = None) -> list[_Hit]:
@@ -513,60 +527,67 @@ class FileRegister:
 
     async def record_takeover(self, run: FileRun, successor: FileRun, *, is_copy: bool) -> None:
         """Record that the run `successor`, which has not begun yet, takes over the unpaid lines of `run`."""
+        # A run that an earlier release had settled is settled again when this successor has ended.
+        is_copy |= run.replaced_at > 0 and not await self._takeovers(run)
         text = f"{successor.history} {successor.number} {is_copy:d}"
         key = digest(text)[:12]
         notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
-        await self.record([*notes, (run.replaced_record_id, "")])
+        await self.record([(run.replaced_record_id, ""), *notes])
 
-    async def unsettled_runs(self, sketch: Sketch) -> dict[FileRun, list[FileRun]]:
-        """Return the runs that may come back corrected and may share payments with `sketch`, with their successors.
+    async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
+        """Return the runs that may come back corrected and may share payments with `sketch`.
 
         A run counts for UNSETTLED_DAYS if it has skipped or refused lines, or if its latest successor was stopped.
         It is settled when a corrected copy has run to its end. Call `runs_like` first, which fetches the time.
         """
         since = max(self._now_ns - UNSETTLED_DAYS * DAY_NS, 0)
         refusals = await self._search("through:{}", _REFUSED, time_from=since)
-        takeovers = await self._search("file:{}:by:.+", _TAKEOVER, time_from=since)
+        takeovers = await self._search(_TAKEOVER_ID, _TAKEOVER, time_from=since)
         refused = {hit.history for hit in refusals}
+        taken_over = {hit.prefix for hit in takeovers}
         histories = await self._histories_sharing([*refusals, *takeovers], sketch)
         latest = {run.family: run for history in sorted(histories) for run in await self.runs_of(history)}
-        unsettled = dict[FileRun, list[FileRun]]()
+        unsettled = []
         for run in (run for run in latest.values() if not run.done_at):
-            successors = await self._successors(run, takeovers)
-            is_settled = any(each.is_copy and each.has_ended for each in successors)
+            successors = await self._successors(run)
+            is_settled = any(each.is_copy and each.ended_at for each in successors)
             # Releases up to 0.10.0 recorded no successor, so theirs counts as a corrected copy that has ended.
             is_settled |= run.replaced_at > 0 and not successors
             has_refused = run.history in refused and max(run.begun_at, run.through_at) > since
-            is_stopped = bool(successors) and not successors[0].has_ended
-            if (has_refused or is_stopped) and not is_settled:
-                unsettled[run] = await self._all_successors(run, takeovers)
+            if not is_settled and (has_refused or (run.prefix in taken_over and _is_latest_stopped(successors))):
+                unsettled.append(run)
         return unsettled
 
-    async def _successors(self, run: FileRun, takeovers: Sequence[_Hit]) -> list[_Successor]:
-        """Return the files that have taken over from the run, in the order of `takeovers`."""
-        own = [hit for hit in takeovers if (hit.history, hit.number) == (run.history, run.number)]
-        found = await self._lookup([f"file:{hit.record_id.rpartition(':')[2]}:successor" for hit in own])
+    async def all_successors(self, run: FileRun) -> list[FileRun]:
+        """Return the latest run of each file that has begun after taking over from the run, or from such a file."""
+        chain = [run]
+        for earlier in chain:
+            for successor in await self._successors(earlier):
+                known = {each.prefix for each in chain}
+                chain += [last for last in successor.versions[-1:] if last.prefix not in known]
+        return chain[1:]
+
+    async def _successors(self, run: FileRun) -> list[_Successor]:
+        """Return the files that have taken over from the run, newest first."""
+        keys = [hit.record_id.rpartition(":")[2] for hit in await self._takeovers(run)]
+        found = await self._lookup([f"file:{key}:successor" for key in keys])
         successors = []
         for history, number, is_copy in (record.reference.split(" ") for record in found if record):
             runs = (await self.runs_of(history))[int(number) - 1 :]
             successors.append(_Successor([each for each in runs if each.base == runs[0].base], is_copy == "1"))
         return successors
 
-    async def _all_successors(self, run: FileRun, takeovers: Sequence[_Hit]) -> list[FileRun]:
-        """Return the latest run of each file that has begun after taking over from the run, or from such a file."""
-        chain = [run]
-        for earlier in chain:
-            for successor in await self._successors(earlier, takeovers):
-                known = {each.prefix for each in chain}
-                chain += [last for last in successor.versions[-1:] if last.prefix not in known]
-        return chain[1:]
+    async def _takeovers(self, run: FileRun) -> list[_Hit]:
+        """Search for the records of the run's takeovers. That needs the history since the first takeover."""
+        hits = await self._search(_TAKEOVER_ID, _TAKEOVER, time_from=run.replaced_at) if run.replaced_at else []
+        return [hit for hit in hits if hit.prefix == run.prefix]
 
     async def _histories_sharing(self, hits: Sequence[_Hit], sketch: Sketch) -> set[str]:
         """Return the histories of the runs that share one of their first payments with `sketch`.
 
         Only the start of each run's sketch is read, because whole sketches may be large.
         """
-        notes = await self._lookup([f"file:{hit.history}:{hit.number}:sketch" for hit in hits])
+        notes = await self._lookup([f"file:{hit.prefix}:sketch" for hit in hits])
         sketched = [(hit.history, note.reference) for hit, note in zip(hits, notes, strict=True) if note]
         pieces = await self._lookup([f"ids:{name}:sketch:1" for _, name in sketched])
         starts = [Sketch.decode_start(piece.reference if piece else "") for piece in pieces]

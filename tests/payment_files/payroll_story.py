@@ -9,13 +9,24 @@ import threading
 from dataclasses import dataclass
 
 from raftpay.errors import RaftpayError
+from raftpay.ledger import CreateTransfers, Transfer
 from raftpay.payment_files import PayOptions, pay_file
-from tests.payment_files.pay_judge import COMMANDS_MAX, HEADER, MONTH_NS, PAYEES, Injustice, Line, Story, main
+from tests.payment_files.pay_judge import (
+    COMMANDS_MAX,
+    HEADER,
+    MONTH_NS,
+    PAYEES,
+    POOR_PAYER,
+    Injustice,
+    Line,
+    Story,
+    main,
+)
 from tests.payment_files.scripted_node import Fate
 from tests.releases.table import Release, unpack
 
 DAY_NS = 24 * 3600 * 10**9
-EVENTS = ("two_runs_at_once", "lazy_restore", "upgrade_in_the_middle", "correction_after_a_week")
+EVENTS = ("two_runs_at_once", "lazy_restore", "upgrade_in_the_middle", "correction_after_a_week", "bill_paid_apart")
 
 
 @dataclass(slots=True)
@@ -97,19 +108,45 @@ class PayrollStory(Story):
         assert len(self.node.created) == stop_at
         self.pay()
 
-    def correction_after_a_week(self):
-        self.dice.choice(self.file).is_malformed = True
+    def pay_all_but_a_malformed_line(self):
+        self.dice.choice(self.file[: len(PAYEES)]).is_malformed = True
         self.write()
         self.flags = {"--skip-malformed": ""}
         self.is_calm = True
         while self.command().code != 1:
             self.check()
+
+    def correct_a_week_later(self):
         # With the pause, this leaves a week until the next month, whose wages would otherwise be questioned.
         self.node.ahead_ns += self.dice.randint(7, 15) * DAY_NS
         self.node.lacks_history = self.dice.random() < 0.3
-        self.path = self.path.with_stem(f"{self.path.stem} corrected")
+        self.path = self.folder / f"wages {self.month} corrected.csv"
         self.dice.shuffle(self.file)
         self.correct()
+
+    def correction_after_a_week(self):
+        self.pay_all_but_a_malformed_line()
+        self.correct_a_week_later()
+        self.pay(pause_days=8)
+        self.node.lacks_history = False
+
+    def bill_paid_apart(self):
+        """The ledger refuses a line, a file of its own pays that line, and the corrected wages still have it."""
+        bill = Line(POOR_PAYER, self.file[0].payee, 250, [f"Bill {self.month}"])
+        self.mean(bill)
+        self.file.append(bill)
+        self.pay_all_but_a_malformed_line()
+        self.apply(CreateTransfers([Transfer("funds", "firm", POOR_PAYER, 10 * bill.cents)]))
+        wages, self.file = self.file, [bill]
+        self.path = self.folder / "bill.csv"
+        self.write()
+        self.pay()
+        self.file = wages
+        self.correct_a_week_later()
+        self.flags.clear()
+        self.is_calm = True
+        if self.command().says("would wait for history"):
+            self.node.lacks_history = False
         self.pay(pause_days=8)
         self.node.lacks_history = False
 

@@ -48,9 +48,22 @@ def stop_at_the_start(office, text, *flags, has_begun=False):
     assert "stopped" in office.said
 
 
+def wait_for_history(office):
+    """Check that the last command needed history, and repeat the command when the history is complete."""
+    assert "would wait for history" in office.said
+    office.node.lacks_history = False
+    assert office.pay(None) == 2
+
+
+async def record_only_replaced(register, run, *_, **__):
+    """Record a takeover as releases up to 0.10.0 did."""
+    await register.record([(run.replaced_record_id, "")])
+
+
 def stop_after_payments(office, count, text):
     office.node.script = lambda _: Fate.INVALID if len(office.node.created) == count else Fate.ANSWER
-    assert office.pay(text, "--batch", "1") != 0
+    if office.pay(text, "--batch", "1") == 2 and "--rest" in office.said:
+        office.pay(None, "--batch", "1", *office.answer())
     office.node.script = lambda _: Fate.ANSWER
     assert len(office.node.created) == count
 
@@ -232,11 +245,15 @@ def test_a_correction_that_stops_before_it_begins_still_finds_the_old_file(
 ):
     pay(office, "june", JUNE, SKIP)
     office.node.ahead_ns = corrected_on * DAY_NS
+    office.node.lacks_history = lacks_history
     assert pay(office, "corrected", JUNE.replace("open", "3.00")) == 2
     stop_at_the_start(office, None, *office.answer())
     office.node.ahead_ns = resumed_on * DAY_NS
-    office.node.lacks_history = lacks_history
 
+    if lacks_history and resumed_on > corrected_on:
+        office.node.lacks_history = True
+        assert office.pay(None) == 2
+        wait_for_history(office)
     assert office.pay(None) == 2
     assert office.pay(None, *office.answer()) == 0
     assert paid(office) == [1, 2, 3]
@@ -339,6 +356,19 @@ def test_an_interrupted_file_whose_rest_two_others_have_paid_does_not_stop_next_
     assert pay_a_month_later(office, "".join(wages[1:])) == 0
 
 
+def test_an_interrupted_file_whose_first_successor_was_finished_last_does_not_stop_next_months(office):
+    wages = bills(1, 10).splitlines(keepends=True)
+    stop_after_payments(office, len(wages) - 4, HEADER + "".join(wages))
+    for name, lines in [("first", wages[-4:]), ("second", wages[-3:-1])]:
+        office.path = office.path.with_stem(name)
+        stop_after_payments(office, len(office.node.created) + 1, HEADER + "".join(lines))
+    assert pay(office, "first", None) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert len(paid(office)) == len(wages)
+
+    assert pay_a_month_later(office, "".join(wages[1:])) == 0
+
+
 def test_an_old_successor_is_compared_only_if_it_has_a_line_of_the_file(office):
     owed = ["poor,ann,5.00,EUR,rent\n", "poor,bob,6.00,EUR,rent\n"]
     pay(office, "june", SOUND + "firm,cho,3.00,EUR,tyres\n" + "".join(owed))
@@ -350,17 +380,19 @@ def test_an_old_successor_is_compared_only_if_it_has_a_line_of_the_file(office):
     assert paid(office) == [1, 2, 3, 5, 6, 9, 9]
 
 
-def test_a_file_that_an_earlier_release_took_over_stays_settled(office, monkeypatch):
-    async def record_only_replaced(register, run, *_, **__):
-        await register.record([(run.replaced_record_id, "")])
-
-    pay(office, "june", JUNE, SKIP)
-    pay(office, "corrected", JUNE.replace("open", "3.00"))
+@pytest.mark.parametrize("is_taken_over_again", [False, True])
+def test_a_file_that_an_earlier_release_took_over_stays_settled(office, monkeypatch, is_taken_over_again):
+    lines = JUNE + bills(10, 12)
+    pay(office, "june", lines, SKIP)
+    pay(office, "corrected", lines.replace("open", "3.00"))
     with monkeypatch.context() as as_an_earlier_release:
         as_an_earlier_release.setattr(FileRegister, "record_takeover", record_only_replaced)
         assert office.pay(None, *office.answer()) == 0
+    if is_taken_over_again:
+        assert pay(office, "late", "firm,ann,1.00,EUR,rent\nfirm,bob,9.00,EUR,oil\n") == 2
+        assert office.pay(None, *office.answer()) == 0
 
-    assert pay_a_month_later(office, JUNE.replace("open", "4.00")) == 0
+    assert pay_a_month_later(office, lines.replace("open", "4.00")) == 0
 
 
 def test_the_few_paid_lines_of_a_mostly_malformed_file_are_found_in_its_correction(office):
@@ -396,6 +428,111 @@ def test_paying_one_refused_line_in_another_file_does_not_settle_the_rest(office
     assert pay(office, "corrected", lines.replace("open", "3.00")) == 2
     assert office.pay(None, *office.answer()) == 0
     assert paid(office) == [1, 2, 3, 5]
+
+
+@pytest.mark.parametrize("is_paid_before_the_restore", [False, True])
+def test_a_line_that_a_third_file_paid_is_not_offered_while_history_is_missing(office, is_paid_before_the_restore):
+    lines = JUNE + "poor,ann,5.00,EUR,bill 5\n"
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    office.node.lacks_history = not is_paid_before_the_restore
+    assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
+    if is_paid_before_the_restore:
+        office.node.lacks_history = True
+    office.node.ahead_ns = 7 * DAY_NS
+
+    assert pay(office, "corrected", lines.replace("open", "3.00")) == 2
+    if is_paid_before_the_restore:
+        wait_for_history(office)
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3, 5]
+
+
+@pytest.mark.parametrize("days", [0, 100])
+@pytest.mark.parametrize("flags", [[], ["--run", "june"]])
+def test_a_copy_does_not_offer_a_line_that_a_third_file_paid(office, flags, days):
+    lines = JUNE + "poor,ann,5.00,EUR,bill 5\n"
+    pay(office, "june", lines, SKIP, *flags)
+    office.fund()
+    assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
+    office.node.ahead_ns = days * DAY_NS
+
+    assert pay(office, "copy", "\n" + lines, SKIP, *flags) == 2
+    assert "nothing is left to pay" in office.said
+
+
+def test_a_file_of_the_same_run_does_not_pay_a_line_that_a_third_file_paid(office):
+    bill = "poor,ann,500.00,EUR,bill 500\n"
+    pay(office, "june", bills(1, 200) + bill, "--run", "june")
+    office.fund()
+    assert pay(office, "bill", bill) == 0
+
+    assert pay(office, "left", bill + "firm,bob,700.00,EUR,oil\n", "--run", "june") == 2
+    assert office.pay(None, "--run", "june", *office.answer()) == 0
+    assert paid(office)[-3:] == [199, 500, 700]
+
+
+@pytest.mark.parametrize("is_paid_by_an_earlier_release", [False, True])
+def test_a_correction_of_an_old_copy_does_not_pay_a_line_that_a_third_file_paid(
+    office, monkeypatch, is_paid_by_an_earlier_release
+):
+    lines = JUNE + "poor,ann,5.00,EUR,bill 5\n"
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    with monkeypatch.context() as patched:
+        if is_paid_by_an_earlier_release:
+            patched.setattr(FileRegister, "record_takeover", record_only_replaced)
+        assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
+    office.node.ahead_ns = 100 * DAY_NS
+    assert pay_a_month_later(office, lines) == 2
+
+    assert pay(office, "corrected", lines.replace("open", "3.00")) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3, 5]
+
+
+@pytest.mark.parametrize(("days", "flags"), [(1, ["--run", "extra"]), (91, [])])
+def test_an_equal_new_payment_does_not_count_for_the_refused_line_of_an_old_file(office, days, flags):
+    owed = ["poor,ann,5.00,EUR,rent\n", "poor,bob,6.00,EUR,rent\n"]
+    lines = JUNE + "".join(owed)
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    assert pay(office, "ann", owed[0]) == 0
+    office.node.ahead_ns = days * DAY_NS
+    assert pay(office, "new", owed[1], *flags) == 0
+    office.node.ahead_ns = 100 * DAY_NS
+
+    assert pay(office, "copy", "\n" + lines, SKIP) == 2
+    assert "Payments already made: 3; left: 1." in office.said
+
+
+@pytest.mark.parametrize("has_second_version", [False, True])
+def test_a_copy_finds_every_file_that_took_over_from_any_version(office, has_second_version):
+    owed = ["poor,ann,5.00,EUR,bill 5\n", "poor,bob,6.00,EUR,bill 6\n"]
+    lines = JUNE + "".join(owed)
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    assert pay(office, "bill", owed[0]) == 0
+    office.node.ahead_ns = 10 * DAY_NS
+    assert pay(office, "part", SOUND + owed[1]) == 2
+    assert office.pay(None, *office.answer()) == 0
+    if has_second_version:
+        assert pay(office, "june", JUNE.replace("open", "3.00")) == 2
+        assert office.pay(None, *office.answer()) == 0
+
+    assert pay_a_month_later(office, lines, SKIP) == 2
+    assert "Payments already made: 4; left: 0." in office.said
+
+
+def test_a_new_run_does_not_wait_for_the_successors_of_an_old_file(office):
+    pay(office, "june", JUNE, SKIP)
+    pay(office, "corrected", JUNE.replace("open", "3.00"))
+    assert office.pay(None, *office.answer()) == 0
+    office.node.ahead_ns = 30 * DAY_NS
+    assert pay(office, "july", "\n" + JUNE, SKIP) == 2
+    office.node.lacks_history = True
+
+    assert pay(office, "wages", SOUND, "--run", "july") == 0
 
 
 def test_next_months_file_leaves_a_wholly_refused_one_alone(office):
