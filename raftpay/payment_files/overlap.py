@@ -130,7 +130,9 @@ class RecentFiles:
         self._today = register.today
         # The ledger time at which the first of those days began.
         self.first_ns = (self._today - RECENT_DAYS + 1) * DAY_NS
-        self._unread_from = min(self.first_ns, since or self.first_ns)
+        # All files that began from this ledger time on are loaded.
+        self.loaded_from_ns = min(self.first_ns, since or self.first_ns)
+        self._unread_from = self.loaded_from_ns
         # The highest turn number of each day. Every file without ids takes the next number when its payment begins.
         self._turns = defaultdict[int, int](int)
 
@@ -207,15 +209,15 @@ class RecentFiles:
         return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
 
     async def successors(self, run: FileRun) -> list[RecentFile]:
-        """Return the files that have taken over from the run, or may have."""
+        """Return the files that have taken over from the run, or from such a file."""
         if not run.replaced_at:
             return []
         files = [RecentFile(later, await self.sketch_of(later)) for later in await self.register.all_successors(run)]
-        # Releases up to 0.10.0 recorded no successors, so add each file that was compared with the run at that time.
+        # Releases up to 0.10.0 recorded no successor, but a file begins right after its takeover.
         then = RecentFiles(self.client, self.register, deadline_s=self.deadline_s, since=run.replaced_at)
-        await then.read(time_to=run.replaced_at + RECENT_DAYS * DAY_NS)
+        await then.read(time_to=run.replaced_at + DAY_NS // 24)
         later_files = [file for file in then.files.values() if file.run.begun_at > run.replaced_at]
-        return files + [file for file in later_files if not file.run.name or file.run.is_named(run.name)]
+        return files + sorted(later_files, key=lambda file: file.run.begun_at)[:1]
 
     async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
         """Yield, in batches, the payments that these runs have made. Expired and voided holds are left out."""
@@ -376,10 +378,12 @@ class OverlapSearch:
         """
         recent = self._recent
         own = self._checked.sketch
+        is_limited_by_name = self._last is None and self._run.name != ""
         for run, theirs in list(recent.files.values()):
-            # The successors of a new file are recent too, so only --run can exclude them.
-            is_new = run.begun_at >= recent.first_ns and run.number == run.base
-            if (is_new and not self._run.name) or not self._is_comparable(run) or not own.count_same(theirs):
+            # Successors begin after their file, so they are loaded too, unless the file or its first version is older.
+            are_loaded = run.begun_at >= recent.loaded_from_ns and run.number == run.base
+            are_compared = run.family in self._successors or (are_loaded and not is_limited_by_name)
+            if are_compared or not self._is_comparable(run) or not own.count_same(theirs):
                 continue
             for version in await recent.versions(run):
                 for file in await recent.successors(version):

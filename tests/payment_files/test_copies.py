@@ -524,6 +524,41 @@ def test_a_copy_finds_every_file_that_took_over_from_any_version(office, has_sec
     assert "Payments already made: 4; left: 0." in office.said
 
 
+@pytest.mark.parametrize("case", ["paid", "refused again, then paid", "paid by an earlier release"])
+def test_next_weeks_wage_does_not_count_for_the_open_line_of_a_replaced_file(office, monkeypatch, case):
+    bill = "poor,ann,5.00,EUR,bill 5\n"
+    wages = bills(10, 20, "wage WEEK") + "firm,bob,2.00,EUR,rent\nfirm,cho,3.00,EUR,wage WEEK\n"
+    first = wages.replace("WEEK", "1") + bill
+    pay(office, "first", first.replace("3.00", "open"), SKIP)
+    if case == "refused again, then paid":
+        assert pay(office, "too early", bill + "poor,ann,7.00,EUR,bill 7\n") == 1
+    office.fund()
+    office.node.ahead_ns = 2 * DAY_NS
+    with monkeypatch.context() as patched:
+        if case == "paid by an earlier release":
+            patched.setattr(FileRegister, "record_takeover", record_only_replaced)
+        assert pay(office, "bill", bill) == 0
+    office.node.ahead_ns = 7 * DAY_NS
+    assert pay(office, "second", wages.replace("WEEK", "2")) == 0
+    office.node.ahead_ns = 14 * DAY_NS
+    assert pay(office, "copy", "\n" + first.replace("3.00", "open")) == 2
+
+    assert pay(office, "corrected", first) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert office.has("bob", "cho") == [4, 6]
+    assert paid(office).count(5) == 1
+
+
+def test_a_run_is_not_compared_with_a_file_that_took_nothing_over(office):
+    bill, fee = "poor,ann,5.00,EUR,bill 5\n", "firm,cho,1.00,EUR,\n"
+    pay(office, "suppliers", bills(1000, 1200) + bill + fee, "--run", "june")
+    office.fund()
+    assert pay(office, "bill", bill) == 0
+    assert pay(office, "may", bills(10, 200, "May") + fee) == 0
+
+    assert pay(office, "june", bills(10, 200, "June") + fee, "--run", "june") == 0
+
+
 def test_a_new_run_does_not_wait_for_the_successors_of_an_old_file(office):
     pay(office, "june", JUNE, SKIP)
     pay(office, "corrected", JUNE.replace("open", "3.00"))
