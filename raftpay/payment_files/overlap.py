@@ -32,7 +32,7 @@ from typing import Final, NamedTuple, cast
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
-from raftpay.ledger import TIME_MAX, AccountQuery, Transfer, TransferRecord
+from raftpay.ledger import AccountQuery, Transfer, TransferRecord
 from raftpay.payment_files import csv_writer
 from raftpay.payment_files.fingerprints import Sketch, normal_reference
 from raftpay.payment_files.ids import digest
@@ -145,9 +145,9 @@ class RecentFiles:
         """
         return [(f"like:{day}:{self._turns[day] + 1:024}", "") for day in (self._today - 1, self._today)]
 
-    async def read(self, *, time_to: int = TIME_MAX) -> None:
-        """Load the runs that were recorded in the ledger since the last call, up to the ledger time `time_to`."""
-        runs, parts = await self._read_records(time_to)
+    async def read(self) -> None:
+        """Load the runs that were recorded in the ledger since the last call."""
+        runs, parts = await self._read_records()
         for run in sorted(runs, key=lambda run: -run.number):
             known = self.files.get(run.family)
             if known is None or known.run.number < run.number:
@@ -155,7 +155,7 @@ class RecentFiles:
                 sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
                 self.files[run.family] = RecentFile(run, sketch)
 
-    async def _read_records(self, time_to: int) -> tuple[list[FileRun], dict[str, list[str]]]:
+    async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
         """Read the records about files that were written to the ledger since the last call.
 
         Return the runs that began, ended or were copied, and the pieces of each new sketch's text by its digest.
@@ -164,9 +164,7 @@ class RecentFiles:
         ended = set[tuple[str, int]]()
         sketches = dict[tuple[str, int], str]()
         parts = defaultdict[str, list[str]](list)
-        query = AccountQuery(
-            FILES, time_from=self._unread_from, time_to=time_to, direction="debit", limit=ITEMS_PER_REQUEST
-        )
+        query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
         with before_payments():
             async for record in self.client.iter_account_transfers(query):
                 self._unread_from = record.timestamp + 1
@@ -207,17 +205,6 @@ class RecentFiles:
     async def versions(self, run: FileRun) -> list[FileRun]:
         """Return the runs of all versions of this run's file, oldest first, freshly read from the ledger."""
         return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
-
-    async def successors(self, run: FileRun) -> list[RecentFile]:
-        """Return the files that have taken over from the run, or from such a file."""
-        if not run.replaced_at:
-            return []
-        files = [RecentFile(later, await self.sketch_of(later)) for later in await self.register.all_successors(run)]
-        # Releases up to 0.10.0 recorded no successor, but a file begins right after its takeover.
-        then = RecentFiles(self.client, self.register, deadline_s=self.deadline_s, since=run.replaced_at)
-        await then.read(time_to=run.replaced_at + DAY_NS // 24)
-        later_files = [file for file in then.files.values() if file.run.begun_at > run.replaced_at]
-        return files + sorted(later_files, key=lambda file: file.run.begun_at)[:1]
 
     async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
         """Yield, in batches, the payments that these runs have made. Expired and voided holds are left out."""
@@ -380,16 +367,20 @@ class OverlapSearch:
         own = self._checked.sketch
         is_limited_by_name = self._last is None and self._run.name != ""
         for run, theirs in list(recent.files.values()):
-            # Successors begin after their file, so they are loaded too, unless the file or its first version is older.
-            are_loaded = run.begun_at >= recent.loaded_from_ns and run.number == run.base
-            are_compared = run.family in self._successors or (are_loaded and not is_limited_by_name)
-            if are_compared or not self._is_comparable(run) or not own.count_same(theirs):
+            is_old = run.begun_at < recent.loaded_from_ns
+            # The successors of a loaded first version are loaded too, so only --run can keep them out.
+            may_be_missing = is_old or run.number > run.base or is_limited_by_name
+            if not may_be_missing or run.family in self._successors or not self._is_comparable(run):
                 continue
-            for version in await recent.versions(run):
-                for file in await recent.successors(version):
-                    if own.count_same(file.sketch):
-                        recent.files.setdefault(file.run.family, file)
-                        self._successors.add(file.run.family)
+            if not (same := own.count_same(theirs)):
+                continue
+            # Only a copy brings in old successors. Otherwise one standing line could bring in last week's wages.
+            is_copy = own.repeats(theirs) if is_old else 2 * same >= len(own.keys)
+            # The latest version of each file must come first.
+            for later in reversed(await recent.register.all_successors(await recent.versions(run))):
+                if (is_copy or later.family in recent.files) and own.count_same(its := await recent.sketch_of(later)):
+                    recent.files.setdefault(later.family, RecentFile(later, its))
+                    self._successors.add(later.family)
 
     def _is_comparable(self, other: FileRun) -> bool:
         if self._last is None:

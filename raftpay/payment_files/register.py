@@ -47,6 +47,7 @@ from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnkno
 from raftpay.ledger import (
     REFERENCE_LENGTH_MAX,
     Account,
+    AccountQuery,
     Transfer,
     TransferFlag,
     TransferQuery,
@@ -558,24 +559,40 @@ class FileRegister:
                 unsettled.append(run)
         return unsettled
 
-    async def all_successors(self, run: FileRun) -> list[FileRun]:
-        """Return the latest run of each file that has begun after taking over from the run, or from such a file."""
-        chain = [run]
+    async def all_successors(self, runs: Sequence[FileRun]) -> list[FileRun]:
+        """Return the runs of the files that have taken over from one of `runs`, or from such a file."""
+        chain = list(runs)
         for earlier in chain:
-            for successor in await self._successors(earlier):
+            for successor in await self._successors(earlier) or await self._unrecorded_successor(earlier):
                 known = {each.prefix for each in chain}
-                chain += [last for last in successor.versions[-1:] if last.prefix not in known]
-        return chain[1:]
+                chain += [run for run in successor.versions if run.prefix not in known]
+        return chain[len(runs) :]
+
+    async def _unrecorded_successor(self, run: FileRun) -> list[_Successor]:
+        """Return the file that began next after the run's takeover. Releases up to 0.10.0 recorded nothing else."""
+        if not run.replaced_at:
+            return []
+        query = AccountQuery(FILES, time_from=run.replaced_at, time_to=run.replaced_at + DAY_NS // 24)
+        with before_payments():
+            async for record in self._client.iter_account_transfers(query):
+                if is_run(record):
+                    history, number = record.id.removeprefix(_RUN).split(":")
+                    return [_Successor(await self._versions_from(history, int(number)), is_copy=True)]
+        return []
 
     async def _successors(self, run: FileRun) -> list[_Successor]:
         """Return the files that have taken over from the run, newest first."""
         keys = [hit.record_id.rpartition(":")[2] for hit in await self._takeovers(run)]
         found = await self._lookup([f"file:{key}:successor" for key in keys])
-        successors = []
-        for history, number, is_copy in (record.reference.split(" ") for record in found if record):
-            runs = (await self.runs_of(history))[int(number) - 1 :]
-            successors.append(_Successor([each for each in runs if each.base == runs[0].base], is_copy == "1"))
-        return successors
+        return [
+            _Successor(await self._versions_from(history, int(number)), is_copy == "1")
+            for history, number, is_copy in (record.reference.split(" ") for record in found if record)
+        ]
+
+    async def _versions_from(self, history: str, number: int) -> list[FileRun]:
+        """Return the run with this number and the later runs of the same file, or none if that run has not begun."""
+        runs = (await self.runs_of(history))[number - 1 :]
+        return [run for run in runs if run.base == runs[0].base]
 
     async def _takeovers(self, run: FileRun) -> list[_Hit]:
         """Search for the records of the run's takeovers. That needs the history since the first takeover."""

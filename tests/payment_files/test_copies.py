@@ -559,6 +559,65 @@ def test_a_run_is_not_compared_with_a_file_that_took_nothing_over(office):
     assert pay(office, "june", bills(10, 200, "June") + fee, "--run", "june") == 0
 
 
+def test_the_answer_for_an_old_copy_keeps_the_payment_of_a_recent_file(office):
+    owed = ["poor,ann,5.00,EUR,bill 5\n", "poor,bob,6.00,EUR,bill 6\n"]
+    lines = JUNE + "".join(owed)
+    pay(office, "june", lines, SKIP)
+    office.fund()
+    office.node.ahead_ns = 10 * DAY_NS
+    assert pay(office, "bills", owed[0] + bills(8, 10)) == 0
+
+    assert pay(office, "copy", "\n" + lines, SKIP) == 2
+    assert office.pay(None, SKIP, *office.answer()) == 1
+    assert paid(office) == [1, 2, 5, 6, 8, 9]
+
+
+def test_one_standing_line_does_not_bring_last_weeks_wages_into_the_comparison(office):
+    rent = "poor,bob,2.00,EUR,rent\n"
+    pay(office, "bills", rent + "poor,cho,5.00,EUR,bill 5\n")
+    office.fund()
+    assert pay(office, "first", rent + bills(10, 200, "wage 1")) == 0
+    office.node.ahead_ns = 3 * DAY_NS
+    assert pay(office, "bills", None) == 2
+    assert office.pay(None, *office.answer()) == 0
+    office.node.ahead_ns = 7 * DAY_NS
+
+    assert pay(office, "second", rent + bills(10, 200, "wage 2")) == 2
+    assert "Payments already made: 1; left: 190." in office.said
+
+
+def test_the_file_after_a_stopped_takeover_is_no_successor(office):
+    bill = "poor,ann,5.00,EUR,bill 5\n"
+    wages = JUNE.replace("open", "3.00")
+    pay(office, "june", JUNE + bill, SKIP)
+    office.fund()
+    office.node.ahead_ns = DAY_NS
+    office.path = office.path.with_stem("bill")
+    stop_at_the_start(office, HEADER + bill)
+    assert pay(office, "july", wages, "--run", "july") == 0
+    office.node.ahead_ns = 10 * DAY_NS
+
+    assert pay(office, "corrected", wages + bill) == 2
+    assert "Payments already made: 2; left: 2." in office.said
+
+
+def test_a_line_that_a_successor_has_passed_on_and_then_dropped_counts_as_paid(office):
+    owed = ["poor,ann,5.00,EUR,bill 5\n", "poor,bob,6.00,EUR,bill 6\n"]
+    lines = JUNE + bills(10, 13) + "".join(owed)
+    pay(office, "june", lines, SKIP)
+    office.node.ahead_ns = 4 * DAY_NS
+    assert pay(office, "bills", "".join(owed)) == 1
+    office.fund()
+    office.node.ahead_ns = 8 * DAY_NS
+    for name, line in [("bill", owed[0]), ("bills", owed[1])]:
+        if pay(office, name, line) == 2:
+            office.pay(None, *office.answer())
+    office.node.ahead_ns = 20 * DAY_NS
+
+    assert pay(office, "corrected", lines.replace("open", "3.00")) == 2
+    assert "Payments already made: 7; left: 1." in office.said
+
+
 def test_a_new_run_does_not_wait_for_the_successors_of_an_old_file(office):
     pay(office, "june", JUNE, SKIP)
     pay(office, "corrected", JUNE.replace("open", "3.00"))
