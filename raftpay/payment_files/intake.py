@@ -404,8 +404,7 @@ class _PaymentIntake:
             try:
                 await self._ask(choice, difference, overlap, repeats=repeats)
             except ConfigError:
-                # As a version of the copied file, this one would no longer be compared with all the other files.
-                if copied and overlap.paid and len(overlap.related) == 1:
+                if copied and overlap.paid:
                     await self._register_name(copied)
                 raise
             if overlap.unfinished:

@@ -135,6 +135,9 @@ class FileRun:
         """Return whether the run has this --run name, in whichever form a release has stored either."""
         return _name_key(self.name) == _name_key(name)
 
+    def has_file_name_of(self, other: "FileRun") -> bool:
+        return self.file[:_FILE_NAME_MAX] == other.file[:_FILE_NAME_MAX]
+
     @property
     def family(self) -> tuple[str, int]:
         """A key that is the same for the runs of all versions of one file."""

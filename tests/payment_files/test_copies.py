@@ -559,7 +559,8 @@ def test_a_run_is_not_compared_with_a_file_that_took_nothing_over(office):
     assert pay(office, "june", bills(10, 200, "June") + fee, "--run", "june") == 0
 
 
-def test_the_answer_for_an_old_copy_keeps_the_payment_of_a_recent_file(office):
+@pytest.mark.parametrize("first_flags", [[], [SKIP]])
+def test_the_answer_for_an_old_copy_keeps_the_payment_of_a_recent_file(office, first_flags):
     owed = ["poor,ann,5.00,EUR,bill 5\n", "poor,bob,6.00,EUR,bill 6\n"]
     lines = JUNE + "".join(owed)
     pay(office, "june", lines, SKIP)
@@ -567,9 +568,35 @@ def test_the_answer_for_an_old_copy_keeps_the_payment_of_a_recent_file(office):
     office.node.ahead_ns = 10 * DAY_NS
     assert pay(office, "bills", owed[0] + bills(8, 10)) == 0
 
-    assert pay(office, "copy", "\n" + lines, SKIP) == 2
+    assert pay(office, "copy", "\n" + lines, *first_flags) == 2
+    assert office.pay(None, SKIP) == 2
     assert office.pay(None, SKIP, *office.answer()) == 1
     assert paid(office) == [1, 2, 5, 6, 8, 9]
+
+
+def test_a_copy_of_a_corrected_file_is_known_under_its_new_name(office):
+    corrected = JUNE.replace("open", "3.00")
+    pay(office, "june", JUNE, SKIP)
+    pay(office, "corrected", corrected)
+    assert office.pay(None, *office.answer()) == 0
+    assert pay_a_month_later(office, JUNE, SKIP) == 2
+    office.node.ahead_ns += 7 * DAY_NS
+
+    assert office.pay(HEADER + corrected + bills(9, 10)) == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert paid(office) == [1, 2, 3, 9]
+
+
+def test_this_months_wage_does_not_count_for_a_refused_line_of_a_file_that_keeps_its_long_name(office):
+    name = "wages " * 10
+    pay(office, name, bills(10, 20, "June") + "poor,bob,5.00,EUR,June\n")
+    office.fund()
+    office.node.ahead_ns = 30 * DAY_NS
+    assert pay(office, "july", bills(10, 20, "July") + "poor,bob,5.00,EUR,July\n") == 0
+
+    assert pay(office, name, bills(10, 20, "June") + "poor,bob,5.00,EUR,June\nfirm,cho,3.00,EUR,June\n") == 2
+    assert office.pay(None, *office.answer()) == 0
+    assert office.has("bob", "cho") == [10, 3]
 
 
 def test_one_standing_line_does_not_bring_last_weeks_wages_into_the_comparison(office):
