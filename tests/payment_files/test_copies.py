@@ -589,14 +589,15 @@ def test_a_copy_of_a_corrected_file_is_known_under_its_new_name(office):
 
 def test_this_months_wage_does_not_count_for_a_refused_line_of_a_file_that_keeps_its_long_name(office):
     name = "wages " * 10
-    pay(office, name, bills(10, 20, "June") + "poor,bob,5.00,EUR,June\n")
+    june = bills(10, 20, "June") + "poor,bob,5.00,EUR,June\npoor,bob,6.00,EUR,June\n"
+    pay(office, name, june)
     office.fund()
     office.node.ahead_ns = 30 * DAY_NS
-    assert pay(office, "july", bills(10, 20, "July") + "poor,bob,5.00,EUR,July\n") == 0
+    assert pay(office, "july", june.replace("June", "July")) == 0
 
-    assert pay(office, name, bills(10, 20, "June") + "poor,bob,5.00,EUR,June\nfirm,cho,3.00,EUR,June\n") == 2
+    assert pay(office, name, june + "firm,cho,3.00,EUR,June\n") == 2
     assert office.pay(None, *office.answer()) == 0
-    assert office.has("bob", "cho") == [10, 3]
+    assert office.has("bob", "cho") == [22, 3]
 
 
 def test_one_standing_line_does_not_bring_last_weeks_wages_into_the_comparison(office):
