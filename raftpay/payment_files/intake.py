@@ -380,7 +380,9 @@ class _PaymentIntake:
         """
         run = choice.run
         earlier = choice.earlier
-        since = earlier[-1].replaced_at if earlier else 0
+        # A copy under another name may have lines that other files took over from any version, not only the last.
+        sources = earlier[-1:] if earlier and run.has_file_name_of(earlier[-1]) else earlier
+        since = min((version.replaced_at for version in sources if version.replaced_at), default=0)
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         checked = self._checked[-1]
         for file in await self._copy_search().find_unsettled(run, checked.sketch):

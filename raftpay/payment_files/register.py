@@ -136,6 +136,7 @@ class FileRun:
         return _name_key(self.name) == _name_key(name)
 
     def has_file_name_of(self, other: "FileRun") -> bool:
+        """Return whether both runs have the same file name, as far as the ledger stores it."""
         return self.file[:_FILE_NAME_MAX] == other.file[:_FILE_NAME_MAX]
 
     @property

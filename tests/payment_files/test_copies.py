@@ -522,6 +522,8 @@ def test_a_copy_finds_every_file_that_took_over_from_any_version(office, has_sec
 
     assert pay_a_month_later(office, lines, SKIP) == 2
     assert "Payments already made: 4; left: 0." in office.said
+    assert office.pay(None, SKIP) == 2
+    assert "Payments already made: 4; left: 0;" in office.said
 
 
 @pytest.mark.parametrize("case", ["paid", "refused again, then paid", "paid by an earlier release"])
