@@ -85,6 +85,11 @@ class CopySearch:
                 return run
         return None
 
+    async def find_by_name(self, own: FileRun) -> list[RecentFile]:
+        """Return the file that an earlier file of this name has copied. This file may be that copy after an edit."""
+        runs = _comparable(await self._register.runs_copied_by_name(), own)
+        return [RecentFile(run, await self._files.sketch_of(run)) for run in runs]
+
     async def find_unsettled(self, own: FileRun, sketch: Sketch) -> list[RecentFile]:
         """Return the unsettled files of which this one may be a corrected copy.
 

@@ -296,7 +296,6 @@ class _PaymentIntake:
             if await self._older.adopts(choice, VersionDifference(), None, self._min_hashes):
                 return None
             if not choice.run.has_ids and (copied := await self._find_copied(choice.run, None)):
-                await self._register_name(copied)
                 raise ConfigError(
                     f"{error}. This file has the lines of {copied.file}, started at {moment(copied.begun_at)}"
                 ) from error
@@ -380,12 +379,11 @@ class _PaymentIntake:
         """
         run = choice.run
         earlier = choice.earlier
-        # A copy under another name may have lines that other files took over from any version, not only the last.
-        sources = earlier[-1:] if earlier and run.has_file_name_of(earlier[-1]) else earlier
-        since = min((version.replaced_at for version in sources if version.replaced_at), default=0)
+        since = earlier[-1].replaced_at if earlier else 0
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         checked = self._checked[-1]
-        for file in await self._copy_search().find_unsettled(run, checked.sketch):
+        search = self._copy_search()
+        for file in await search.find_by_name(run) + await search.find_unsettled(run, checked.sketch):
             recent.files[file.run.family] = file
         if copied := await self._find_copied(run, checked):
             # The copied file has the same lines, so use this file's sketch for it, even if it sent only some lines.
@@ -403,12 +401,7 @@ class _PaymentIntake:
                 return None
             turn = recent.turn
             overlap = await comparison.overlap()
-            try:
-                await self._ask(choice, difference, overlap, repeats=repeats)
-            except ConfigError:
-                if copied and overlap.paid:
-                    await self._register_name(copied)
-                raise
+            await self._ask(choice, difference, overlap, repeats=repeats)
             if overlap.unfinished:
                 await comparison.take_over(overlap.unfinished)
                 for name in (other.file for other in overlap.unfinished if not other.replaced_at):
@@ -427,7 +420,7 @@ class _PaymentIntake:
         return self._given.rows_fingerprint()
 
     async def _find_copied(self, run: FileRun, checked: CheckedBatches | None) -> FileRun | None:
-        """Return the run of another file with the same lines, and record that the run counts as recent again.
+        """Return the run of another file with the same lines, and record that this file is its copy.
 
         If the user now corrects a line, this file is no longer an exact copy, but must still be compared with that run.
         """
@@ -435,15 +428,6 @@ class _PaymentIntake:
         if copied:
             await self._register.record_copy(copied)
         return copied
-
-    async def _register_name(self, copied: FileRun) -> None:
-        """Register this file's name for the run that it copies, so that the file is recognised even after an edit.
-
-        Do nothing if this file has runs of its own, because it must still be compared with their payments. Also do
-        nothing if new payments have followed `copied` in its history, because a lookup by name would find those.
-        """
-        if not self._history and (await self._register.runs_of(copied.history))[-1].base == copied.base:
-            await self._register.resume(copied)
 
     def _copy_search(self) -> CopySearch:
         marks = [*self._min_hashes, self._rows.digest]

@@ -450,9 +450,7 @@ class OverlapSearch:
         """Return the checksums of the lines that no earlier version of this file has paid or contained."""
         if self._last is None:
             return self._checked.sketch
-        # A recent file may have paid a line of an old version without taking it over, so a copy compares all its lines.
-        is_old_copy = self._last.begun_at < self._recent.first_ns and not self._run.has_file_name_of(self._last)
-        if not (self._last.replaced_at or is_old_copy) and (before := await self._recent.register.sketch(self._last)):
+        if not self._last.replaced_at and (before := await self._recent.register.sketch(self._last)):
             self._known, _ = before.count(self._shared)
             async for line in self._lines():
                 if line.key in self._known and not line.payment.id.startswith(self._own_prefix):

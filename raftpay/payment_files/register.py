@@ -21,6 +21,7 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     ids:SKETCH:sketch:1, 2 …    -> BASE64       those checksums
     file:HISTORY:N:rows         -> ROWS         the digest of all rows of a file without ids, see copies.py
     file:HISTORY:N:copy:DAY                     a copy turned up on that day, so the run counts as recent again
+    name:NAME:copy              -> HISTORY:N    the run that a file of this name was first found to copy, since 0.11.0
     file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
     file:HISTORY:N:by:KEY       -> TAKEOVER     one such record for each file that did so, since 0.11.0
     file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin
@@ -134,10 +135,6 @@ class FileRun:
     def is_named(self, name: str) -> bool:
         """Return whether the run has this --run name, in whichever form a release has stored either."""
         return _name_key(self.name) == _name_key(name)
-
-    def has_file_name_of(self, other: "FileRun") -> bool:
-        """Return whether both runs have the same file name, as far as the ledger stores it."""
-        return self.file[:_FILE_NAME_MAX] == other.file[:_FILE_NAME_MAX]
 
     @property
     def family(self) -> tuple[str, int]:
@@ -338,7 +335,9 @@ class FileRegister:
         self._client = client
         # The file is looked up by its digests and by its name. The name is normalised, since macOS splits up accents.
         files = dict.fromkeys(["file:" + content, "file:" + (bytes_digest or content)])
-        self._pointers = [*files, "name:" + digest(unicodedata.normalize("NFC", name))]
+        name_pointer = "name:" + digest(unicodedata.normalize("NFC", name))
+        self._pointers = [*files, name_pointer]
+        self._copy_record_id = f"{name_pointer}:copy"
         # The record ids that were not found when this file was looked up. `begin` creates them for later lookups.
         self._missing: dict[str, None] = {}
         # The ledger's time, or 0 until `_open_accounts` has fetched it.
@@ -638,9 +637,17 @@ class FileRegister:
         return runs, next_ids
 
     async def record_copy(self, run: FileRun) -> None:
-        """Record that a copy of the run's file has turned up, so that the next days' files are compared with it."""
+        """Record that this file copies the run, so that the next days' files and this one's edits are compared too."""
         await self._open_accounts()
-        await self.record([(f"file:{run.prefix}:copy:{self.today}", "")])
+        await self.record([(f"file:{run.prefix}:copy:{self.today}", ""), (self._copy_record_id, run.prefix)])
+
+    async def runs_copied_by_name(self) -> list[FileRun]:
+        """Return the run that a file of this name was found to copy, or an empty list."""
+        (found,) = await self._lookup([self._copy_record_id])
+        if found is None:
+            return []
+        history, number = found.reference.split(":")
+        return (await self._versions_from(history, int(number)))[:1]
 
     async def reads_dialects(self, run: FileRun) -> bool:
         """Return whether the run uses the current CSV parser. Files begun by releases up to 0.2.0 keep the old one."""

@@ -523,7 +523,7 @@ def test_a_copy_finds_every_file_that_took_over_from_any_version(office, has_sec
     assert pay_a_month_later(office, lines, SKIP) == 2
     assert "Payments already made: 4; left: 0." in office.said
     assert office.pay(None, SKIP) == 2
-    assert "Payments already made: 4; left: 0;" in office.said
+    assert "Payments already made: 4; left: 0." in office.said
 
 
 @pytest.mark.parametrize("case", ["paid", "refused again, then paid", "paid by an earlier release"])
@@ -562,13 +562,18 @@ def test_a_run_is_not_compared_with_a_file_that_took_nothing_over(office):
 
 
 @pytest.mark.parametrize("first_flags", [[], [SKIP]])
-def test_the_answer_for_an_old_copy_keeps_the_payment_of_a_recent_file(office, first_flags):
+@pytest.mark.parametrize("has_ids", [False, True])
+def test_the_answer_for_a_copy_keeps_the_payment_of_a_file_that_took_nothing_over(office, has_ids, first_flags):
     owed = ["poor,ann,5.00,EUR,bill 5\n", "poor,bob,6.00,EUR,bill 6\n"]
     lines = JUNE + "".join(owed)
     pay(office, "june", lines, SKIP)
     office.fund()
-    office.node.ahead_ns = 10 * DAY_NS
-    assert pay(office, "bills", owed[0] + bills(8, 10)) == 0
+    office.node.ahead_ns = (1 if has_ids else 10) * DAY_NS
+    rows = (HEADER + owed[0] + bills(8, 10)).splitlines(keepends=True)
+    if has_ids:
+        rows = [f"{name},{row}" for name, row in zip(["id", "a", "b", "c"], rows, strict=True)]
+    office.path = office.path.with_stem("bills")
+    assert office.pay("".join(rows)) == 0
 
     assert pay(office, "copy", "\n" + lines, *first_flags) == 2
     assert office.pay(None, SKIP) == 2
@@ -589,17 +594,31 @@ def test_a_copy_of_a_corrected_file_is_known_under_its_new_name(office):
     assert paid(office) == [1, 2, 3, 9]
 
 
-def test_this_months_wage_does_not_count_for_a_refused_line_of_a_file_that_keeps_its_long_name(office):
-    name = "wages " * 10
+def test_this_months_wage_does_not_count_for_a_refused_line_of_a_file_that_was_renamed(office):
     june = bills(10, 20, "June") + "poor,bob,5.00,EUR,June\npoor,bob,6.00,EUR,June\n"
-    pay(office, name, june)
+    pay(office, "june", june)
+    pay(office, "renamed", june)
     office.fund()
     office.node.ahead_ns = 30 * DAY_NS
     assert pay(office, "july", june.replace("June", "July")) == 0
 
-    assert pay(office, name, june + "firm,cho,3.00,EUR,June\n") == 2
+    assert pay(office, "renamed", june + "firm,cho,3.00,EUR,June\n") == 2
     assert office.pay(None, *office.answer()) == 0
     assert office.has("bob", "cho") == [22, 3]
+
+
+def test_a_questioned_copy_that_is_paid_as_a_new_run_leaves_the_original_its_name(office):
+    pay(office, "june", JUNE, SKIP)
+    assert pay_a_month_later(office, JUNE, SKIP) == 2
+    assert office.pay(None, SKIP, "--run", "july") == 1
+    july = office.path
+    office.node.ahead_ns += 10 * DAY_NS
+
+    for name, amount in [(july.stem, "4.00"), ("june", "3.00")]:
+        assert pay(office, name, JUNE.replace("open", amount)) == 2
+        assert office.pay(None, *office.answer()) == 0
+        office.node.ahead_ns += 10 * DAY_NS
+    assert paid(office) == [1, 1, 2, 2, 3, 4]
 
 
 def test_one_standing_line_does_not_bring_last_weeks_wages_into_the_comparison(office):
