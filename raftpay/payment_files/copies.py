@@ -85,13 +85,8 @@ class CopySearch:
                 return run
         return None
 
-    async def find_by_name(self, own: FileRun) -> list[RecentFile]:
-        """Return the file that an earlier file of this name has copied. This file may be that copy after an edit."""
-        runs = _comparable(await self._register.runs_copied_by_name(), own)
-        return [RecentFile(run, await self._files.sketch_of(run)) for run in runs]
-
     async def find_unsettled(self, own: FileRun, sketch: Sketch) -> list[RecentFile]:
-        """Return the unsettled files of which this one may be a corrected copy.
+        """Return the unsettled files of which this one may be a corrected copy, and the file that its name once copied.
 
         Half of the shorter file must agree, even in the references. Otherwise one unpaid line in January would stop the
         wages of February and March.
@@ -102,7 +97,7 @@ class CopySearch:
             # These stand in for the searches that `find` then omits, so old and corrected files count too.
             runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
         files = []
-        for run in _comparable(runs, own):
+        for run in _comparable(await self._register.runs_copied_by_name() + runs, own):
             theirs = await self._files.sketch_of(run)
             if not sketch.repeats(theirs):
                 continue

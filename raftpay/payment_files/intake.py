@@ -382,8 +382,7 @@ class _PaymentIntake:
         since = earlier[-1].replaced_at if earlier else 0
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         checked = self._checked[-1]
-        search = self._copy_search()
-        for file in await search.find_by_name(run) + await search.find_unsettled(run, checked.sketch):
+        for file in await self._copy_search().find_unsettled(run, checked.sketch):
             recent.files[file.run.family] = file
         if copied := await self._find_copied(run, checked):
             # The copied file has the same lines, so use this file's sketch for it, even if it sent only some lines.

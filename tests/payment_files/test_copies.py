@@ -621,6 +621,14 @@ def test_a_questioned_copy_that_is_paid_as_a_new_run_leaves_the_original_its_nam
     assert paid(office) == [1, 1, 2, 2, 3, 4]
 
 
+def test_next_months_wages_under_the_name_of_a_questioned_copy_are_paid(office):
+    pay(office, "june", JUNE, SKIP)
+    assert pay_a_month_later(office, JUNE) == 2
+    office.node.ahead_ns += 30 * DAY_NS
+
+    assert office.pay(HEADER + SOUND.replace("EUR,", "EUR,July ")) == 0
+
+
 def test_one_standing_line_does_not_bring_last_weeks_wages_into_the_comparison(office):
     rent = "poor,bob,2.00,EUR,rent\n"
     pay(office, "bills", rent + "poor,cho,5.00,EUR,bill 5\n")
