@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftpay.money import AmountError
     from raftpay.protocol import LedgerClock
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 __all__ = [
     "Account", "AccountBalances", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError",

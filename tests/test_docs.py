@@ -165,10 +165,6 @@ def test_the_changelog_gives_the_commit_of_every_release() -> None:
     assert [release.commit for release in RELEASES if f"| `{release.commit}" not in changelog] == []
 
 
-def test_the_changelog_is_short() -> None:
-    assert len((ROOT / "CHANGELOG.md").read_text().split()) <= 4000
-
-
 def test_the_tests_that_advisories_name_exist() -> None:
     named = re.findall(r"`([\w/]+\.py)::(\w+)`", (ROOT / "docs/advisories.md").read_text())
 

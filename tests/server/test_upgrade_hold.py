@@ -17,7 +17,7 @@ async def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgradin
         await Node.start(make_config(), "n1")
 
 
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", __version__])
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", __version__])
 async def test_a_hold_at_a_release_with_the_present_format_holds_nothing_back(
     run_cluster, monkeypatch, release
 ) -> None:
