@@ -1,22 +1,11 @@
 """Tells HTTP callers what a recovery may have lost."""
 
-from collections.abc import Sequence
-
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ClientError
 from raftpay.gateway.problems import Problem
-from raftpay.protocol.recovery import LossInfo
+from raftpay.protocol.recovery import first_concerning
 from raftpay.protocol.status import NodeStatus
 from raftpay.times import timestamp_of
-
-
-def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
-    """Return the time after which a caller's payments may be missing, or None if the ledger has had no loss.
-
-    Open losses and the latest loss count for every caller. If `lineage` is given, so do all losses since that lineage.
-    """
-    unseen = next((at for at, loss in enumerate(losses) if loss.lineage_before == lineage), len(losses) - 1)
-    return min((loss.time for at, loss in enumerate(losses) if loss.is_open or at >= unseen), default=None)
 
 
 async def newest_status(reader: RecordClient, status: NodeStatus) -> NodeStatus:

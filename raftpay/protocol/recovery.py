@@ -1,5 +1,6 @@
 """The reply types that describe backups, restores and standbys."""
 
+from collections.abc import Sequence
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -87,6 +88,15 @@ class LossInfo(Struct, frozen=True):
     @property
     def is_closed(self) -> bool:
         return self.state in ("reconciled", "waived")
+
+
+def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
+    """Return the time after which a caller's payments may be missing, or None if the ledger has had no loss.
+
+    Open losses and the latest loss count for every caller. If `lineage` is given, so do all losses since that lineage.
+    """
+    unseen = next((at for at, loss in enumerate(losses) if loss.lineage_before == lineage), len(losses) - 1)
+    return min((loss.time for at, loss in enumerate(losses) if loss.is_open or at >= unseen), default=None)
 
 
 # A method's name can carry a deadline, such as "create_transfers@950" for 950 ms that are left.

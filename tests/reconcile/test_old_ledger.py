@@ -108,6 +108,16 @@ def test_after_two_losses_each_comparison_names_the_other(tmp_path):
         assert f"{survey_disks([other]).founding_id:x}" in gap
 
 
+def test_a_copy_from_before_the_loss_proves_nothing_even_after_a_switchover(tmp_path):
+    _, new = failover(tmp_path, OTHER)
+    switched = written(new, "switched", is_open=True, lineage=survey_disks([new]).founding_id)
+
+    done = compare(tmp_path / "stale", switched)
+
+    assert "has everything" not in done.output
+    assert "ends before the loss began" in " ".join(done.output.split())
+
+
 def test_a_minority_of_the_disks_does_not_prove_that_nothing_is_lost(tmp_path):
     done = compare(*failover(tmp_path, count=3))
 

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from raftpay.gateway.losses import first_concerning
 from raftpay.ledger import Command, Ledger
+from raftpay.protocol.recovery import first_concerning
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.losses import closing_event, losses_of, skipping_event, with_skipped
 

@@ -319,9 +319,10 @@ def _describe_loss(made: RecoveryPlan) -> str:
         )
     elif made.complete_until:
         lost = (
-            f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. "
-            "Later ones may be missing: `raftpay reconcile` brings them back from other old disks. Without those, "
-            "their senders must repeat them under the same ids, as in docs/recover/after-a-loss.md."
+            "The recovered ledger will have every payment that the old one had at "
+            f"{format_time(made.complete_until)}. Later ones may be missing: `raftpay reconcile` brings them back from "
+            "other old disks. Without those, their senders must repeat them under the same ids, as in "
+            "docs/recover/after-a-loss.md."
         )
     else:
         lost = (

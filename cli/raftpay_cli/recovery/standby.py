@@ -25,6 +25,7 @@ from raftpay_cli.command import CliCommand, CliGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
+from raftpay_cli.recovery.missing_payments import loss_warning, newest_status
 from raftpay_cli.settings import CliSettings
 
 # The deadline for a rejoin is at least this long, to allow for the live cluster's first backup and the nodes' restarts.
@@ -231,16 +232,18 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
         settings.mark_done("This cluster has taken over.")
         # Ask the leader for the result of the takeover, because other nodes may not have applied it yet.
         epoch = client.opening().epoch
+        warning = loss_warning(epoch, newest_status(settings, client))
     emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_epoch_facts(epoch))])
-    if epoch.lineage == before.epoch.lineage:
+    if warning is None:
         say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
         say("To make the other cluster its standby, run `raftpay standby rejoin` with that cluster's file.")
     else:
         say(
-            f"This cluster has taken over. Payments made after {format_time(epoch.time)} may be missing, and nothing "
-            "older. If disks of the other cluster can be read, `raftpay reconcile --old DIR --apply` brings them back. "
-            "Gateways refuse writes until `raftpay admit`."
+            f"This cluster has taken over. {warning} If disks of the lost cluster can be read, "
+            "`raftpay reconcile --old DIR --apply` brings them back."
         )
+    if epoch.is_admitted is False:
+        say("Gateways refuse writes until `raftpay admit`.")
     return ExitCode.OK
 
 

@@ -11,11 +11,13 @@ import click
 import msgspec
 
 from raftpay.errors import Rejected
-from raftpay.protocol import Opening
+from raftpay.protocol import EpochInfo, NodeStatus, Opening
+from raftpay.protocol.recovery import first_concerning
 from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
+from raftpay_cli.recovery.missing_payments import loss_warning, newest_status
 from raftpay_cli.recovery.standby import DEADLINE_S_MIN
 from raftpay_cli.settings import CliSettings
 
@@ -53,8 +55,11 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.mark_done("The ledger is open.")
         opened = client.opening().epoch
+        warning = loss_warning(opened, newest_status(settings, client))
     say("The ledger is open.")
-    if opened.lineage != found.epoch.lineage:
+    if warning is not None:
+        say(warning)
+    elif opened.lineage != found.epoch.lineage:
         say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
     if not opened.is_admitted:
         first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
@@ -115,13 +120,7 @@ def admit(settings: CliSettings, yes: bool) -> int:
             raise Rejected("the ledger is not open: run `raftpay open` first. Nothing was changed")
         message = "Gateways take writes already; nothing was changed."
         if not epoch.is_admitted:
-            say(
-                "This is a test copy: gateways that are connected to it will accept payments that are not real."
-                if epoch.is_copy
-                else f"Payments made after {format_time(epoch.time)} may be missing, unless "
-                "`raftpay reconcile --apply` has brought them back. Once writes are admitted, their money can be spent "
-                "again."
-            )
+            say(_admission_warning(epoch, newest_status(settings, client)))
             if not yes and not is_confirmed("Admit writes?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
@@ -130,3 +129,16 @@ def admit(settings: CliSettings, yes: bool) -> int:
             settings.mark_done(message)
     emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.DONE_BEFORE if epoch.is_admitted else ExitCode.OK
+
+
+def _admission_warning(epoch: EpochInfo, status: NodeStatus) -> str:
+    if epoch.is_copy:
+        return "This is a test copy: gateways that are connected to it will accept payments that are not real."
+    # The epoch's own time is later than that of the loss if another recovery or a switchover has followed.
+    since = first_concerning(status.losses, None)
+    if since is None:
+        since = epoch.time
+    return (
+        f"Payments made after {format_time(since)} may be missing, unless `raftpay reconcile --apply` has brought them "
+        "back. Once writes are admitted, their money can be spent again."
+    )
