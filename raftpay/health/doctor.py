@@ -47,6 +47,8 @@ class Doctor:
             with suppress(ClientError):
                 self._follow(await self._client.members(address=max(answering)[1], deadline_s=self._timeout_s))
                 self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
+        elif 0 < len(answering) < len(self.nodes):
+            await self._find_moved_nodes(max(answering)[1])
         diagnosis = diagnose_cluster(self.nodes, time.time(), lasting=self._findings)
         self._findings = diagnosis.findings
         return diagnosis
@@ -62,6 +64,24 @@ class Doctor:
                 if {node.address for node in self.nodes}.isdisjoint(member.client for member in listed.members):
                     return listed
         return None
+
+    async def _find_moved_nodes(self, informant: str) -> None:
+        """Look for each silent node at the address that the node at `informant` has for it.
+
+        A new address changes only the cluster files, so the index of the member list does not announce it.
+        """
+        with suppress(ClientError):
+            listed = await self._client.members(address=informant, deadline_s=self._timeout_s)
+            addresses = {member.name: member.client for member in listed.members}
+            searches = [self._look_elsewhere(node, addresses.get(node.name)) for node in self.nodes]
+            self.nodes = list(await asyncio.gather(*searches))
+
+    async def _look_elsewhere(self, node: ObservedNode, address: str | None) -> ObservedNode:
+        """Return the node at `address` if it answers only there. The address may come from an outdated cluster file."""
+        if node.status is not None or not address or address == node.address:
+            return node
+        moved = await self._observe(replace(node, address=address))
+        return moved if moved.status is not None and moved.status.name == node.name else node
 
     def _follow(self, members: MemberList) -> None:
         known = {node.name: node for node in self.nodes}
