@@ -141,11 +141,17 @@ class Journal:
         """Write the next entry, without syncing it.
 
         Raises DiskFullError with nothing changed if a new segment is needed and even the reserve lacks the space.
+        Raises StorageError if the payload is too long, which it can be if the leader has a higher limit.
         """
         self._check_writable()
         assert index == self.last_index + 1, (index, self.last_index)
         assert term >= self.last_term, (term, self.last_term)
-        assert len(payload) <= self._options.payload_bytes_max, len(payload)
+        if len(payload) > self._options.payload_bytes_max:
+            raise StorageError(
+                f"log entry {index:,} has {len(payload):,} bytes, more than this node's message_bytes_max allows",
+                advice="Nothing is damaged. Under [limits] in the cluster file, set message_bytes_max to the highest "
+                "value that any node has had, and start this node again",
+            )
         segment = self._active
         record = encode_record(self._superblock.current.salt, index, term, self.synced_index, payload)
         start = segment.end

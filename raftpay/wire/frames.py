@@ -151,6 +151,6 @@ class FrameDecoder:
         if whole > self.frame_bytes_max:
             raise FrameError(
                 f"a frame claims {whole} bytes, at most {self.frame_bytes_max} are accepted: "
-                "the other side is not a raftpay node, or has a larger limit"
+                "the other side is not a raftpay node, or has had a larger message_bytes_max or append_bytes_max"
             )
         return begun
