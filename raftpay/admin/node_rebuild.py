@@ -141,5 +141,6 @@ def _wait_served(config: ClusterConfig, name: str, within_s: float, through: Seq
     seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'up, but does not lead'}" for node in others)
     raise LocalClusterError(
         f"no other node led with a majority behind it within {within_s:g} s, so {name} could fetch nothing, and its "
-        f"data may be the last. {seen}. Nothing was put aside: start the other nodes first"
+        f"data may be the last. {seen}. Nothing was put aside: start the other nodes first. If those have been "
+        "replaced or moved, copy the current cluster file to this host, or name a current member with --address"
     )

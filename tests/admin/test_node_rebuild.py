@@ -56,8 +56,9 @@ def test_a_node_that_runs_keeps_its_data(cluster_file: Path) -> None:
 def test_without_another_leader_nothing_is_put_aside(cluster_file: Path) -> None:
     config = load(cluster_file)
     DataDirectory.open(config.node("n1").data, cluster_id=config.cluster_id, node_name="n1").close()
+    advice = r"no other node led .* n2 .*: no answer; n3 .*start the other nodes.* current cluster file .* --address"
 
-    with pytest.raises(LocalClusterError, match=r"no other node led .* n2 .*: no answer; n3 .*start the other nodes"):
+    with pytest.raises(LocalClusterError, match=advice):
         put_aside(config, "n1", leader_within_s=0.1)
     assert config.node("n1").data.exists()
 
