@@ -297,6 +297,22 @@ def parse(text: str, path: Path) -> ClusterConfig:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: is not TOML: {error}") from error
+    return _parse_document(document, path)
+
+
+def removal_complaint(path: Path, names: Iterable[str]) -> str:
+    """Return what would be wrong with a cluster file without these nodes' sections, or "" if it would be valid."""
+    try:
+        document = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+        for name in names:
+            document["nodes"].pop(name, None)
+        _parse_document(document, path)
+    except (ConfigError, OSError, ValueError) as error:
+        return str(error).removeprefix(f"{path}: ")
+    return ""
+
+
+def _parse_document(document: Mapping[str, Any], path: Path) -> ClusterConfig:  # Any: what TOML can hold.
     reader = _Reader(path)
     reader.check_keys("", document, _SECTIONS)
     cluster = reader.table("cluster", document)

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from raftpay.admin.check import ANSWER_TIMEOUT_S
 from raftpay.client import Client, MemberInfo, MemberList
-from raftpay.config import NodeConfig
+from raftpay.config import ClusterConfig, NodeConfig, removal_complaint
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.health.setup_notes import margin_notes
 from raftpay.ledger.types import SETTINGS_VERSION
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from raftpay.admin.kubernetes.settings import KubernetesSite
 
 _PORT = click.IntRange(1, 65_535)
+_CHANGE_STEPS = "docs/operate/deploy.md#change-the-cluster-file"
 
 
 @click.group(cls=CliGroup)
@@ -120,8 +121,8 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
 
     Run this in the folder that `raftpay init` made. It creates a folder with everything that the new host needs, secret
     keys included. Once the new node runs there and has caught up, it takes the place of OLD, as a voter or as a spare,
-    and the cluster removes OLD. Until then the command is safe to repeat. Other hosts and clients need no change.
-    On Kubernetes, --with takes only a NAME, and the command updates the manifests.
+    and the cluster removes OLD. Until then the command is safe to repeat. Then copy your cluster file to the other
+    hosts, which need no restart. On Kubernetes, --with takes only a NAME, and the command updates the manifests.
 
     \b
     raftpay member replace n2 --with n4=host4
@@ -160,6 +161,8 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
     if before is not None:
         say(f"Once it has caught up, the cluster removes {old}: watch it with `raftpay member list`.")
         say(f"{config.path.name} here now has {name} in place of {old}; {before.name} is the file as it was.")
+        if pods is None:
+            say(f"When {old} is gone, copy the file to the other hosts, which need no restart: see {_CHANGE_STEPS}")
     return ExitCode.OK
 
 
@@ -214,9 +217,23 @@ def remove(settings: CliSettings, name: str) -> int:
     with open_client(settings) as client:
         client.remove_member(name)
         settings.mark_done(f"{name} is no longer a member.")
-    _print_members(settings)
-    say(f"{name} is no longer a member: stop it, and remove its section from the cluster files.")
+    members = {one.name for one in _print_members(settings).members} - {name}
+    say(f"{name} is no longer a member: stop it.")
+    if not settings.given_addresses:
+        _advise_on_sections(settings.cluster(), members)
     return ExitCode.OK
+
+
+def _advise_on_sections(config: ClusterConfig, members: set[str]) -> None:
+    """Advise removing the sections of former members, but only if a node could start with the rest of the file."""
+    former = [name for name in config.nodes if name not in members]
+    if not former:
+        return
+    sections = " and ".join(f"[nodes.{name}]" for name in former)
+    if complaint := removal_complaint(config.path, former):
+        say(f"Keep {sections} in the cluster file for now, because no node could start with the rest: {complaint}.")
+    else:
+        say(f"Remove {sections} from the cluster file, and copy it to the hosts: see {_CHANGE_STEPS}")
 
 
 @member.command()
@@ -236,8 +253,8 @@ def lead(settings: CliSettings, name: str) -> int:
     return ExitCode.OK
 
 
-def _print_members(settings: CliSettings) -> None:
-    """Print the member list, from the leader if there is one, because only the leader knows each member's progress."""
+def _print_members(settings: CliSettings) -> MemberList:
+    """Print and return the member list. It is the leader's if possible, because only that has each one's progress."""
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.members is None:
         seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'has no list yet'}" for node in view.nodes)
@@ -249,6 +266,7 @@ def _print_members(settings: CliSettings) -> None:
     statuses = [node.status for node in view.nodes if node.is_member and node.status is not None]
     for note in margin_notes([one.name for one in found.members if one.is_voter], statuses):
         say(note)
+    return found
 
 
 def _tables(found: MemberList) -> Iterator[Table | Text]:
