@@ -4,37 +4,46 @@ An imported event must have a later timestamp than all events before it, so a sk
 An import therefore stops at its first refusal.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from raftpay.app.requests import TransactionSettlement
+from raftpay.app.import_checks import StoredTimes, check_import, is_imported
+from raftpay.app.requests import Event, TransactionSettlement
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, Result, Transaction, Transfer
-from raftpay.ledger.flags import IMPORTED, LINKED, OPENED_IMPORTED
+from raftpay.ledger.flags import LINKED
 
-Event = Account | Transfer | Transaction | TransactionSettlement
 Some = TypeVar("Some", bound=Event)
 
 # The most events in a batch, unless one linked chain is longer. Each batch gets its own timeout.
 BATCH_EVENTS: Final = 500
+_NOTHING_SENT: Final = "This run has sent nothing, but lines of an earlier one may be in the ledger"
 
 
-def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
+def send(
+    client: Client, events: Sequence[Event], *, warn: Callable[[str], None]
+) -> Iterator[tuple[Event, Outcome[Result]]]:
     """Send the events and yield each with its outcome. It is safe to send the same events again.
 
-    Sending stops at the first imported event that is refused. Raises ConfigError, before anything is sent, if imported
-    events are not in timestamp order.
+    Sending stops at the first imported event that is refused. Raises ConfigError, before anything is sent, if the
+    events fail a check of import_checks.py. What is only suspicious is passed to `warn`.
     """
-    _check_order(events)
-    for batch in batches(events):
-        if not _is_imported(batch[0]):
+    planned = batches(events)
+    try:
+        stored = check_import(client, events, warn)
+    except NotCommitted as error:
+        raise OutcomeUnknown(error.args[0], f"{_NOTHING_SENT}: send the same again") from error
+    except Rejected as error:
+        raise OutcomeUnknown(error.args[0], f"{_NOTHING_SENT}: correct that, and send the same ids again") from error
+    for batch in planned:
+        if not is_imported(batch[0]):
             yield from zip(batch, _create(client, batch), strict=True)
             continue
-        for part, outcomes in _import(client, batch):
+        for part, outcomes in _import(client, batch, stored):
             yield from zip(part, outcomes, strict=True)
             if not all(outcomes):
                 return
@@ -50,54 +59,45 @@ def transact(client: Client, event: Transaction | TransactionSettlement, *, sent
     )
 
 
-def _is_imported(event: Event) -> bool:
-    flag = OPENED_IMPORTED if isinstance(event, Account) else IMPORTED
-    return isinstance(event, Account | Transfer) and bool(event.flags & flag)
-
-
-def _check_order(events: Iterable[Event]) -> None:
-    # Remember the last account and the last transfer separately, because each kind has its own timestamp order.
-    last: dict[bool, Any] = {}
-    for event in events:
-        before = last.get(isinstance(event, Account))
-        last[isinstance(event, Account)] = event
-        if before is None or isinstance(event, Transaction | TransactionSettlement) or not _is_imported(event):
-            continue
-        if not _is_imported(before):
-            raise ConfigError(
-                f"{before.id!r} is not imported, so it would get the present time, and {event.id!r} could never follow "
-                "it: flag it as imported, or move it behind the import. Nothing was sent"
-            )
-        if event.timestamp <= before.timestamp:
-            raise ConfigError(
-                f"{event.id!r} has the timestamp {event.timestamp}, expected one later than the {before.timestamp} of "
-                f"{before.id!r}: sort the lines by time, and add a nanosecond where two are equal. Nothing was sent"
-            )
-
-
-def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], list[Outcome[Result]]]]:
+def _import(
+    client: Client, batch: list[Any], stored: StoredTimes
+) -> Iterator[tuple[list[Event], Sequence[Outcome[Result]]]]:
     """Send a batch of imported events in parts, and yield each part with its outcomes.
 
     New events are first tried in a dry run. Only those before the first refusal are then created, because a refused
     import could never be added once a later one exists.
     """
-    look_up = client.lookup_accounts if isinstance(batch[0], Account) else client.lookup_transfers
-    try:
-        known = {record.id for record in look_up([event.id for event in batch]) if record}
-    except (NotCommitted, Rejected) as error:
-        raise OutcomeUnknown(error.args[0], "Earlier lines may be in the ledger: send the same again") from error
-    for is_known, group in groupby(_chains(batch), lambda chain: any(event.id in known for event in chain)):
+
+    def is_in_ledger(chain: list[Any]) -> bool:
+        return any(stored.of(event) is not None for event in chain)
+
+    for is_known, group in groupby(_chains(batch), is_in_ledger):
         chains = list(group)
-        part: list[Any] = [event for chain in chains for event in chain]
-        # Make a dry run by flagging every event LINKED. The ledger tries such an unterminated chain up to its first
-        # refusal, and always rolls it back.
-        tried = [] if is_known else [*_create(client, [replace(one, flags=one.flags | LINKED) for one in part])]
-        bad = next((at for at, one in enumerate(tried[:-1]) if one.result.wire_name != "linked_event_failed"), None)
-        good = len(part) if bad is None else max(end for end in accumulate(map(len, chains), initial=0) if end <= bad)
-        if good:
-            yield part[:good], [*_create(client, part[:good])]
-        if bad is not None:
-            yield [part[bad]], [tried[bad]]
+        part = [event for chain in chains for event in chain]
+        refusal = None if is_known else _first_refusal(client, part)
+        if refusal is None:
+            yield part, _create(client, part)
+            continue
+        position, outcome = refusal
+        chain_starts = accumulate(map(len, chains), initial=0)
+        accepted = part[: max(start for start in chain_starts if start <= position)]
+        if accepted:
+            yield accepted, _create(client, accepted)
+        yield [part[position]], [outcome]
+
+
+def _first_refusal(client: Client, events: list[Any]) -> tuple[int, Outcome[Result]] | None:
+    """Try all events but the last in a dry run, and return the position and outcome of the first that is refused.
+
+    Every event is flagged LINKED. The ledger tries such an unterminated chain up to its first refusal, and always rolls
+    it back. A refusal still spends its id.
+    """
+    open_chain = [replace(event, flags=event.flags | LINKED) for event in events]
+    *tried, _ = _create(client, open_chain)
+    for position, outcome in enumerate(tried):
+        if outcome.result.wire_name != "linked_event_failed":
+            return position, outcome
+    return None
 
 
 def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:
@@ -115,14 +115,14 @@ def batches(events: Iterable[Some]) -> list[list[Some]]:
 
     Raises ConfigError if a linked chain mixes types or is too long.
     """
-    found: list[list[Some]] = []
-    for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), _is_imported(chain[0]))):
-        found.append([])
+    planned: list[list[Some]] = []
+    for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), is_imported(chain[0]))):
+        planned.append([])
         for chain in alike:
-            if found[-1] and len(found[-1]) + len(chain) > BATCH_EVENTS:
-                found.append([])
-            found[-1] += chain
-    return found
+            if planned[-1] and len(planned[-1]) + len(chain) > BATCH_EVENTS:
+                planned.append([])
+            planned[-1] += chain
+    return planned
 
 
 def _chains(events: Iterable[Some]) -> Iterator[list[Some]]:

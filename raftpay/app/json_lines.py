@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from raftpay.app.bulk_sender import Event as Event
+from raftpay.app.requests import Event as Event
 from raftpay.app.requests import TransactionSettlement, account_of, transaction_of, transfer_of
 from raftpay.app.views import names_of
 from raftpay.errors import ConfigError, Rejected

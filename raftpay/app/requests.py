@@ -32,6 +32,9 @@ class TransactionSettlement(Struct, frozen=True):
             raise Rejected("expected the id of one transaction to post or to void; only a post can be dated or forced")
 
 
+Event = Account | Transfer | Transaction | TransactionSettlement
+
+
 def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
     """Build an Account. An overdraft limit, even of 0, implies the flag DEBITS_MUST_NOT_EXCEED_CREDITS.
 

@@ -35,7 +35,7 @@ def times(client):
     paid = [
         Transfer(f"b{n}", "bank", "ann", 1, flags=TransferFlag.IMPORTED, timestamp=at) for n, at in enumerate(borders)
     ]
-    assert [bool(outcome) for _, outcome in send(client, accounts + paid)] == [True] * 11
+    assert [bool(outcome) for _, outcome in send(client, accounts + paid, warn=print)] == [True] * 11
     return itertools.count(borders[-1] + 1)
 
 
@@ -110,6 +110,18 @@ def test_a_line_that_would_shut_out_the_next_sends_nothing(flaw, complaint, time
 
     assert complaint in raftpay("transaction", "load", json_file(lines)).stderr
     assert client.lookup_transfers(["early"]) == [None]
+
+
+def test_the_advice_for_a_line_whose_id_is_spent_can_be_followed(times):
+    wallet = {"id": "wallet", "currency": "EUR", "overdraft_limit": 0, "flags": ["imported"], "timestamp": next(times)}
+    withdrawal = imported("out", next(times), credit="bank") | {"debit_account": "wallet"}
+    deposit = imported("in", next(times), credit="wallet")
+
+    stopped = raftpay("transaction", "load", json_file([wallet, withdrawal, deposit]))
+    corrected = [wallet, deposit, withdrawal | {"id": "out-b", "timestamp": next(times)}]
+
+    assert "give it a new id because out is used up" in " ".join(stopped.stdout.split())
+    assert answer("transaction", "load", json_file(corrected))["created"] == 2
 
 
 def test_a_chain_that_no_request_can_hold_is_refused():

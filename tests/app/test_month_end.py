@@ -37,7 +37,7 @@ def ledger(client):
     events.append(Transfer("fee", "c:ann", "bank", 10, value_date=date(2024, 3, 15)))
     events.append(Transfer("bonus", "bank", "c:ann", 1000, value_date=date(2024, 2, 1)))
     client.set_day_offset(60)
-    assert all(outcome for _, outcome in send(client, events))
+    assert all(outcome for _, outcome in send(client, events, warn=print))
 
 
 def test_the_clock_goes_on_between_writes_and_has_the_offset_of_the_days(client, cluster):
