@@ -74,14 +74,29 @@ def _open_stream(number: int, replaced: TextIO | None) -> io.TextIOWrapper:
 def write_error_of(stream: TextIO) -> OSError | None:
     """Flush the stream, and return the error that made it lose output, or None if nothing was lost."""
     stream.flush()
+    raw = _raw_stream(stream)
+    return None if raw is None else raw.problem
+
+
+def has_lost_reader() -> bool:
+    """Return whether stdout is a pipe, socket or terminal whose other end was closed. A write would tell that too."""
+    if _raw_stream(sys.stdout) is None:
+        return False
+    poll = select.poll()
+    poll.register(_STDOUT, select.POLLOUT)
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
+
+
+def _raw_stream(stream: TextIO) -> _Stream | None:
+    """Return the raw stream behind this one, or None if `secure` has not made it."""
     raw = getattr(getattr(stream, "buffer", None), "raw", None)
-    return raw.problem if isinstance(raw, _Stream) else None
+    return raw if isinstance(raw, _Stream) else None
 
 
 def _stdout_file() -> _Stream | None:
     """Return the raw stream behind stdout if stdout is redirected to a regular file, or else None."""
-    raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
-    return raw if isinstance(raw, _Stream) and stat.S_ISREG(os.fstat(_STDOUT).st_mode) else None
+    raw = _raw_stream(sys.stdout)
+    return raw if raw is not None and stat.S_ISREG(os.fstat(_STDOUT).st_mode) else None
 
 
 def sync_stdout() -> None:

@@ -1,5 +1,6 @@
 """Saves a reader's cursor in a file, for the relay and `raftpay tail`."""
 
+import os
 from pathlib import Path
 
 from raftpay.atomic_file import replace_atomically
@@ -22,7 +23,8 @@ def saved_cursor(path: Path) -> str:
 def save_cursor(path: Path, cursor: str) -> None:
     """Save the cursor atomically, so that a crash leaves either the old or the new one. Raises ConfigError."""
     try:
-        with replace_atomically(path) as file:
+        # Replace the target of a link, which may be on a volume that outlasts the link.
+        with replace_atomically(Path(os.path.realpath(path))) as file:
             file.write(f"{cursor}\n".encode())
     except OSError as error:
         raise ConfigError(

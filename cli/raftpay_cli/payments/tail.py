@@ -13,20 +13,26 @@ from raftpay.client import Client
 from raftpay.errors import CursorLost, NotCommitted
 from raftpay.ledger import Change, ChangePage, Loss, TransferFlag, TransferRecord
 from raftpay.ledger.change_feed import lineage_of, try_position
+from raftpay.money.units import FIXED
 from raftpay.relay.cursor_file import save_cursor, saved_cursor
-from raftpay_cli.amounts import format_money
+from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client, record_json, report_limit
 from raftpay_cli.output import format_time, json_text, say
 from raftpay_cli.payments.options import format_metadata
 from raftpay_cli.settings import CliSettings
-from raftpay_cli.streams import end_last_line, printable, sync_stdout, write_error_of
+from raftpay_cli.streams import end_last_line, has_lost_reader, printable, sync_stdout, write_error_of
 from raftpay_cli.times import parse_time_ns
 
 _WAIT_S: Final = 60.0
+# A run with a cursor file checks this often whether its reader has died, because a restarted reader needs its lock.
+_WAIT_WITH_LOCK_S: Final = 1.0
 _REWOUND: Final = "ledger.rewound"
 _LINE_START: Final = b'{"sequence"'
+
+# Reads the page after a cursor, and waits up to `wait_s` for an event.
+_Read = Callable[..., ChangePage]
 
 
 @click.command(cls=CliCommand)
@@ -70,7 +76,7 @@ def tail(
 
     After a crash or a full disk, the next run with --cursor-file removes a JSON line that was cut off. The last lines
     may be printed again: skip them by their cursor. A second run with the same file waits up to --deadline for the
-    first to end, and then exits with 4.
+    first to end, and then exits with 4. A run whose pipe has lost its reader ends by itself.
     """
     if after is not None and begin is not None:
         raise click.UsageError("--after and --from cannot be combined")
@@ -84,23 +90,16 @@ def tail(
         cursor = saved_cursor(cursor_file) or after
         end_last_line(_LINE_START)
     with open_client(settings, follows_switch=True) as client:
-        read = partial(_read, client, internal=not no_internal, rewind=rewind)
+        read: _Read = partial(_read, client, internal=not no_internal, rewind=rewind)
+        if not settings.is_json:
+            read = _learning_units(client, read)
         try:
-            for number, page in enumerate(_pages(read, cursor, follow=not no_follow)):
+            for number, page in enumerate(_pages(read, cursor, follow=not no_follow, has_lock=cursor_file is not None)):
                 if number == 0:
                     report_limit(settings, client)
-                for loss in _losses_between(page, cursor):
-                    sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
-                lines = (
-                    json_text(_change_json(one)) if settings.is_json else printable(_line(one)) for one in page.items
-                )
-                sys.stdout.write("".join(f"{line}\n" for line in lines))
-                if cursor_file is not None and page.cursor != cursor:
-                    sync_stdout()
-                if write_error_of(sys.stdout) is not None:
+                _print_page(page, cursor, is_json=settings.is_json)
+                if not _try_to_finish_page(page, cursor, cursor_file):
                     break
-                if cursor_file is not None and page.cursor != cursor:
-                    save_cursor(cursor_file, page.cursor)
                 cursor = page.cursor
         except KeyboardInterrupt:
             return ExitCode.INTERRUPTED
@@ -110,7 +109,40 @@ def tail(
     return ExitCode.OK
 
 
-def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float = 0.0) -> ChangePage:
+def _print_page(page: ChangePage, cursor: str, *, is_json: bool) -> None:
+    lines = [_rewound(loss, is_json=is_json) for loss in _losses_between(page, cursor)]
+    for change in page.items:
+        lines.append(json_text(_change_json(change)) if is_json else printable(_line(change)))
+    sys.stdout.write("".join(f"{line}\n" for line in lines))
+
+
+def _try_to_finish_page(page: ChangePage, cursor: str, cursor_file: Path | None) -> bool:
+    """Flush the page's lines, and only then save its cursor. Return False if the lines could not be written."""
+    if cursor_file is None or page.cursor == cursor:
+        return write_error_of(sys.stdout) is None
+    sync_stdout()
+    if write_error_of(sys.stdout) is not None:
+        return False
+    save_cursor(cursor_file, page.cursor)
+    return True
+
+
+def _learning_units(client: Client, read: _Read) -> _Read:
+    """Return a `read` that also fetches the decimals that a page needs, because a unit can be recorded at any time."""
+    units: dict[str, int] = {}
+    use_units(lambda: units)
+
+    def read_with_units(after: str, *, wait_s: float) -> ChangePage:
+        page = read(after, wait_s=wait_s)
+        currencies = {change.transfer.currency if change.transfer else change.currency for change in page.items}
+        if currencies - FIXED - units.keys() - {""}:
+            units.update(client.units())
+        return page
+
+    return read_with_units
+
+
+def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float) -> ChangePage:
     try:
         return client.changes_page(after, wait_s=wait_s, internal=internal, rewinds=rewind)
     except CursorLost as error:
@@ -141,14 +173,18 @@ def _rewound(loss: Loss, *, is_json: bool) -> str:
     return f"{format_time(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
 
 
-def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
+def _pages(read: _Read, after: str, *, follow: bool, has_lock: bool) -> Iterator[ChangePage]:
+    """Yield the pages after a cursor. A run that has the lock of a cursor file ends when nobody reads its output."""
+    wait_s = _WAIT_WITH_LOCK_S if has_lock else _WAIT_S
     # The first request is not retried, so that a wrong address gives an error instead of an endless wait.
-    page = read(after)
+    page = read(after, wait_s=0.0)
     is_unreachable = False
     yield page
     while follow or not page.is_end:
+        if has_lock and has_lost_reader():
+            return
         try:
-            page = read(page.cursor, wait_s=_WAIT_S if follow and not is_unreachable else 0.0)
+            page = read(page.cursor, wait_s=wait_s if follow and not is_unreachable else 0.0)
         except NotCommitted as error:
             if not follow:
                 raise

@@ -154,6 +154,46 @@ def test_tail_waits_and_says_where_it_stopped():
     assert tail.returncode == ExitCode.INTERRUPTED
 
 
+def test_tail_saves_its_cursor_in_the_target_of_a_link():
+    Path("at").symlink_to("volume-at")
+    assert events("--after", "end", "--cursor-file", "at") == []
+    name = open_account()
+
+    Path("at").unlink()
+    Path("at").symlink_to("volume-at")
+
+    assert name in [event["account_id"] for event in events("--after", "end", "--cursor-file", "at")]
+
+
+def test_tail_lets_go_of_its_cursor_file_when_its_reader_has_died():
+    assert events("--after", "end", "--cursor-file", "at") == []
+    open_account()
+    command = [sys.executable, "-m", "raftpay_cli", "tail", "--json", "--cursor-file", "at"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as orphan:
+        try:
+            assert orphan.stdout.readline()
+            orphan.stdout.close()
+
+            assert events("--cursor-file", "at", "--deadline", "30") == []
+            assert orphan.wait(30) == ExitCode.OK
+        finally:
+            orphan.kill()
+
+
+def test_tail_shows_a_unit_that_was_recorded_after_its_start():
+    assert events("--after", "end", "--cursor-file", "at") == []
+    command = [sys.executable, "-m", "raftpay_cli", "tail", "--cursor-file", "at"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as tail:
+        try:
+            for unit in ("TAIL.A", "TAIL.B"):
+                answer("unit", "set", unit, "2")
+                answer("transfer", open_account(unit), open_account(unit), "1.50", "--id", f"paid-in-{unit}")
+
+                assert f" 1.50 {unit}" in next(line for line in tail.stdout if f"paid-in-{unit}" in line)
+        finally:
+            tail.kill()
+
+
 def test_an_empty_file_is_loaded_if_that_is_allowed():
     Path("in.jsonl").touch()
 
