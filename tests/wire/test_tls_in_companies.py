@@ -97,6 +97,69 @@ def test_a_node_keeps_its_cas_if_its_own_certificate_is_copied_over_them(company
         node.reload()
 
 
+def append_a_client(name):
+    def append(folder):
+        leaf, _ = (folder / "client-alice.crt").read_text().split("-----END CERTIFICATE-----", 1)
+        with (folder / name).open("a") as file:
+            file.write(f"{leaf}-----END CERTIFICATE-----\n")
+
+    return append
+
+
+def keep_only_a_client(folder):
+    (folder / "clients-ca.crt").write_text("")
+    append_a_client("clients-ca.crt")(folder)
+
+
+def leave_out_the_name_for_clients(folder):
+    certificates._issue(folder, "node-n1", "nodes-ca", ["n1.pay.raftpay"], 30)
+
+
+@pytest.fixture
+def own_copy(company, tmp_path):
+    return shutil.copytree(company / "own", tmp_path / "tls")
+
+
+@pytest.mark.parametrize("is_nodes_ca_a_root", [False, True])
+@table(
+    "spoil, complaint",
+    {
+        "a client among the CAs": (append_a_client("clients-ca.crt"), "clients-ca.crt has a certificate that is no CA"),
+        "a client among the nodes' CAs": (append_a_client("nodes-ca.crt"), "nodes-ca.crt"),
+        "a client instead of the CA": (keep_only_a_client, "clients-ca.crt has no CA"),
+        "a node without the name that clients ask for": (leave_out_the_name_for_clients, "needs the name node.raftpay"),
+    },
+)
+def test_a_node_keeps_its_files_if_the_new_ones_would_lock_out_clients(
+    tmp_path, own_copy, is_nodes_ca_a_root, spoil, complaint
+):
+    if is_nodes_ca_a_root:
+        certificates.make_authorities("pay", tmp_path)
+        for name in ("nodes-ca.crt", "nodes-ca.key"):
+            shutil.copy(tmp_path / name, own_copy)
+        certificates.make_node_certificate("pay", own_copy, "n1")
+    node = NodeTls("pay", "n1", own_copy / "node-n1.crt")
+    alice = client_tls(own_copy / "client-alice.crt").context
+    spoil(own_copy)
+
+    with pytest.raises(ConfigError, match=complaint):
+        node.reload()
+
+    assert handshake_in_memory(node.accepting_clients, alice, ANY_NODE).version() == "TLSv1.3"
+
+
+def test_a_node_that_starts_with_such_files_says_so_and_can_still_renew_its_certificate(own_copy, caplog):
+    append_a_client("clients-ca.crt")(own_copy)
+    node = NodeTls("pay", "n1", own_copy / "node-n1.crt")
+    first_expiry = node.expiry
+
+    certificates.make_node_certificate("pay", own_copy, "n1", days=700)
+    node.reload()
+
+    assert "the certificates lock out clients" in caplog.text
+    assert node.expiry.expires_s > first_expiry.expires_s
+
+
 def test_a_folder_that_is_a_link_is_followed_to_each_renewal(company, tmp_path):
     (tmp_path / "cluster.toml").write_text(render_local(cluster_id="pay", ports=[(7101, 7201)]) + "[tls]\n")
     link = tmp_path / "tls"
