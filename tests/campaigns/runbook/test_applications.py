@@ -1,0 +1,124 @@
+"""The programs of the developer's guides meet a real loss of payments."""
+
+import json
+import time
+from contextlib import nullcontext
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftpay import Client
+from tests.campaigns.runbook.deployment import connect, lines_of, run, succeed, wait_until
+from tests.manual import ROOT, blocks
+
+pytestmark = pytest.mark.long
+
+OUTBOX_PAGE = ROOT / "docs/develop/outbox.md"
+EVENTS_PAGE = ROOT / "docs/develop/events.md"
+
+
+class EventStore:
+    """The database that the guide's receiver uses. `stored` has the events by their cursors."""
+
+    def __init__(self, stored):
+        self.stored = stored
+        self.transaction = nullcontext
+        self.has = stored.__contains__
+        self.delete = stored.pop
+
+    def insert(self, event):
+        self.stored[event.cursor] = event
+
+    def newest_first(self, sequence_above):
+        later = [event for event in self.stored.values() if event.sequence > sequence_above]
+        return sorted(later, key=lambda event: event.sequence, reverse=True)
+
+
+def serve_the_guides_receiver(receiver):
+    """Return the guide's program, and the list of the transfers that it has applied and undone."""
+    acts = []
+    program = {
+        "SECRET": receiver.secret,
+        "db": EventStore(receiver.stored),
+        "apply": lambda event: event.transfer and acts.append(("apply", event.transfer.id)),
+        "undo": lambda event: event.transfer and acts.append(("undo", event.transfer.id)),
+    }
+    (source,) = blocks(EVENTS_PAGE, "py")
+    exec(source, program)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers["content-length"]))
+            self.send_response_only(program["receive"](SimpleNamespace(body=body, headers=self.headers)))
+            self.end_headers()
+
+    receiver.RequestHandlerClass = Handler
+    return program, acts
+
+
+def import_with_a_limited_token():
+    """Return the command, which has run once."""
+    now_ns = time.time_ns()
+    account = {"currency": "EUR", "overdraft_limit_minor": 0, "flags": ["imported"]}
+    transfer = {"debit_account": "old:a", "credit_account": "old:b", "amount_minor": 0, "flags": ["imported"]}
+    lines = [
+        {"account": {"id": "old:a", **account, "timestamp": now_ns}},
+        {"account": {"id": "old:b", **account, "timestamp": now_ns + 1}},
+        {"transfer": {"id": "old-1", **transfer, "timestamp": now_ns + 2}},
+    ]
+    Path("history.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    command = "raftpay transaction load history.jsonl --certificate tls/mover.token"
+    assert run(command).startswith("3 created")
+    return command
+
+
+def test_the_outbox_the_receiver_and_an_import_get_over_a_loss(make_site, caplog):
+    site = make_site()
+    receiver, acts = serve_the_guides_receiver(site.receiver)
+    site.found()
+    run("raftpay access add mover --role payer --accounts old: --output tls/mover.token")
+    shop = {}
+    exec("".join(blocks(OUTBOX_PAGE, "python")), shop)
+    repeat_paid_rows, delete_lineage = blocks(OUTBOX_PAGE, "py")
+
+    def order_and_start_worker(cents):
+        shop["place_order"](cents)
+        with Client.from_env(lineage=shop["known_lineage"](), deadline_s=60) as client:
+            shop["send_pending"](client)
+        return dict(shop["db"].execute("SELECT id, state FROM orders"))
+
+    site.wait_for_backup()
+    site.cut_off_backup()
+    _, lost = order_and_start_worker(500)
+    wait_until(lambda: ("apply", lost) in acts, "the receiver has the payment that will be lost")
+    load = import_with_a_limited_token()
+    site.stop_old_cluster()
+    site.bring_back_backup()
+    for line in lines_of("Restore on your own machine", URL=site.target.as_uri()):
+        run(line)
+    site.start_and_open()
+    run("raftpay admit --yes")
+
+    assert list(order_and_start_worker(70).values()) == ["paid", "paid", "waiting"]
+    assert "row 3 waits" in caplog.text
+    exec(repeat_paid_rows, shop)
+    exec(delete_lineage, shop)
+    assert list(order_and_start_worker(3).values()) == ["paid"] * 4
+
+    with connect() as client:
+        assert client.lookup_accounts(["outbox:shop"])[0].balance == 1999 + 500 + 70 + 3
+    shop["db"].close()
+
+    # The old disks turn up. The import comes back with later times, and its file is still right.
+    run("raftpay account create newer EUR")
+    (reconcile,) = lines_of("Reconcile")
+    run(f"{reconcile} --yes")
+    again = succeed(load)
+    assert again.stdout == "0 created, 3 existed already, 0 refused.\n"
+    assert "in the ledger with a later time, such as 'old:a': 3" in " ".join(again.stderr.split())
+
+    site.check_books()
+    assert [act for act, id_ in acts if id_ == lost] == ["apply", "undo", "apply"]
+    assert receiver["receive"](SimpleNamespace(body=b"{}", headers={})) == 400
