@@ -181,7 +181,9 @@ class Lifecycle:
                 f"too few members can store a payment, because these are down or being refilled: {', '.join(missing)}. "
                 "Start them. Payments resume by themselves once a majority has caught up"
             )
-        return (self._fence is not None and self._fence.refusal) or self.mode.refusal or self._host.host_refusal()
+        if self._fence is not None and (refusal := self._fence.refusal):
+            return refusal
+        return self.mode.refusal or self._host.host_refusal()
 
     def waits_for_target(self) -> bool:
         """Return whether this node leads an open ledger, and refuses writes until it reaches the backup target."""
@@ -225,7 +227,10 @@ class Lifecycle:
     def _is_following(self, *, is_empty: bool) -> bool:
         """An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake."""
         follower = self._standby_follower
-        return follower is not None and (is_empty or not self._machine.epoch.is_open) and follower.info is not None
+        if follower is None:
+            return False
+        may_be_standby = is_empty or not self._machine.epoch.is_open
+        return may_be_standby and follower.info is not None
 
     def _collect_facts(self, *, is_empty: bool) -> LedgerFacts:
         raft = self._raft

@@ -206,9 +206,7 @@ class Service:
         entry = self.handlers.rows[operation]
         caller = self.tokens.current(call.caller) if access else call.caller
         if operation not in caller.operations:
-            role = f"may not call {operation.name}: that requires the role {operation.role.value}"
-            code = FORBIDDEN if caller.operations and caller is not UNAUTHENTICATED else BAD_TOKEN
-            call.refuse(code, f"{caller.name} {role}" if caller.operations else self.tokens.lost_access(call.caller))
+            self._refuse_without_right(call, caller, operation)
             return
         if access:
             self.tokens.note_use(caller.name)
@@ -222,11 +220,12 @@ class Service:
             if call.size_bytes > REQUEST_BYTES_MAX and not (entry.is_long or operation.request is LookupRequest):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
             request = self._read_large(read) if call.size_bytes > _LARGE_BYTES else read()
-            if caller.accounts and isinstance(request, requests.CheckedRequest):
-                request = screened(self._ledger, request, caller.name)
-            if caller.accounts and (complaint := scope_violation(operation, entry.uses, request, caller.accounts)):
-                call.refuse(FORBIDDEN, scope_refusal(caller.name, caller.accounts, complaint))
-                return
+            if caller.accounts:  # The caller is limited to the accounts with this prefix.
+                if isinstance(request, requests.CheckedRequest):
+                    request = screened(self._ledger, request, caller.name)
+                if complaint := scope_violation(operation, entry.uses, request, caller.accounts):
+                    call.refuse(FORBIDDEN, scope_refusal(caller.name, caller.accounts, complaint))
+                    return
             if isinstance(call, RecordReturningCall):
                 call.expect(request, caller.accounts, self._ledger, self.reads)
             entry.handle(call, request)
@@ -234,6 +233,14 @@ class Service:
             if isinstance(error, NotLeaderError) and entry.is_guarded:
                 self._traffic.redirect_count += 1
             self._refusals.refuse(call, error)
+
+    def _refuse_without_right(self, call: Call, caller: Caller, operation: Operation[Any, Any]) -> None:
+        """Refuse an operation that is not among the current rights of `caller`."""
+        if not caller.operations:
+            call.refuse(BAD_TOKEN, self.tokens.lost_access(call.caller))
+            return
+        code = BAD_TOKEN if caller is UNAUTHENTICATED else FORBIDDEN
+        call.refuse(code, f"{caller.name} may not call {operation.name}: that requires the role {operation.role.value}")
 
     def _read_large(self, read: Callable[[], Any]) -> Any:  # Any: the type varies by operation.
         """Decode a request between heartbeats, because other callers' requests may come before and after it."""
@@ -338,6 +345,7 @@ class Service:
     def _answer(
         self, call: Call, answer: QueryFunction, request: Request, admitted: Caller, read: Read
     ) -> Iterator[None]:
+        """Check that a query which has waited for its turn may still be answered, and then answer it in steps."""
         if _is_abandoned(call):
             call.refuse(*TOO_LATE)
             return

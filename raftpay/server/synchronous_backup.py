@@ -64,7 +64,8 @@ class SynchronousBackupOperations:
     # ---- the mode
 
     def _on_second(self) -> None:
-        if self._tail is not None and self._must_begin() and (self._beginning is None or self._beginning.done()):
+        is_beginning = self._beginning is not None and not self._beginning.done()
+        if self._tail is not None and self._must_begin() and not is_beginning:
             self._beginning = asyncio.create_task(self._begin(self._tail))
         if self._machine.synchronous_term and (why := self._mode.refusal):
             self._group_commit.refuse_queued(LedgerClosedError(f"nothing was written: {why}"))

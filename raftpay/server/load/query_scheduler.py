@@ -1,8 +1,15 @@
 """Runs queries in short slices, in which callers take turns. Payments pass between slices (payment_priority.py).
 
-The queries of a connection run in order, except that one with long work steps aside (`LongWork`), as does a lookup of
-a few balances that needs the disk. While another query waits for pages, the disk also fetches those of the next ones
-(`PageWait`). An exception in a query fails only that query.
+A query is a generator. A *turn* advances the first query of one connection by one step. What the step yields decides
+what happens next:
+
+- None: the connection queues for another turn.
+- A `DiskJob`: the connection gets no turn until a thread has run the job. If the job is a `PageWait`, the disk also
+  fetches the pages of the connection's next queries.
+- `LongWork`: the query leaves its connection's queue, and queues behind the others with that kind of work.
+
+So the queries of a connection run in order, with two exceptions. A query with long work lets the later ones pass, and
+so does a lookup of a few balances that needs the disk. An exception in a query fails only that query.
 """
 
 import asyncio
@@ -30,7 +37,7 @@ class PendingQuery:
 
     call: Call
     steps: Iterator[DiskJob | None]
-    # Whether it may load more than LIGHT_ROWS_MAX rows.
+    # Whether it may load more than LIGHT_ROWS_MAX rows. Any other query is called light.
     is_heavy: bool = False
     # Its arguments for `PageWait.add`, or None if it has no pages to fetch in advance.
     wanted: object = None
@@ -38,6 +45,7 @@ class PendingQuery:
     is_balance: bool = False
 
 
+# The longest pause that a slice of queries makes after it has overrun its time.
 _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
 # At most this many of a caller's queries with more than LIGHT_ROWS_MAX rows run at the same time.
@@ -48,6 +56,7 @@ SHORT_BYTES_MAX: Final = 1024
 _SHARING_MAX: Final = 64
 # This many lookups of balances can wait for the disk outside their queues.
 _WAITING_ASIDE_MAX: Final = 32
+# What `_run_step` returns for a query that has ended.
 _DONE: Final = object()
 
 
@@ -76,7 +85,9 @@ class QueryScheduler:
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         # For each kind of long work, the queries that have left their connection's queue for it. Only the first runs.
         self._long: defaultdict[LongWork, deque[PendingQuery]] = defaultdict(deque)
+        # The lookups of balances that have left their connection's queue to wait for the disk.
         self._waiting_aside: list[PendingQuery] = []
+        # Whether `_run_slice` is scheduled or running.
         self._is_due = False
         self.counts: FairShare = FairShare() if counted_with is None else counted_with.counts
         self.sizes: FairShare = FairShare() if counted_with is None else counted_with.sizes
@@ -104,25 +115,32 @@ class QueryScheduler:
 
     def add_counted(self, query: PendingQuery) -> None:
         """Queue a query that `update_counts` has already counted."""
-        if (queue := self._queues.get(query.call.connection)) is not None:
-            queue.append(query)
-        else:
-            self._queues[query.call.connection] = deque((query,))
+        connection = query.call.connection
+        queue = self._queues.get(connection)
+        if queue is None:
+            self._queues[connection] = deque((query,))
             self._start(query)
+        else:
+            queue.append(query)
 
     def _start(self, query: PendingQuery) -> None:
+        """Let a query take turns, now that it is first in its queue. A heavy one may have to wait for a place."""
         call = query.call
         if query.is_heavy:
-            self._heavy[call.caller.name].append(call.connection)
-        if not query.is_heavy or len(self._heavy[call.caller.name]) <= HEAVY_MAX:
-            self._make_ready(call.caller.name, call.connection)
+            heavy = self._heavy[call.caller.name]
+            heavy.append(call.connection)
+            if len(heavy) > HEAVY_MAX:
+                return  # `_finish` makes the connection ready when a place is free.
+        self._make_ready(call.caller.name, call.connection)
 
     def _make_ready(self, name: str, connection: CallerConnection) -> None:
-        if connection in self._queues:
-            self._ready.setdefault(name, deque()).append(connection)
-            if not self._is_due:
-                self._is_due = True
-                self._loop.call_soon(self._answer_some)
+        """Queue the connection of the caller `name` for a turn, and make sure that a slice will run."""
+        if connection not in self._queues:
+            return  # The scheduler was closed while the connection waited.
+        self._ready.setdefault(name, deque()).append(connection)
+        if not self._is_due:
+            self._is_due = True
+            self._loop.call_soon(self._run_slice)
 
     def close(self) -> None:
         for queue in (*self._queues.values(), *self._long.values(), self._waiting_aside):
@@ -133,49 +151,70 @@ class QueryScheduler:
         for table in (self._queues, self._long, self._ready, self._heavy, self._waiting_aside):
             table.clear()
 
-    def _answer_some(self) -> None:
+    def _run_slice(self) -> None:
+        """Give turns to the ready connections until none is left, or the slice's time is used up."""
         now_s = self._now_s()
-        end = now_s + self._priority.slice_s
+        end_s = now_s + self._priority.slice_s
         self.slice_count += 1
         while self._ready:
-            connections = self._ready.pop(name := next(iter(self._ready)))
-            queue = self._queues[connection := connections.popleft()]
+            # Take the first caller's first connection. If that caller has more, it goes behind the other callers.
+            name = next(iter(self._ready))
+            connections = self._ready.pop(name)
+            connection = connections.popleft()
+            queue = self._queues[connection]
             if connections:
                 self._ready[name] = connections
+
             if rest_s := self._priority.rest_s(connection):
                 self._loop.call_later(rest_s, self._make_ready, name, connection)
                 continue
+
             step = self._run_step(queue[0])
             # While nobody else waits for a turn, go straight on from one light query of the connection to its next.
-            while step is _DONE and not self._ready and _are_light(queue, name) and self._now_s() < end:
+            while step is _DONE and not self._ready:
+                if not _are_light(queue, name) or self._now_s() >= end_s:
+                    break
                 self.update_counts(queue.popleft().call, -1)
                 step = self._run_step(queue[0])
             if step is _DONE:
                 self._finish(queue)
-            elif isinstance(step, LongWork):
-                self._set_aside(step, queue[0])
-                self._finish(queue)
-            elif isinstance(step, DiskJob) and self._try_wait_aside(step, queue[0]):
-                self._finish(queue)
-            elif isinstance(step, DiskJob):
-                if isinstance(step, PageWait):
-                    self._share(step, queue, end)
-                self._run_job(step, partial(self._make_ready, name, connection))
             else:
-                self._make_ready(name, connection)
+                self._suspend(step, name, connection, queue, end_s)
+
             begun_s = now_s
             now_s = self._now_s()
             self._priority.charge(connection, now_s - begun_s)
-            if now_s >= end:
+            if now_s >= end_s:
                 break
         self._is_due = bool(self._ready)
         if self._is_due:
-            self.interruption_count += 1
-            # If the queries ran much longer than SLICE_S, pause briefly so that payments get the event loop.
-            if (over_s := self._now_s() - end) > SLICE_S:
-                self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)
-            else:
-                self._loop.call_soon(self._answer_some)
+            self._schedule_next_slice(end_s)
+
+    def _suspend(
+        self, step: object, name: str, connection: CallerConnection, queue: deque[PendingQuery], end_s: float
+    ) -> None:
+        """Arrange for the first query of `queue` to go on later. It has just yielded `step`."""
+        if isinstance(step, LongWork):
+            self._set_aside(step, queue[0])
+            self._finish(queue)
+        elif not isinstance(step, DiskJob):
+            self._make_ready(name, connection)
+        elif self._try_wait_aside(step, queue[0]):
+            self._finish(queue)
+        else:
+            if isinstance(step, PageWait):
+                self._share(step, queue, end_s)
+            self._run_job(step, partial(self._make_ready, name, connection))
+
+    def _schedule_next_slice(self, end_s: float) -> None:
+        """Give the event loop back after a slice that was meant to end at `end_s`, and has left queries ready."""
+        self.interruption_count += 1
+        overrun_s = self._now_s() - end_s
+        if overrun_s > SLICE_S:
+            # The slice took much too long, so pause briefly to let payments catch up.
+            self._loop.call_later(min(overrun_s, _PAUSE_S_MAX), self._run_slice)
+        else:
+            self._loop.call_soon(self._run_slice)
 
     def _try_wait_aside(self, job: DiskJob, query: PendingQuery) -> bool:
         """Run the job of a light lookup of balances, and queue the lookup anew after it. Return False for others."""
@@ -188,24 +227,31 @@ class QueryScheduler:
         if not query.is_balance or query.is_heavy or len(self._waiting_aside) >= _WAITING_ASIDE_MAX:
             return False
         self._waiting_aside.append(query)
-        self.update_counts(query.call, 1)
+        self.update_counts(query.call, 1)  # It stays unanswered, though it is subtracted when it leaves its queue.
         self._run_job(job, resume)
         return True
 
     def _share(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
+        """Add the pages that the queue's later queries will need to the first query's wait, until `end_s`."""
         for query in islice(queue, 1, _SHARING_MAX):
             if self._now_s() >= end_s:
                 return
-            if query.wanted is not None and not wait.add(query.wanted):
+            if query.wanted is None:
+                continue
+            may_need_more = wait.add(query.wanted)
+            if not may_need_more:
                 query.wanted = None
 
     def _finish(self, queue: deque[PendingQuery]) -> None:
+        """Remove the first query of `queue`, which has ended or stepped aside, and start the next one."""
         query = queue.popleft()
         call = query.call
         self.update_counts(call, -1)
         if query.is_heavy:
-            (heavy := self._heavy[call.caller.name]).remove(call.connection)
+            heavy = self._heavy[call.caller.name]
+            heavy.remove(call.connection)
             if len(heavy) >= HEAVY_MAX:
+                # A waiting connection has moved up into the last of the places that may run.
                 self._make_ready(call.caller.name, heavy[HEAVY_MAX - 1])
         if queue:
             self._start(queue[0])
@@ -213,27 +259,29 @@ class QueryScheduler:
             del self._queues[call.connection]
 
     def _set_aside(self, work: LongWork, query: PendingQuery) -> None:
+        """Queue a query behind the others that have this kind of long work."""
         self._long[work].append(query)
-        self.update_counts(query.call, 1)
+        self.update_counts(query.call, 1)  # It stays unanswered, though it is subtracted when it leaves its queue.
         self.interruption_count += 1
         if len(self._long[work]) == 1:
             self._loop.call_soon(self._run_long, work)
 
     def _run_long(self, work: LongWork) -> None:
         """Run the queries that wait for this kind of work, for one slice of time or until one needs the disk."""
-        end = self._now_s() + self._priority.slice_s
+        end_s = self._now_s() + self._priority.slice_s
         self.slice_count += 1
         while queue := self._long.get(work):
             step = self._run_step(queue[0])
             if isinstance(step, DiskJob):
                 self._run_job(step, partial(self._run_long, work))
                 return
-            if step is _DONE or step not in (None, work):
+            if step not in (None, work):
+                # The query has ended, or it goes on to another kind of long work.
                 query = queue.popleft()
                 self.update_counts(query.call, -1)
                 if isinstance(step, LongWork):
                     self._set_aside(step, query)
-            if queue and self._now_s() >= end:
+            if queue and self._now_s() >= end_s:
                 self.interruption_count += 1
                 self._loop.call_soon(self._run_long, work)
                 return
@@ -263,4 +311,6 @@ class QueryScheduler:
 
 def _are_light(queue: deque[PendingQuery], name: str) -> bool:
     """Return whether the first two queries of a connection are light, and the second is still of the caller `name`."""
-    return len(queue) > 1 and not queue[0].is_heavy and not queue[1].is_heavy and queue[1].call.caller.name == name
+    if len(queue) < 2 or queue[0].is_heavy or queue[1].is_heavy:
+        return False
+    return queue[1].call.caller.name == name

@@ -190,9 +190,12 @@ class WriteQueue:
             request = write.request
             connection = write.call.connection
             fits = request.weight <= events and request.size_bytes <= size_bytes
-            # A request goes if it fits, and with `only_small` if it is small too. Otherwise the batch's first request
-            # goes even above the event limit; no single request exceeds the byte limit.
-            may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
+            may_go = fits
+            if only_small:
+                may_go = fits and request.weight <= self.small_events_max
+            elif not batch:
+                # The batch's first request goes even above the event limit. No single request exceeds the byte limit.
+                may_go = True
             if connection not in connections or not may_go or write in self.held:
                 connections.discard(connection)
                 left.append(write)
@@ -298,10 +301,11 @@ class WriteThrottle:
         connections = set[CallerConnection]()
         for write in writes:
             name = write.call.caller.name
-            cost = is_behind * _metadata_bytes_max(write)
+            cost = _metadata_bytes_max(write) if is_behind else 0
             is_large = write.request.weight > self._small_events_max
             is_resting = is_large and self._priority.is_resting(name) and bool(writers - {name})
-            if write.call.connection in connections or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
+            is_over_allowance = cost > 0 and spent[name] + cost > ALLOWANCE_BYTES
+            if write.call.connection in connections or is_resting or is_over_allowance:
                 held.add(write)
                 connections.add(write.call.connection)
             else:

@@ -123,7 +123,6 @@ class AdminOperations:
 
     def add_access(self, call: Call, request: ExpiringAccess) -> None:
         role = request.role.value
-        accounts = request.accounts
         if request.name == call.caller.name:
             # Refuse a token named like its granter, as its role would also restrict the granter's certificate.
             call.refuse(
@@ -133,25 +132,12 @@ class AdminOperations:
         if not operations_of(request.role) <= with_current_rights(call.caller, self._ledger.access).operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not give the role {role}, which allows more than its own")
             return
-        if accounts and request.role in (Role.MONITOR, Role.ADMIN):
-            raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
-        if accounts and not is_id(accounts):
-            raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
-        if set(request.without) - {"backdate"} and not (accounts and request.role is Role.PAYER):
-            raise ProtocolError(
-                "without: capture and metadata can be withheld only from a payer that is limited to some accounts"
-            )
-        if request.without and request.role is not Role.PAYER:
-            raise ProtocolError(f"without: found the role {role}, but only a payer has the right to back-date")
-        if "relay" in request.extra and request.role is not Role.READER:
-            raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
-        if "force" in request.extra and (accounts or request.role is not Role.PAYER):
-            raise ProtocolError(
-                "extra: only a payer for all accounts can get the right to force, which can create money"
-            )
-        entry = Access(request.name, role, request.token, accounts).without(*request.without).with_extra(*request.extra)
-        description = " without ".join((f"add_access {request.name} {role} {accounts}".rstrip(), *entry.withheld))
-        description = " with ".join((description, *entry.extra))
+        _check_scope_and_rights(request)
+        entry = Access(request.name, role, request.token, request.accounts)
+        entry = entry.without(*request.without).with_extra(*request.extra)
+        description = f"add_access {request.name} {role} {request.accounts}".rstrip()
+        description += "".join(f" without {right}" for right in entry.withheld)
+        description += "".join(f" with {right}" for right in entry.extra)
         if request.expires_at:
             entry = entry.until(request.expires_at)
             description += f" until {utc_text(request.expires_at, 'T')}Z"
@@ -383,3 +369,25 @@ class AutomationOperations:
     def _log_next(self) -> None:
         if self._replica.raft.is_ready and (steps := unlogged_steps(self._replica)):
             self._group_commit.record(audit_event_of(self._replica.ledger, steps[0]))
+
+
+def _check_scope_and_rights(request: ExpiringAccess) -> None:
+    """Raise ProtocolError if a new token's accounts, withheld rights or extra rights do not go with its role."""
+    role = request.role
+    accounts = request.accounts
+    is_limited_payer = role is Role.PAYER and bool(accounts)
+    is_unlimited_payer = role is Role.PAYER and not accounts
+    if accounts and role in (Role.MONITOR, Role.ADMIN):
+        raise ProtocolError(f"accounts: found {accounts!r} for the role {role.value}, which uses no accounts")
+    if accounts and not is_id(accounts):
+        raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
+    if set(request.without) - {"backdate"} and not is_limited_payer:
+        raise ProtocolError(
+            "without: capture and metadata can be withheld only from a payer that is limited to some accounts"
+        )
+    if request.without and role is not Role.PAYER:
+        raise ProtocolError(f"without: found the role {role.value}, but only a payer has the right to back-date")
+    if "relay" in request.extra and role is not Role.READER:
+        raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
+    if "force" in request.extra and not is_unlimited_payer:
+        raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can create money")

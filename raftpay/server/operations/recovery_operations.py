@@ -68,9 +68,12 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
     """
     if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
         return True
-    # Find the recovery that lost data. If its record lacks `fork`, it was made by a release without `admit_writes`.
-    loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
-    return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
+    loss = next(recovery for recovery in epoch.line if recovery.lineage == epoch.lineage)
+    # If the record of the recovery that lost data lacks `fork`, it was made by a release without `admit_writes`.
+    is_from_old_release = loss.fork is None and not loss.is_copy
+    if command_version < SETTINGS_VERSION or is_from_old_release:
+        return None
+    return False
 
 
 def admission_event(by: str, lineage: int) -> AuditEvent:
@@ -105,8 +108,9 @@ class LossOperations:
             self._submit(call, closing_event(call.caller.recorded_name, bootstrap_id, state, reason))
 
     def skip_lost(self, call: Call, request: SkippedIds) -> None:
-        if wrong := [id_ for id_ in request.ids if id_ == "*" or not (id_.isascii() and id_.isprintable())]:
-            raise ProtocolError(f"ids: found {wrong[0]!r}, expected an id, or the start of ids followed by *")
+        for id_ in request.ids:
+            if id_ == "*" or not (id_.isascii() and id_.isprintable()):
+                raise ProtocolError(f"ids: found {id_!r}, expected an id, or the start of ids followed by *")
         loss = self._loss(request.bootstrap_id)
         self._submit(call, skipping_event(call.caller.recorded_name, loss.bootstrap_id, request.ids))
 
@@ -293,9 +297,9 @@ class EpochOperations:
         """
         epoch = self._machine.epoch
         own = self._raft.bootstrap_id
-        lineage = (
-            epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
-        )
+        lineage = own
+        if epoch.origin is not None and (is_complete or epoch.origin.successor == own):
+            lineage = epoch.origin.lineage
         # A node of an earlier release would drop the field, so it is set only when no member is that old.
         may_note = self._raft.command_version >= LOSSES_VERSION
         bypassed_id = self._takeover.bypassed_id if self._takeover is not None and may_note else 0

@@ -93,9 +93,10 @@ class RelayTable:
         A relay stops with its cluster's lease, which the successor has waited for, so another relay may start at once.
         """
         epoch = self._machine.epoch
-        if record.time > epoch.time or not epoch.is_open or epoch.origin is None or epoch.origin.successor:
-            return False
-        return MODE_KEY in self._ledger.settings
+        origin = epoch.origin
+        # A planned switchover names its successor in the old cluster's log, and a failover does not.
+        has_failed_over = epoch.is_open and origin is not None and not origin.successor
+        return has_failed_over and record.time <= epoch.time and MODE_KEY in self._ledger.settings
 
     def records(self) -> dict[str, RelayRecord]:
         keys = sorted(key for key in self._ledger.settings if key.startswith(_KIND))
@@ -105,13 +106,15 @@ class RelayTable:
         """Return the state of all endpoints, except a revoked token's endpoint that another token now serves."""
         records = self.records()
         access = self._ledger.access
-        revoked = {one.owner for one in records.values() if one.owner in access and not access[one.owner].role}
-        served = {(one.name, one.target) for one in records.values() if one.owner not in revoked}
-        return [
-            self._info(key, one)
-            for key, one in records.items()
-            if one.owner not in revoked or (one.name, one.target) not in served
-        ]
+        owners = {record.owner for record in records.values()}
+        revoked = {owner for owner in owners if owner in access and not access[owner].role}
+        served = {(record.name, record.target) for record in records.values() if record.owner not in revoked}
+        endpoints = []
+        for key, record in records.items():
+            is_replaced = record.owner in revoked and (record.name, record.target) in served
+            if not is_replaced:
+                endpoints.append(self._info(key, record))
+        return endpoints
 
     def _info(self, key: str, record: RelayRecord) -> EndpointInfo:
         progress = record.progress
@@ -119,7 +122,12 @@ class RelayTable:
         now = self.now()
         lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
         may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
-        since = progress.waiting_since or (record.time if lag_events and not may_send else now)
+        if progress.waiting_since:
+            since = progress.waiting_since
+        elif lag_events and not may_send:
+            since = record.time  # Nobody sends, so count the lag from the last report.
+        else:
+            since = now
         return EndpointInfo(
             id=_id(key),
             name=record.name,
@@ -149,75 +157,94 @@ class RelayOperations:
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
     def report(self, call: Call, params: RelayRequest) -> None:
+        """Store the progress that a relay reports, if it may, and answer with the endpoint's stored state."""
         request = params.report
         # Unlike a payment, a report is accepted after a data loss, since the relay must announce the loss to receivers.
         self._group_commit.check_writable()
         arrived_s = time.monotonic()
         owner = call.caller.recorded_name
-        key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))
-        found = self._table.get(key)
+        key = _key(owner, request.name, request.target)
+        former_key = _key(owner, request.name, request.replaces)
+        stored = self._table.get(key)
         former = self._table.get(former_key)
 
-        def reply(*, is_kept: bool = True) -> RelayReply:
-            record = self._table.get(key)
-            namesake = None if record else self._unstored.get(owner, {}).get(key) or self._find_namesake(call, request)
-            lease = None if self._fence is None else self._fence.lease
-            if lease is not None and lease.left_s > 0:
-                # The relay counts from when it sent the report, and a slow backup may have held that for long.
-                lease = replace(lease, left_s=lease.left_s + time.monotonic() - arrived_s)
-            return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
+        def answer(*, is_kept: bool = True) -> None:
+            call.answer(self._reply(call, request, owner, arrived_s, is_kept=is_kept))
 
-        may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
-            call.caller, self._ledger.access
+        def finish(result: int) -> None:
+            # If the endpoint has a new target, forget the record of the former target, unless a relay still serves it.
+            is_former_needless = former is not None and not former.is_held and former_key != key
+            if not result and is_former_needless:
+                self._write(call, former_key, None, lambda _: answer())
+            else:
+                answer(is_kept=not result)
+
+        if not self._may_store(call) or (stored is None and self._is_full(owner)):
+            self._keep_in_memory(owner, key, request)
+            answer(is_kept=False)
+            return
+        if request.progress is None or (stored and not _may_write(request, stored)):
+            answer()
+            return
+        self._unstored.get(owner, {}).pop(key, None)
+        record = RelayRecord(
+            owner,
+            request.name,
+            request.target,
+            holder=request.holder,
+            time=self._table.now(),
+            is_held=not request.is_leaving,
+            progress=request.progress,
+            orders=stored.orders if stored else RelayOrders(),
+            sending_s=request.sending_s,
         )
-        if not may_store or (found is None and self._is_full(owner)):
-            own = self._unstored.setdefault(owner, {})
-            if request.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
-                own[key] = RelayRecord(
-                    owner, request.name, request.target, holder="", time=0, is_held=False, progress=request.progress
-                )
-            call.answer(reply(is_kept=False))
-        elif request.progress is None or (found and not _may_write(request, found)):
-            call.answer(reply())
-        else:
-            self._unstored.get(owner, {}).pop(key, None)
-            now = self._table.now()
-            orders = found.orders if found else RelayOrders()
-            new = RelayRecord(
-                owner,
-                request.name,
-                request.target,
-                holder=request.holder,
-                time=now,
-                is_held=not request.is_leaving,
-                progress=request.progress,
-                orders=orders,
-                sending_s=request.sending_s,
-            )
+        self._write(call, key, record, finish)
 
-            def finish(result: int) -> None:
-                if result or former is None or former.is_held or former_key == key:
-                    call.answer(reply(is_kept=not result))
-                else:
-                    self._write(call, former_key, None, lambda _: call.answer(reply()))
-
-            self._write(call, key, new, finish)
+    def _may_store(self, call: Call) -> bool:
+        return self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(call.caller, self._ledger.access)
 
     def _is_full(self, owner: str) -> bool:
         return sum(key.startswith(f"{_KIND}{owner}/") for key in self._ledger.settings) >= ENDPOINTS_OF_OWNER_MAX
 
+    def _keep_in_memory(self, owner: str, key: str, request: RelayReport) -> None:
+        records = self._unstored.setdefault(owner, {})
+        has_room = key in records or len(records) < ENDPOINTS_OF_OWNER_MAX
+        if request.progress and has_room:
+            records[key] = RelayRecord(
+                owner, request.name, request.target, holder="", time=0, is_held=False, progress=request.progress
+            )
+
+    def _reply(self, call: Call, request: RelayReport, owner: str, arrived_s: float, *, is_kept: bool) -> RelayReply:
+        key = _key(owner, request.name, request.target)
+        record = self._table.get(key)
+        namesake = None
+        if not record:
+            namesake = self._unstored.get(owner, {}).get(key) or self._find_namesake(call, request)
+        lease = None if self._fence is None else self._fence.lease
+        if lease is not None and lease.left_s > 0:
+            # The relay counts from when it sent the report, and a slow backup may have held that for long.
+            lease = replace(lease, left_s=lease.left_s + time.monotonic() - arrived_s)
+        return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
+
     def _find_namesake(self, call: Call, request: RelayReport) -> RelayRecord | None:
+        """Return the record of this name from which an endpoint without a record of its own could continue.
+
+        That is the caller's own record, or one for the same target from a caller who sees the same accounts. A record
+        for the same target is preferred, and then the newest.
+        """
+        owner = call.caller.recorded_name
+
         def accounts_of(name: str) -> str:
             return entry.accounts if (entry := self._ledger.access.get(name)) else ""
 
-        owner = call.caller.recorded_name
-        found = (
-            one
-            for one in self._table.records().values()
-            if one.name == request.name
-            and (one.owner == owner or (one.target == request.target and accounts_of(one.owner) == accounts_of(owner)))
-        )
-        return max(found, key=lambda one: (one.target == request.target, one.time), default=None)
+        def is_usable(record: RelayRecord) -> bool:
+            if record.owner == owner:
+                return True
+            return record.target == request.target and accounts_of(record.owner) == accounts_of(owner)
+
+        named = (record for record in self._table.records().values() if record.name == request.name)
+        usable = filter(is_usable, named)
+        return max(usable, key=lambda record: (record.target == request.target, record.time), default=None)
 
     def steer(self, call: Call, request: SteerRelayRequest) -> None:
         key, record = self._find_endpoint(request.endpoint)
@@ -242,12 +269,13 @@ class RelayOperations:
         self._write(call, key, new, lambda _: call.answer(_id(key)), what)
 
     def _find_endpoint(self, name: str) -> tuple[str, RelayRecord]:
-        shown = [one.id for one in self._table.endpoints()]
-        found = [
-            (key, one)
-            for key, one in self._table.records().items()
-            if name == _id(key) or (name in (one.name, one.name.partition(".")[2]) and _id(key) in shown)
-        ]
+        """Return the key and record of the one endpoint that `name` means: an id, or the name of a shown endpoint."""
+        shown = [endpoint.id for endpoint in self._table.endpoints()]
+        found = []
+        for key, record in self._table.records().items():
+            has_name = name in (record.name, record.name.partition(".")[2])
+            if name == _id(key) or (has_name and _id(key) in shown):
+                found.append((key, record))
         if len(found) != 1:
             ids = ", ".join(([_id(key) for key, _ in found] or shown)[:20])
             expected = f"expected one of {ids}" if ids else "but no relay has reported to this cluster"
@@ -255,10 +283,12 @@ class RelayOperations:
         return found[0]
 
     def _skips(self, record: RelayRecord, event: str) -> tuple[str, ...]:
+        """Return the events that the endpoint is to skip: those that it has not passed yet, and now `event` too."""
         passed = order_of(record.progress.cursor)
         at = try_position(event)
         lineages = self._replica.machine.epoch.lineages(self._replica.raft.bootstrap_id)
-        is_ahead = at and self._ledger.changes.has(at) and lineages.cursor_at(at) == event and sum(at) > passed
+        is_in_ledger = at is not None and self._ledger.changes.has(at) and lineages.cursor_at(at) == event
+        is_ahead = is_in_ledger and order_of(event) > passed
         if not event or not (is_ahead or event == record.progress.event):
             raise ProtocolError(
                 f"event: found {event!r}, expected the cursor of an event that {record.name} has not confirmed; "

@@ -65,9 +65,26 @@ def _in_kept_lineage(after: str, epoch: Epoch, bootstrap_id: int, lineages: Line
     A node gives out such cursors if it cannot foresee that (cursor_epoch.py), and so does release 0.5.0.
     """
     own = f"{bootstrap_id:x}"
-    if lineage_of(after) != own or lineages.knows(after) or epoch.fork is None or order_of(after) > sum(epoch.fork):
-        return after
-    return lineages.newest.first + after.removeprefix(own)
+    is_unknown_own = lineage_of(after) == own and not lineages.knows(after)
+    if is_unknown_own and epoch.fork is not None and order_of(after) <= sum(epoch.fork):
+        return lineages.newest.first + after.removeprefix(own)
+    return after
+
+
+def _reported_losses(lineages: Lineages, epoch: Epoch, bootstrap_id: int) -> list[Loss]:
+    """Return the data losses that a reader may learn of.
+
+    The loss of a restore is withheld until an operator opens the ledger, because the restore could be abandoned.
+    """
+    if epoch.is_open or epoch.successor:
+        return list(lineages.losses)
+    return [loss for loss in lineages.losses if loss.lineage != f"{bootstrap_id:x}"]
+
+
+def _since_of(after: str) -> int:
+    """Return the time in the "@NANOSECONDS" with which a cursor may end, or 0."""
+    timed = _SINCE.search(after)
+    return min(int(timed[1]), TIME_MAX) if timed else 0
 
 
 def changes_after(
@@ -77,44 +94,52 @@ def changes_after(
 
     Raises Rejected for a bad cursor, or NotCommitted if another node may be able to answer.
     """
-    after = request.after[:80]
-    timed = _SINCE.search(request.after)
-    since = min(int(timed[1]), TIME_MAX) if timed else 0
+    since = _since_of(request.after)
     lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
-    # Do not report the data loss of a restore until an operator opens the ledger, as the restore could be abandoned.
-    losses = [
-        loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
-    ]
+    losses = _reported_losses(lineages, epoch, bootstrap_id)
     valid = _valid_lineages(lineages, request)
-    if timed and not timed.start():
+    if _SINCE.match(request.after):  # It is a time without a cursor.
         position: LedgerPosition | None = yield from ledger.changes.before(since)
     else:
         position = _position(ledger, _in_kept_lineage(request.after, epoch, bootstrap_id, lineages), valid)
-    if position is not None:
-        make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
-        page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
-        if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
-            # Withhold a cursor from after an unreported data loss, or its reader would never learn of the loss.
-            raise NotCommitted(_UNOPENED)
-        return replace(page, losses=losses, is_copy=epoch.is_copy)
+    if position is None:
+        raise _cursor_error(ledger, request, epoch, bootstrap_id, lineages)
+    read_page = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
+    page = yield from read_page(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
+    if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
+        # Withhold a cursor from after an unreported data loss, or its reader would never learn of the loss.
+        raise NotCommitted(_UNOPENED)
+    return replace(page, losses=losses, is_copy=epoch.is_copy)
+
+
+def _cursor_error(
+    ledger: Ledger, request: ChangesRequest, epoch: Epoch, bootstrap_id: int, lineages: Lineages
+) -> Exception:
+    """Return the error that says why the request's cursor names no position in this node's ledger."""
+    after = request.after[:80]
     if after == "end":
-        raise Rejected(
+        return Rejected(
             "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "
             "seconds. Until then, read from the start",
             code="unsupported",
         )
     if try_position(request.after) is None:
-        raise Rejected(
+        return Rejected(
             f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
         )
-    if (loss := lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)) is not None:
-        raise _cursor_lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
+    valid = _valid_lineages(lineages, request)
+    loss = lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)
+    if loss is not None:
+        if loss not in _reported_losses(lineages, epoch, bootstrap_id):
+            return NotCommitted(_UNOPENED)
+        return _cursor_lost(after, loss, valid, _since_of(request.after))
     if request.read == "local" and (lineages.knows(after) or not ledger.time):
-        raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
-    if lineages.knows(after) and not (epoch.is_open or epoch.successor or epoch.lineage == bootstrap_id):
+        return NotCommitted(f"this node has not come as far as {after} yet; ask another one")
+    is_unopened = not epoch.is_open and not epoch.successor
+    if lineages.knows(after) and is_unopened and epoch.lineage != bootstrap_id:
         # The ledger expected to lose nothing, but lacks this event. The opening will report the loss.
-        raise NotCommitted(_UNOPENED)
-    raise CursorLost(
+        return NotCommitted(_UNOPENED)
+    return CursorLost(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
         "read may be gone. Read again from the start, or from a time before the loss, and compare with what you have"
     )

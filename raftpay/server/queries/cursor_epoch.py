@@ -19,6 +19,8 @@ class CursorEpoch:
     def current(self) -> Epoch:
         """Return the epoch by which queries make and check their cursors."""
         epoch = self._machine.epoch
-        if epoch.is_open or epoch.successor or epoch.is_copy or epoch.origin is None or not self._expects_no_loss:
+        if epoch.is_open or epoch.successor:
+            return epoch  # The opening has decided the lineage.
+        if epoch.is_copy or epoch.origin is None or not self._expects_no_loss:
             return epoch
         return replace(epoch, lineage=epoch.origin.lineage)

@@ -7,6 +7,7 @@ import hashlib
 import os
 import resource
 import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -50,26 +51,41 @@ def memory_free_bytes() -> int | None:
     available_kb = _number_after(b"MemAvailable:", machine)
     if available_kb is None:
         return None
-    free = available_kb * 1024
+    free = min([available_kb * 1024, *_left_of_process_limits(machine), *_left_of_cgroup_limits()])
+    return max(0, free)
+
+
+def _left_of_process_limits(meminfo: bytes) -> Iterator[int]:
+    """Yield the bytes that are left under strict overcommit, if that is on, and under each rlimit that is set."""
     if _read("/proc/sys/vm/overcommit_memory").strip() == _STRICT_OVERCOMMIT:
-        limit_kb, committed_kb = (_number_after(name, machine) or 0 for name in (b"CommitLimit:", b"Committed_AS:"))
-        free = min(free, 1024 * (limit_kb - committed_kb))
-    for kind, counted in ((resource.RLIMIT_DATA, b"VmData:"), (resource.RLIMIT_AS, b"VmSize:")):
-        if (size_max := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
-            free = min(free, size_max - 1024 * (_number_after(counted, _read("/proc/self/status")) or 0))
+        limit_kb = _number_after(b"CommitLimit:", meminfo) or 0
+        committed_kb = _number_after(b"Committed_AS:", meminfo) or 0
+        yield 1024 * (limit_kb - committed_kb)
+    for kind, usage_name in ((resource.RLIMIT_DATA, b"VmData:"), (resource.RLIMIT_AS, b"VmSize:")):
+        limit = resource.getrlimit(kind)[0]
+        if limit != resource.RLIM_INFINITY:
+            used_kb = _number_after(usage_name, _read("/proc/self/status")) or 0
+            yield limit - 1024 * used_kb
+
+
+def _left_of_cgroup_limits() -> Iterator[int]:
+    """Yield the bytes that are left in each cgroup with a memory limit, from this process's own up to the root."""
     for line in os.fsdecode(_read("/proc/self/cgroup")).splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers not in ("", "memory"):
             continue
-        limit_names, used_name, cache_names = _MEMORY_V1 if controllers else _MEMORY_V2
+        limit_names, used_name, (cache_name, tmpfs_name) = _MEMORY_V1 if controllers else _MEMORY_V2
         own = Path(group.lstrip("/"))
-        for folder in (_CGROUPS / controllers / part for part in (own, *own.parents)):
-            limits = [int(text) for name in limit_names if (text := _read(folder / name).strip()).isdigit()]
-            if (limit := min(limits, default=_NO_LIMIT)) < _NO_LIMIT:
-                stat = _read(folder / "memory.stat")
-                cache, kept = (_number_after(name, stat) or 0 for name in cache_names)
-                free = min(free, limit - int(_read(folder / used_name) or 0) + cache - kept)
-    return max(0, free)
+        for level in (own, *own.parents):
+            folder = _CGROUPS / controllers / level
+            texts = [_read(folder / name).strip() for name in limit_names]
+            limit = min((int(text) for text in texts if text.isdigit()), default=_NO_LIMIT)
+            if limit >= _NO_LIMIT:
+                continue
+            stat = _read(folder / "memory.stat")
+            freeable = (_number_after(cache_name, stat) or 0) - (_number_after(tmpfs_name, stat) or 0)
+            used = int(_read(folder / used_name) or 0)
+            yield limit - used + freeable
 
 
 def _number_after(name: bytes, text: bytes) -> int | None:

@@ -166,22 +166,39 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
         ("catch_up_left_bytes", "Bytes that a catch-up has yet to fetch", catch_up.left_bytes if catch_up else 0),
     ):
         yield GaugeMetricFamily(f"raftpay_{name}", meaning, count)
-    ledger = GaugeMetricFamily("raftpay_ledger_info", "Which ledger this node keeps", labels=["bootstrap_id"])
-    if status.founding_id:
-        ledger.add_metric([f"{status.founding_id:x}"], 1)
-    behind = GaugeMetricFamily("raftpay_standby_behind_seconds", "Age of a standby's newest entry, on its leader")
-    if status.leads and status.following and status.following.time:
-        behind.add_metric([], max(0.0, time.time() - status.following.time / 1e9))
-    tested = GaugeMetricFamily("raftpay_backup_verified_age_seconds", "Age of the last good restore test, or +Inf")
-    if shipping and shipping.verified_ns is not None and status.epoch.is_open:
-        tested.add_metric([], max(0.0, time.time() - shipping.verified_ns / 1e9) if shipping.verified_ns else inf)
-    left = GaugeMetricFamily("raftpay_catch_up_left_seconds", "Estimated time for the current step of a catch-up")
-    if catch_up and catch_up.left_s is not None:
-        left.add_metric([], catch_up.left_s)
     conditions = GaugeMetricFamily("raftpay_condition", "Whether this node has the condition", labels=["condition"])
     for name, evidence in evidence_in(status).items():
         conditions.add_metric([name], bool(evidence))
-    yield from (ledger, behind, tested, left, conditions)
+    yield from _optional_gauges(status)
+    yield conditions
+
+
+def _optional_gauges(status: NodeStatus) -> Iterator[Metric]:
+    """Yield the gauges that have a value only on some nodes, or only at some times."""
+    ledger = GaugeMetricFamily("raftpay_ledger_info", "Which ledger this node keeps", labels=["bootstrap_id"])
+    if status.founding_id:
+        ledger.add_metric([f"{status.founding_id:x}"], 1)
+    yield ledger
+
+    behind = GaugeMetricFamily("raftpay_standby_behind_seconds", "Age of a standby's newest entry, on its leader")
+    if status.leads and status.following and status.following.time:
+        behind.add_metric([], _age_s(status.following.time))
+    yield behind
+
+    tested = GaugeMetricFamily("raftpay_backup_verified_age_seconds", "Age of the last good restore test, or +Inf")
+    verified_ns = status.shipping.verified_ns if status.shipping else None
+    if verified_ns is not None and status.epoch.is_open:
+        tested.add_metric([], _age_s(verified_ns) if verified_ns else inf)
+    yield tested
+
+    left = GaugeMetricFamily("raftpay_catch_up_left_seconds", "Estimated time for the current step of a catch-up")
+    if status.catch_up and status.catch_up.left_s is not None:
+        left.add_metric([], status.catch_up.left_s)
+    yield left
+
+
+def _age_s(time_ns: int) -> float:
+    return max(0.0, time.time() - time_ns / 1e9)
 
 
 def _values(sample: Sample) -> Iterator[tuple[str, IndicatorInfo, list[str], dict[str, float]]]:
@@ -251,11 +268,10 @@ class HealthPort:
         leader = raft.health.peers.get(raft.leader or "")
         # Under load a follower is always slightly behind, so compare with the commit index of a second ago.
         has_all_due = self._due_index is not None and raft.applied_index >= self._due_index
-        unready = why_not_ready(
-            status,
-            is_current=raft.is_ready if raft.role == LEADER else has_all_due,
-            is_leader_refusing=bool(status.refusal or raft.dispute or (leader and leader.is_refusing)),
-        )
+        is_current = raft.is_ready if raft.role == LEADER else has_all_due
+        has_refusing_leader = leader is not None and leader.is_refusing
+        is_leader_refusing = bool(status.refusal or raft.dispute or has_refusing_leader)
+        unready = why_not_ready(status, is_current=is_current, is_leader_refusing=is_leader_refusing)
         self._due_index = raft.leader_commit_index
         self._readiness = time.monotonic(), unready
         self._metrics.state = status, not unready

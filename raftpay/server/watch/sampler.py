@@ -184,7 +184,11 @@ class Sampler:
         fsyncs = health.fsyncs.last
         commits = health.commits.last
         delays = health.loop_delays.last
+        # An fsync or a disk probe that has not returned yet counts with the time that it has taken so far.
         unfinished_s = max(self._raft.syncing_s, new.steady_s - (self._probing_s or new.steady_s))
+        # Use the mean of the middle half. A median would be coarse, as the loop's clock can be rounded to 1 ms.
+        quarter = len(commits) // 4
+        middle_commits = commits[quarter : len(commits) - quarter]
         shipping = status.shipping
         expires_s = status.certificate_expires_s
         declined = self._service.group_commit.proposer.declined
@@ -198,8 +202,7 @@ class Sampler:
             commit_index=status.commit_index,
             applied_index=status.applied_index,
             commits=len(commits),
-            # Use the mean of the middle half. A median would be coarse, as the loop's clock can be rounded to 1 ms.
-            commit_s=fmean(commits[len(commits) // 4 : len(commits) - len(commits) // 4]) if commits else None,
+            commit_s=fmean(middle_commits) if commits else None,
             commit_max_s=max(commits, default=None),
             events=new.events - old.events,
             declined=dict(declined),
@@ -293,4 +296,7 @@ def _median(ordered: Sequence[float]) -> float | None:
 
 
 def _share(old_s: float | None, new_s: float | None, span_s: float) -> float | None:
-    return None if old_s is None or new_s is None or span_s <= 0 else min(1.0, (new_s - old_s) / span_s)
+    """Return the share of `span_s` by which a running total of seconds has grown, or None if that is unknown."""
+    if old_s is None or new_s is None or span_s <= 0:
+        return None
+    return min(1.0, (new_s - old_s) / span_s)

@@ -54,10 +54,10 @@ class ExpirySweeper:
         if self._is_closed or self._proposer.in_flight:
             return
         is_disputed = bool(self._raft.dispute)
-        is_backup_synchronous = self._machine.synchronous_term > 0
+        # A sweep is due some time after the last command, or when the next hold expires if that is earlier.
         if is_disputed:
             interval_ns = _DISPUTED_INTERVAL_NS
-        elif is_backup_synchronous:
+        elif self._machine.synchronous_term > 0:
             interval_ns = _SYNCHRONOUS_INTERVAL_NS
         else:
             interval_ns = _IDLE_INTERVAL_NS
@@ -67,8 +67,11 @@ class ExpirySweeper:
         if self._timer is not None and self._due_ns <= due_ns:
             # Keep the timer, although it will fire too early. That is cheaper than setting it again after each command.
             return
-        if self._raft.role != LEADER or not self._machine.epoch.is_open:
-            return
+        if self._raft.role == LEADER and self._machine.epoch.is_open:
+            self._sweep_or_wait(due_ns, is_disputed=is_disputed)
+
+    def _sweep_or_wait(self, due_ns: int, *, is_disputed: bool) -> None:
+        """Propose the sweep that is due at `due_ns` if that is possible now, and otherwise set the timer."""
         if not self._raft.is_ready and not is_disputed:
             self._set_timer(_READY_S, due_ns=_EARLIEST_NS)
         elif self._lifecycle.missing_payments:

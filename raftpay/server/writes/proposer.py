@@ -97,7 +97,8 @@ class CommandProposer:
         return is_backup_synchronous and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
 
     def unanswered_writes(self) -> Iterator[QueuedWrite]:
-        return (write for batch in self.in_flight.values() for write in batch if write.call.is_open)
+        writes = (write for batch in self.in_flight.values() for write in batch)
+        return (write for write in writes if write.call.is_open)
 
     def now_ns(self) -> int:
         """Return the timestamp that a command would get now, or an estimate if this node cannot propose commands."""
