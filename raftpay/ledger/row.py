@@ -219,9 +219,10 @@ def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
 
 def join_columns(parts: Sequence[RowColumns]) -> RowColumns:
     """Concatenate the rows of all parts into a new RowColumns. There must be at least one part."""
+    pieces_by_column = zip(*(part.all for part in parts), strict=True)
     return RowColumns(
-        joined_texts(cells) if column.type == TEXT else _joined_numbers(cells)
-        for column, cells in zip(COLUMNS, zip(*(part.all for part in parts), strict=True), strict=True)
+        joined_texts(pieces) if column.type == TEXT else _joined_numbers(pieces)
+        for column, pieces in zip(COLUMNS, pieces_by_column, strict=True)
     )
 
 

@@ -48,7 +48,9 @@ def retry_advice(
         return "look_first"
     if spends_id(result, flags=flags, is_transaction=is_transaction):
         return "same_id" if is_repeat else "new_id"
-    return "new_id" if result is _R.ID_ALREADY_FAILED or (is_transaction and result is _R.ID_INVALID) else "never"
+    if result is _R.ID_ALREADY_FAILED or (is_transaction and result is _R.ID_INVALID):
+        return "new_id"
+    return "never"
 
 
 def repeat_sentence(result: Result) -> str:

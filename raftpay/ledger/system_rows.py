@@ -78,7 +78,9 @@ def has_successor(flags: int, amount: int, reserved: int) -> bool:
 
     `reserved` is the amount that the hold had reserved.
     """
-    return bool(flags & ADJUST or (flags & KEEP_REST and flags & POST and amount < reserved))
+    if flags & ADJUST:
+        return True
+    return bool(flags & KEEP_REST and flags & POST and amount < reserved)
 
 
 def successors_max(events: Iterable[Transfer]) -> int:

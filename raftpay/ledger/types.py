@@ -160,12 +160,8 @@ class _AccountMeta(StructMeta):
     def __call__(cls, *args: object, **fields: object) -> Any:
         account = super().__call__(*args, **fields)
         is_given = "overdraft_limit" in fields or len(args) == _LIMIT_POSITION + 1
-        if (
-            is_given
-            and account.overdraft_limit == 0
-            and isinstance(account.flags, int)
-            and not account.flags & bits.LIMITS
-        ):
+        is_given_zero = is_given and account.overdraft_limit == 0
+        if is_given_zero and isinstance(account.flags, int) and not account.flags & bits.LIMITS:
             warnings.warn(
                 "overdraft_limit=0 has no effect without a flag, so this account can be overdrawn without limit. Add "
                 "flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS to forbid overdrafts, or leave overdraft_limit out",

@@ -90,6 +90,15 @@ class _Runs:
         # The runs cover this many accounts.
         self.count = 0
 
+    def extend_to(self, count: int, *, are_built: bool) -> None:
+        """Add empty runs until they cover `count` accounts. With `are_built`, the caller adds their entries itself."""
+        while len(self.runs) * RUN_ACCOUNTS < count:
+            run = _Run()
+            if are_built:
+                run.built = array("Q")
+            self.runs.append(run)
+        self.count = count
+
     def add(self, entries: Iterable[int]) -> None:
         for entry in entries:
             number = entry % (1 << _ROW_BITS) // RUN_ACCOUNTS
@@ -128,33 +137,34 @@ class AccountIndex:
         """
         accounts = self._accounts
         index = self._index
-        needed = len(self._accounts)
+        needed_count = len(accounts)
         known: dict[int, Details] = {}
+        # Accounts may be opened at each yield, so every round looks again at what is new.
         while True:
-            first = index.count
-            count = len(accounts)
-            is_few = count - first <= NEW_ACCOUNTS_MAX
-            new = range(first, count if is_few else first)
-            if unread := [row for row in new if accounts.details.is_in_file(row) and row not in known]:
-                known.update(zip(unread, (yield from accounts.details.read(unread)), strict=True))
-                continue
-            if first < count and (is_few or first < needed):
-                if not is_few:
-                    del index.runs[first // RUN_ACCOUNTS :]
-                while len(index.runs) * RUN_ACCOUNTS < count:
-                    index.runs.append(run := _Run())
-                    run.built = array("Q") if is_few else None
-                index.count = count
-                if is_few:
-                    references, metadata = zip(
-                        *(known.get(row) or accounts.details.of(row) for row in new), strict=True
-                    )
-                    index.add(self._entries_with(first, joined_texts([references]), joined_texts([metadata])))
+            new = range(index.count, len(accounts))
+            if len(new) <= NEW_ACCOUNTS_MAX:
+                unread = [row for row in new if accounts.details.is_in_file(row) and row not in known]
+                if unread:
+                    known.update(zip(unread, (yield from accounts.details.read(unread)), strict=True))
+                    continue
+                if new:
+                    self._add_at_once(new, known)
+            elif new.start < needed_count:
+                # Too many are new to add them here. Drop the run that has only a part of its accounts, and build anew.
+                del index.runs[new.start // RUN_ACCOUNTS :]
+                index.extend_to(new.stop, are_built=False)
             if all(run.built is not None for run in index.runs):
                 return
             yield _BUILDING
             for number in range(len(index.runs)):
                 yield from self._build(number)
+
+    def _add_at_once(self, new: range, known: Mapping[int, Details]) -> None:
+        """Add a few new accounts to the index. `known` has the details of those whose details are in a file."""
+        self._index.extend_to(new.stop, are_built=True)
+        details = [known.get(row) or self._accounts.details.of(row) for row in new]
+        references, metadata = zip(*details, strict=True)
+        self._index.add(self._entries_with(new.start, joined_texts([references]), joined_texts([metadata])))
 
     def _build(self, number: int) -> Slices[None]:
         run = self._index.runs[number]

@@ -1,8 +1,11 @@
 """Produces the change feed: all events of the ledger in one total order. The events are its rows, with each account's
 opening inserted at the position where it happened.
 
-Events are built on demand from the same rows that queries read, so they add no cost to a payment. Transfer events are
-built column by column; notes, audit events and expiries are then filled in one by one.
+`ChangeFeed` decides the order: at each position, whether an account's opening or a row comes next. `_Page` turns those
+into events. A page never ends inside a *chain*, which is a group of rows that were applied atomically.
+
+Events are built on demand from the same rows that queries read, so they add no cost to a payment. Each row first gets
+a transfer event, built column by column. The events of notes, audit rows and expiries then replace theirs one by one.
 
 Before command version 4, the ledger did not record where among the rows an account was opened. The opening of such an
 account is placed before the first row that proves that the account existed. That is a row that names this or a later
@@ -50,15 +53,19 @@ from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX
 EVENTS_PER_SLICE: Final = 500
 EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
+# Only this many rows are read at once where they may have much metadata.
 _HEAVY_ROWS: Final = 64
+# Fewer transfers than this are not worth the column format.
 _PACKED_ROWS_MIN: Final = 4
 
+# The columns that go from rows into events unchanged, and those of them that are left out if they have only zeros.
 _AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in LedgerRow.__struct_fields__]
 _OPTIONAL: Final = ("value_date", "hold_total")
 # If a chain of linked transfers has more characters of metadata than this, only one page at a time may read it. A chain
 # can have eight times as much metadata as a request, because posts and reversals inherit their targets' metadata.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
+# For each kind of row, the kind of its event and the status that its record has then.
 _KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
     0: ("transfer.made", ""),
     REVERSAL: ("transfer.reversed", ""),
@@ -85,6 +92,7 @@ CHANGE_KINDS: Final = (
 class _Chains(NamedTuple):
     """Consecutive rows, grouped into chains of linked transfers. Most chains consist of a single row."""
 
+    # The number of the first row.
     first: int
     columns: BalancedColumns
     # For each complete chain, the row number that follows its last row.
@@ -110,7 +118,7 @@ class ChangeFeed:
         self.start = LedgerPosition(tables.transfers.first_number, 0)
         # The queue of pages that are reading a linked chain with very much metadata. Only the first page may continue,
         # because each can take 200 MB.
-        self._long: dict[_Page, None] = {}
+        self._long_chain_readers: dict[_Page, None] = {}
 
     @property
     def extent(self) -> LedgerPosition:
@@ -169,7 +177,7 @@ class ChangeFeed:
         try:
             since = yield from self._fill(page, end, limit=limit, prefix=prefix, since=since)
         finally:
-            self._long.pop(page, None)
+            self._long_chain_readers.pop(page, None)
         cursor = lineages.cursor_at(page.at)
         return PackedPage(
             page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
@@ -178,32 +186,53 @@ class ChangeFeed:
     def _fill(self, page: "_Page", end: LedgerPosition | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
         """Add events to the page until it is full, skipping those before the first event at or after the time `since`.
 
-        Returns the `since` for the next page, which is 0 once that event has been found.
+        The page stops at `end`, if that is given. Returns the `since` for the next page, which is 0 once that event has
+        been found.
         """
-        at = page.at
-        chains: _Chains | None = None
+        start = page.at
         limit = min(limit, ITEMS_PER_PAGE_MAX)
-        last = at.order + EVENTS_PER_PAGE_MAX
-        while page.count < limit and page.at.order < last and page.size < METADATA_PER_PAGE_MAX:
-            if self.is_end(page.at) or page.at == end:
+        order_max = start.order + EVENTS_PER_PAGE_MAX
+        # The rows that were read last, or None if all of them have been added.
+        chains: _Chains | None = None
+        while page.size < METADATA_PER_PAGE_MAX:
+            capacity = min(limit - page.count, order_max - page.at.order)
+            if capacity <= 0 or self.is_end(page.at) or page.at == end:
                 break
-            capacity = min(limit - page.count, last - page.at.order)
+            is_filtered = bool(prefix or since)
+
+            # Each round does one of three things: it reads rows, adds the openings of accounts, or adds rows.
             if chains is None and page.at.row < self.extent.row:
                 # Metadata fills a page quickly, so read few rows if the page has much of it or is still empty.
-                count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
-                chains = yield from self._chains(page, count if prefix or since else min(count, capacity), prefix)
+                may_be_heavy = page.at == start or page.size > METADATA_PER_PAGE_MAX // 4
+                count = _HEAVY_ROWS if may_be_heavy else EVENTS_PER_SLICE
+                if not is_filtered:
+                    count = min(count, capacity)
+                chains = yield from self._read_chains(page, count, prefix)
             elif chains is None or self._is_account_next(page.at, chains):
-                yield from page.add_accounts((yield from self._first_action_time(page.at)))
+                first_action_time = yield from self._first_action_time(page.at)
+                yield from page.add_accounts(first_action_time)
             else:
-                stop = min(self._next_account_row(page.at), (end or self.extent).row)
-                stop = min(stop, page.reach(chains, capacity, since)) if stop > page.at.row + 1 else stop
-                yield from page.add_rows(chains, chains.end_of(max(page.at.row, stop - 1)), packs=not (prefix or since))
-                chains = chains if page.at.row < chains.ends[-1] else None
-            if since and page.items and page.items[-1].time >= since:
-                since = 0
-            elif since:
-                page.items.clear()
+                stop_row = self._end_of_next_rows(page, chains, end, capacity=capacity, since=since)
+                yield from page.add_rows(chains, stop_row, packs=not is_filtered)
+                if page.at.row >= chains.ends[-1]:
+                    chains = None
+
+            if since:
+                since = page.drop_if_before(since)
         return since
+
+    def _end_of_next_rows(
+        self, page: "_Page", chains: _Chains, end: LedgerPosition | None, *, capacity: int, since: int
+    ) -> int:
+        """Return the row number up to which the page takes rows now: as many as fit before the next account opens."""
+        stop_row = min(self._next_account_row(page.at), (end or self.extent).row)
+        if stop_row > page.at.row + 1:
+            if since:
+                stop_row = min(stop_row, page.end_of_early_rows(chains, since))
+            else:
+                stop_row = min(stop_row, page.end_of_fitting_rows(chains, capacity))
+        last_row = max(page.at.row, stop_row - 1)  # Take at least one row, so that the feed advances.
+        return chains.end_of(last_row)
 
     def _first_action_time(self, at: LedgerPosition) -> Slices[int]:
         """If the ledger's first admin action opened the next account, return that action's time. Otherwise return 0.
@@ -218,34 +247,47 @@ class ChangeFeed:
         row = first.ledger_row
         return 0 if try_stored_subject(row.metadata) is None else AuditRecord.of(row.id, row.reference).time
 
-    def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
+    def _read_chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
         """Read about `count` rows from the page's position, or more if the first linked chain is longer."""
         first = page.at.row
-        size = 0
+        metadata_size = 0
         chains = _Chains(first, BalancedColumns(), [], [])
-        while not chains.ends:
+        while True:
             yield
             last = min(first + min(count, EVENTS_PER_SLICE), self.extent.row)
             assert first < last, "the ledger has only whole chains"
-            found = yield from self._history.balanced_columns(first, last)
-            chains.columns.extend(found)
-            chains.ends.extend([row for row, is_linked in enumerate(_links(found), first + 1) if not is_linked])
-            chains.are_shown.extend(self._are_shown(found, prefix) if prefix else ())
+            rows = yield from self._history.balanced_columns(first, last)
+            chains.columns.extend(rows)
+            chains.ends.extend([row for row, is_linked in enumerate(_links(rows), first + 1) if not is_linked])
+            if prefix:
+                chains.are_shown.extend(self._are_shown(rows, prefix))
+            if chains.ends:
+                return chains
+            # The first chain goes on beyond these rows.
             first = last
             count = 2 * count
-            if not chains.ends and (size := size + sum(map(len, found["metadata"]))) > _LONG_CHAIN_METADATA:
-                self._long[page] = None
-                while next(iter(self._long)) is not page:
-                    yield
-        return chains
+            metadata_size += sum(map(len, rows["metadata"]))
+            if metadata_size > _LONG_CHAIN_METADATA:
+                yield from self._wait_for_turn(page)
+
+    def _wait_for_turn(self, page: "_Page") -> Slices[None]:
+        """Join the queue of pages that read very long chains, and yield until `page` is the first of them."""
+        self._long_chain_readers[page] = None
+        while next(iter(self._long_chain_readers)) is not page:
+            yield
 
     def _are_shown(self, rows: BalancedColumns, prefix: str) -> list[bool]:
+        """Return for each row whether it may have an event for a reader that is limited to `prefix`.
+
+        Notes and audit rows pass, because only their events tell which accounts they concern.
+        """
         ids = self._tables.accounts.ids
         debits = rows["debit"]
         credits = rows["credit"]
-        shown = {
-            one for one in dict.fromkeys(debits + credits) if is_shown(ids[one], prefix) or ids[one] == AUDIT_ACCOUNT
-        }
+        shown = set[int]()
+        for account in dict.fromkeys(debits + credits):
+            if is_shown(ids[account], prefix) or ids[account] == AUDIT_ACCOUNT:
+                shown.add(account)
         sides = zip(debits, credits, rows["flags"], strict=True)
         return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
 
@@ -255,7 +297,9 @@ class ChangeFeed:
         v4_start = self._v4_start
         if at.account == len(accounts):
             return self.extent.row
-        return accounts.first_rows[at.account] if v4_start is not None and at.account >= v4_start.account else at.row
+        if v4_start is not None and at.account >= v4_start.account:
+            return accounts.first_rows[at.account]
+        return at.row  # The place of this account's opening was not recorded, so it may come before any row.
 
     def _is_account_next(self, at: LedgerPosition, chains: _Chains | None) -> bool:
         """Return whether the next event is the opening of an account rather than a row.
@@ -266,24 +310,36 @@ class ChangeFeed:
         account = at.account
         if account == len(accounts):
             return False
-        if self._v4_start is not None and at.row >= self._v4_start.row:
-            return accounts.first_rows[account] <= at.row
-        if self._v4_start is not None and account >= self._v4_start.account:
-            return False
-        if account and accounts.flags[account - 1] & LINKED:
+        v4_start = self._v4_start
+        if v4_start is not None:
+            if at.row >= v4_start.row:
+                return accounts.first_rows[account] <= at.row
+            if account >= v4_start.account:
+                return False  # The account was opened under version 4, and this row is older.
+        # Both are from before version 4. The module's docstring has the rule for them.
+        is_linked_to_previous = account > 0 and accounts.flags[account - 1] & LINKED
+        if is_linked_to_previous:
             return True
-        is_dated = not accounts.flags[account] & OPENED_IMPORTED and not accounts.ids[account].startswith(SYSTEM_PREFIX)
-        for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
-            named = max(row.ledger_row.debit, row.ledger_row.credit)
-            time = row.ledger_row.timestamp
-            if accounts.ids[row.ledger_row.debit] == AUDIT_ACCOUNT:
-                audit = AuditRecord.of(row.ledger_row.id, row.ledger_row.reference)
-                action = try_account_action(audit.what)
-                named = max(named, accounts.rows.get(action.account_id, 0) if action else 0)
-                time = audit.time
-            if account <= named or (is_dated and accounts.created_at[account] < time):
-                return True
-        return False
+        if chains is None:
+            return False
+        next_chain = chains.between(at.row, chains.end_of(at.row))
+        return any(self._proves_opening(row.ledger_row, account) for row in next_chain.rows())
+
+    def _proves_opening(self, row: LedgerRow, account: int) -> bool:
+        """Return whether a row from before command version 4 shows that the account had been opened already."""
+        accounts = self._tables.accounts
+        newest_named = max(row.debit, row.credit)
+        time = row.timestamp
+        if accounts.ids[row.debit] == AUDIT_ACCOUNT:
+            audit = AuditRecord.of(row.id, row.reference)
+            time = audit.time
+            if action := try_account_action(audit.what):
+                newest_named = max(newest_named, accounts.rows.get(action.account_id, 0))
+        if account <= newest_named:
+            return True
+        if accounts.flags[account] & OPENED_IMPORTED or accounts.ids[account].startswith(SYSTEM_PREFIX):
+            return False  # The timestamp of such an account does not say when it was opened.
+        return accounts.created_at[account] < time
 
 
 def _links(rows: BalancedColumns) -> list[bool]:
@@ -294,12 +350,18 @@ def _links(rows: BalancedColumns) -> list[bool]:
         return [False] * len(rows)
     cells = zip(flags, transactions, rows["amount"], rows["target_amount"], strict=True)
     return [
-        bool(bits & LINKED or (id_ and bits != NOTE) or (bits and has_successor(bits, amount, reserved)))
-        for bits, id_, amount, reserved in cells
+        bool(
+            bits & LINKED
+            or (transaction_id and bits != NOTE)  # A transaction ends with its note.
+            or (bits and has_successor(bits, amount, reserved))  # The next row reserves the rest of the hold.
+        )
+        for bits, transaction_id, amount, reserved in cells
     ]
 
 
 class _Page:
+    """A page of events while it is being built, for a reader that may see the accounts with `prefix`."""
+
     def __init__(self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str) -> None:
         self._accounts = changes._tables.accounts
         self._history = changes._history
@@ -314,6 +376,7 @@ class _Page:
         self.size = 0
         self.items: list[Change] = []
         self.columns: list[TransferColumns] = []
+        # The number of events in `columns`.
         self._packed_count = 0
 
     @property
@@ -326,7 +389,20 @@ class _Page:
 
     @property
     def _sequence(self) -> int:
+        """The sequence number of the event that ends at the page's position."""
         return self.at.row - self._first_row + self.at.account
+
+    @property
+    def _sequence_offset(self) -> int:
+        """What to add to a row's number to get the sequence number of its event, until the next account is opened."""
+        return self._sequence - self.at.row + 1
+
+    def drop_if_before(self, since: int) -> int:
+        """Drop the events if even the last is before the time `since`, and return `since`. Otherwise return 0."""
+        if self.items and self.items[-1].time >= since:
+            return 0
+        self.items.clear()
+        return since
 
     def add_accounts(self, first_action_time: int) -> Slices[None]:
         """Add the opening of the next account, and of the accounts that are linked to it."""
@@ -334,48 +410,54 @@ class _Page:
         is_linked = True
         while is_linked:
             account = self.at.account
-            self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & LINKED)
+            is_linked = bool(accounts.flags[account] & LINKED)
+            self.at = LedgerPosition(self.at.row, account + 1)
             if is_shown(accounts.ids[account], self._prefix):
                 (details,) = yield from accounts.details.read([account])
                 self.items.append(self._opening(account, details, first_action_time, is_linked=is_linked))
-                self.size += len(details[1])
-            if not self.at.account % EVENTS_PER_SLICE:
+                _reference, metadata = details
+                self.size += len(metadata)
+            if self.at.account % EVENTS_PER_SLICE == 0:
                 yield
-        self._end_chain()
+        if self.items:
+            self._end_chain(len(self.items) - 1)
 
-    def reach(self, chains: _Chains, capacity: int, since: int) -> int:
-        """Return the row number before which to stop adding rows, given that `capacity` more events fit in the page."""
+    def end_of_early_rows(self, chains: _Chains, since: int) -> int:
+        """Return the row number after the last of the next chains that certainly end before the time `since`."""
+        audit_account = self._accounts.rows.get(AUDIT_ACCOUNT)
+        times = chains.columns["timestamp"]
+        flags = chains.columns["flags"]
+        debits = chains.columns["debit"]
+        place = self.at.row - chains.first
+        while place < len(times) and times[place] < since:
+            if flags[place] == NOTE or debits[place] == audit_account:
+                break  # An account change or an audit event may really be later than the timestamp of its row.
+            place += 1
+        early_chain_count = bisect_right(chains.ends, chains.first + place)
+        return chains.ends[early_chain_count - 1] if early_chain_count else self.at.row
+
+    def end_of_fitting_rows(self, chains: _Chains, capacity: int) -> int:
+        """Return the row number at which the page has `capacity` more events, or has reached its limit on metadata."""
         start = self.at.row - chains.first
         columns = chains.columns
-        if since:
-            # Find the last linked chain that ends before the time `since`. Stop at account changes and audit events,
-            # because their real time may be later than the timestamp of their row.
-            audit_row = self._accounts.rows.get(AUDIT_ACCOUNT)
-            early = start
-            times = columns["timestamp"]
-            flags = columns["flags"]
-            debits = columns["debit"]
-            while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != audit_row:
-                early += 1
-            whole = bisect_right(chains.ends, chains.first + early)
-            return chains.ends[whole - 1] if whole else self.at.row
+        row_count = capacity
         if self._prefix:
             # Only rows that the reader may see count towards the capacity.
-            shown = compress(range(1, len(columns) + 1), chains.are_shown[start:])
-            capacity = next(islice(shown, capacity - 1, None), len(columns))
-        sizes = [*accumulate(map(len, columns["metadata"][start : start + capacity]))]
-        if EXPIRY in columns["flags"][start : start + capacity]:
+            counts_with_shown_row = compress(range(1, len(columns) + 1), chains.are_shown[start:])
+            row_count = next(islice(counts_with_shown_row, capacity - 1, None), len(columns))
+        running_sizes = [*accumulate(map(len, columns["metadata"][start : start + row_count]))]
+        if EXPIRY in columns["flags"][start : start + row_count]:
             # Take fewer rows, because the event of an expiry also carries the metadata of its hold.
-            capacity = min(capacity, _HEAVY_ROWS)
-        return self.at.row + min(capacity, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
+            row_count = min(row_count, _HEAVY_ROWS)
+        rows_until_full = bisect_left(running_sizes, METADATA_PER_PAGE_MAX - self.size) + 1
+        return self.at.row + min(row_count, rows_until_full)
 
     def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
         """Add the events of all rows up to `last`, which must be the end of a linked chain.
 
         If `packs` is True, transfers may be added in the column format instead of as Change objects.
         """
-        count = len(self.items)
-        before = self._sequence - self.at.row + 1
+        first_new = len(self.items)
         while self.at.row < last:
             stop = min(last, self.at.row + EVENTS_PER_SLICE)
             rows = chains.between(self.at.row, stop)
@@ -392,55 +474,85 @@ class _Page:
             if stop < last:
                 yield
         if self._prefix:
-            ends = [chains.end_of(change.sequence - before) for change in self.items[count:]]
-            for place, (end, following) in enumerate(pairwise([*ends, 0]), count):
-                if end != following and self.items[place].is_linked:
-                    self.items[place] = replace(self.items[place], is_linked=False)
+            self._end_chains(chains, first_new)
+
+    def _end_chains(self, chains: _Chains, first: int) -> None:
+        """Among the events from the place `first` on, end each chain at the last event that the reader sees of it."""
+        offset = self._sequence_offset
+        ends = [chains.end_of(change.sequence - offset) for change in self.items[first:]]
+        for place, (end, next_end) in enumerate(pairwise([*ends, None]), first):
+            if end != next_end:
+                self._end_chain(place)
+
+    def _end_chain(self, place: int) -> None:
+        """Clear `is_linked` on the event at this place, because the rest of its chain is hidden from the reader."""
+        if self.items[place].is_linked:
+            self.items[place] = replace(self.items[place], is_linked=False)
 
     def _are_transfers(self, rows: BalancedColumns) -> bool:
-        return {NOTE, EXPIRY}.isdisjoint(rows["flags"]) and self._accounts.rows.get(AUDIT_ACCOUNT, -1) not in rows[
-            "debit"
-        ]
+        """Return whether none of the rows is a note, an expiry or an audit row."""
+        audit_account = self._accounts.rows.get(AUDIT_ACCOUNT, -1)
+        return {NOTE, EXPIRY}.isdisjoint(rows["flags"]) and audit_account not in rows["debit"]
 
     def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
+        """Return the events of these rows that the reader may see."""
         moves = self._moves(columns).changes()
-        audit_row = self._accounts.rows.get(AUDIT_ACCOUNT)
-        for move in moves if self._prefix else ():
-            for hidden in [name for name in move.balances if not is_shown(name, self._prefix)]:
-                del move.balances[hidden]
+        if self._prefix:
+            self._hide_balances(moves)
         if self._are_transfers(columns):
             return moves
+        audit_account = self._accounts.rows.get(AUDIT_ACCOUNT)
         rows = columns.rows()
-        events = list[Change | None]()
-        expired = [row.ledger_row.target_id for row in rows if row.ledger_row.flags == EXPIRY]
-        holds = {hold.row: hold for hold in (yield from self._history.lookup(expired)) if hold} if expired else {}
-        for place, (row, move) in enumerate(zip((row.ledger_row for row in rows), moves, strict=True)):
+        holds = yield from self._expired_holds(rows)
+        events = list[Change]()
+        for place, move in enumerate(moves):
+            row = rows[place].ledger_row
+            event: Change | None
             if row.flags == EXPIRY:
-                events.append(replace(move, transfer=self._queries.record_of(holds[row.link], "expired")))
-                self.size += len(holds[row.link].metadata)
+                hold = holds[row.link]
+                event = replace(move, transfer=self._queries.record_of(hold, "expired"))
+                self.size += len(hold.metadata)
             elif row.flags != NOTE:
-                events.append(self._audit_change(row, move) if row.debit == audit_row else move)
+                event = self._audit_change(row, move) if row.debit == audit_account else move
             elif not row.id:
-                events.append(self._account_change(row, move))
-            # This transaction began before the rows at hand, so read its legs again.
+                event = self._account_change(row, move)
+            # Any other note ends a transaction, and its link is the row of the first leg.
             elif row.link < self.at.row:
-                legs = yield from self._history.balanced_rows(row.link, row.row)
-                records = [
-                    self._queries.record_of(leg.ledger_row, _KINDS[leg.ledger_row.flags & KINDS][1]) for leg in legs
-                ]
-                events.append(self._transaction(row, move, legs, records))
+                event = yield from self._transaction_with_earlier_legs(row, move)
             else:
                 first = bisect_left(columns["row"], row.link)
                 records = [leg.transfer for leg in moves[first:place] if leg.transfer is not None]
-                events.append(self._transaction(row, move, rows[first:place], records))
-        return [event for event in events if event is not None]
+                event = self._transaction(row, move, rows[first:place], records)
+            if event is not None:
+                events.append(event)
+        return events
 
-    def _end_chain(self) -> None:
-        """Clear `is_linked` on the page's last event, because the rest of its chain may be hidden from the reader."""
-        if self.items and self.items[-1].is_linked:
-            self.items[-1] = replace(self.items[-1], is_linked=False)
+    def _hide_balances(self, moves: list[Change]) -> None:
+        """Remove from each event the balances of the accounts that the reader may not see."""
+        for move in moves:
+            hidden = [account_id for account_id in move.balances if not is_shown(account_id, self._prefix)]
+            for account_id in hidden:
+                del move.balances[account_id]
+
+    def _expired_holds(self, rows: Sequence[BalancedRow]) -> Slices[dict[int, LedgerRow]]:
+        """Return the hold of each expiry among the rows, by the hold's row number."""
+        hold_ids = [row.ledger_row.target_id for row in rows if row.ledger_row.flags == EXPIRY]
+        if not hold_ids:
+            return {}
+        holds = yield from self._history.lookup(hold_ids)
+        return {hold.row: hold for hold in holds if hold}
+
+    def _transaction_with_earlier_legs(self, note: LedgerRow, move: Change) -> Slices[Change | None]:
+        """Build the event of a transaction that began before the rows at hand, by reading its legs again."""
+        legs = yield from self._history.balanced_rows(note.link, note.row)
+        records = []
+        for leg in legs:
+            _kind, status = _KINDS[leg.ledger_row.flags & KINDS]
+            records.append(self._queries.record_of(leg.ledger_row, status))
+        return self._transaction(note, move, legs, records)
 
     def _opening(self, account: int, details: Details, first_action_time: int, *, is_linked: bool) -> Change:
+        """Build the event of an account's opening, with the account as it was then."""
         now = self._accounts.record(account, details)
         record: AccountRecord = replace(
             now,
@@ -469,27 +581,28 @@ class _Page:
         """Build a transfer event for each row. For rows that are not transfers, only sequence and cursor are valid."""
         names = self._accounts.ids
         currencies = self._accounts.currencies
-        before = self._sequence - self.at.row + 1
+        offset = self._sequence_offset
         head = f"{self._lineage}-"
         tail = f"-{self.at.account}"
+        unchanged = {name: rows[name] for name in _AS_STORED if name not in _OPTIONAL or any(rows[name])}
         return TransferColumns(
-            sequence=[row + before for row in rows["row"]],
+            sequence=[row + offset for row in rows["row"]],
             cursor=[f"{head}{row + 1}{tail}" for row in rows["row"]],
             kind=[_KINDS[bits & KINDS][0] for bits in rows["flags"]],
             is_linked=_links(rows),
-            debit_account=[names[one] for one in rows["debit"]],
-            credit_account=[names[one] for one in rows["credit"]],
-            currency=[currencies[one] for one in rows["debit"]],
+            debit_account=[names[account] for account in rows["debit"]],
+            credit_account=[names[account] for account in rows["credit"]],
+            currency=[currencies[account] for account in rows["debit"]],
             by=rows["caller"],
-            balances=rows.all[-8:],
-            **{name: rows[name] for name in _AS_STORED if name not in _OPTIONAL or any(rows[name])},
+            balances=rows.all[-8:],  # The last columns are the four balances of each of the two accounts.
+            **unchanged,
         )
 
     def _transaction(
         self, note: LedgerRow, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]
     ) -> Change | None:
-        whole = transaction_of(note, legs, records, self._prefix)
-        if whole is None:
+        transaction = transaction_of(note, legs, records, self._prefix)
+        if transaction is None:
             return None
         return Change(
             move.sequence,
@@ -497,24 +610,24 @@ class _Page:
             "transaction.made",
             note.timestamp,
             note.caller,
-            balances=whole.balances,
-            transaction=whole,
+            balances=transaction.balances,
+            transaction=transaction,
         )
 
     def _account_change(self, note: LedgerRow, move: Change) -> Change | None:
         account_id = self._accounts.ids[note.debit]
-        found = note_details(note)
+        details = note_details(note)
         if not is_shown(account_id, self._prefix):
             return None
         return Change(
             move.sequence,
             move.cursor,
             _NOTE_KINDS[NoteKind(note.code)],
-            found.time,
+            details.time,
             note.caller,
             account_id=account_id,
             currency=self._accounts.currencies[note.debit],
-            overdraft_limit=found.overdraft_limit if note.code == NoteKind.OVERDRAFT_LIMIT else None,
+            overdraft_limit=details.overdraft_limit if note.code == NoteKind.OVERDRAFT_LIMIT else None,
             metadata=decode_metadata(note.metadata) if note.code == NoteKind.METADATA else None,
         )
 

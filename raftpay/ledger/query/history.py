@@ -20,7 +20,7 @@ from raftpay.ledger.flags import NOTE, PENDING, REVERSAL, VOID
 from raftpay.ledger.query.recent_history import RecentHistory, search
 from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.results import Refusal
-from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.row import LedgerRow, RowBlock
 from raftpay.ledger.rules.transactions import ids_named_by as ids_named_by_transaction
 from raftpay.ledger.sealed_history import (
     AccountRow,
@@ -104,6 +104,19 @@ class EmptySealedHistory:
 # The ids that a command names: all that may be on disk, the transfers that it reverses, and the transactions that it
 # reverses. The second may omit transfers that are in memory and are not reversals themselves.
 NamedIds = tuple[Sequence[str], Sequence[str], Sequence[str]]
+
+
+def _number_to_try(low: int, high: int) -> int:
+    """Return the next guess in a search for the last number that exists: double `low` until `high` is known."""
+    if high:
+        return (low + high) // 2
+    return max(1, 2 * low)
+
+
+def _is_before(found: LedgerRow | FailedId, block: RowBlock) -> bool:
+    if isinstance(found, LedgerRow):
+        return found.row < block.first
+    return found.number < block.first_failed
 
 
 @dataclass(slots=True)
@@ -291,27 +304,37 @@ class RowHistory:
         """
         events = transfers_in(command.requests)
         targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_at_hand(id_)]
+        # A ReplaySteps request contains other requests. All their targets count, even those that are at hand.
         steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
         replayed = [step.request for step in steps]
-        events += (of_steps := transfers_in(replayed))
-        targets += map(_target_id_of, of_steps)
+        replayed_events = transfers_in(replayed)
+        events += replayed_events
+        targets += map(_target_id_of, replayed_events)
+
         ids = [*map(_id_of, events), *targets]
-        reversed_ids: list[str] = []
+        reversed_transactions: list[str] = []
         for request in (*command.requests, *replayed):
             if isinstance(request, SpendId):
                 ids.append(request.id)
-            for transaction in request.events if isinstance(request, CreateTransactions) else ():
-                ids += ids_named_by_transaction(transaction)
-                reversed_ids += filter(None, [transaction.reverses])
+            elif isinstance(request, CreateTransactions):
+                for transaction in request.events:
+                    ids += ids_named_by_transaction(transaction)
+                    if transaction.reverses:
+                        reversed_transactions.append(transaction.reverses)
         ids += [audit_id(step.time) for step in steps if isinstance(step.request, AuditEvent)]
-        return list(filter(None, ids)), [event.target_id for event in events if event.flags & REVERSAL], reversed_ids
+        reversed_transfers = [event.target_id for event in events if event.flags & REVERSAL]
+        return list(filter(None, ids)), reversed_transfers, reversed_transactions
 
     # Lookups by transfer id.
 
     def sealed_among(self, ids: Sequence[str]) -> Slices[list[str]]:
         """Return those of the ids that may belong to rows or refusals that have left memory."""
-        kept = [id_ for id_ in ids if id_ in self._kept] if self._kept else []
-        others = [id_ for id_ in ids if id_ not in self._kept] if kept else ids
+        kept: list[str] = []
+        others = ids
+        if self._kept:
+            kept = [id_ for id_ in ids if id_ in self._kept]
+        if kept:
+            others = [id_ for id_ in ids if id_ not in self._kept]
         return kept + (yield from self._sealed.may_contain(others, segments=self._tables.transfers.base_segment))
 
     def forget_kept_rows(self) -> None:
@@ -372,29 +395,34 @@ class RowHistory:
         stay in memory. A hold's later rows are numbered without gaps, so a binary search finds the last one.
         """
         tables = self._tables
-        transfers = self._tables.transfers
-        found = dict[str, LedgerRow]()
-        old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
-        ended = (row.id for row in old if not is_successor(row.flags) and not tables.pendings.is_open(row.link))
+        transfers = tables.transfers
+        newest_rows = dict[str, LedgerRow]()
+        if not tables.uses_cards:
+            return newest_rows
         # A changed hold has rows "ID 1", "ID 2", and so on. For each hold, track the highest number known to exist, and
         # the lowest known not to exist (0 until one is found).
-        bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if tables.uses_cards else {}
+        bounds = dict[str, tuple[int, int]]()
+        for hold in rows:
+            is_old_hold = hold.flags & PENDING and hold.row < transfers.firsts[0]
+            if not is_old_hold or is_successor(hold.flags):
+                continue
+            if not tables.pendings.is_open(hold.link) and hold.id not in transfers.newest:
+                bounds[hold.id] = (0, 0)
         while bounds:
-            some = islice(bounds.items(), ROWS_PER_SLICE)
-            tried = {id_: (low + high) // 2 if high else 2 * low or 1 for id_, (low, high) in some}
-            answers = yield from self.lookup([successor_id(*one) for one in tried.items()])
+            tried = {id_: _number_to_try(low, high) for id_, (low, high) in islice(bounds.items(), ROWS_PER_SLICE)}
+            answers = yield from self.lookup([successor_id(id_, number) for id_, number in tried.items()])
             for (id_, number), row in zip(tried.items(), answers, strict=True):
                 low, high = bounds.pop(id_)
                 if row is None:
                     high = number
                 else:
                     low = number
-                    found[id_] = structs.replace(row, metadata="")
+                    newest_rows[id_] = structs.replace(row, metadata="")
                 if high != low + 1:
                     bounds[id_] = low, high
             if bounds:
                 yield
-        return found
+        return newest_rows
 
     def lookup(self, ids: Sequence[str]) -> Slices[list[LedgerRow | None]]:
         """Return the row with each id, or None for an id that is unknown when this generator finishes."""
@@ -417,7 +445,10 @@ class RowHistory:
             for first in range(0, len(asked), ROWS_PER_SLICE):
                 part = asked[first : first + ROWS_PER_SLICE]
                 for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
-                    missing.append(id_) if row is None else take(row)
+                    if row is None:
+                        missing.append(id_)
+                    else:
+                        take(row)
                 yield
         # Look up the missing ids together, so that the whole result is true at one instant. Rows that were already
         # found need no second lookup, because rows never change.
@@ -443,25 +474,24 @@ class RowHistory:
         return (yield from self._find_candidates(candidates)) if candidates else {}
 
     def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
+        """Return the row or the refusal of each of these ids that exists, and that is older than all in memory."""
         tables = self._tables
-        transfers = self._tables.transfers
+        transfers = tables.transfers
         # Read from disk the ids that are not in memory. Include prefetched ids, because the next command may discard
         # them during this read.
-        known = (transfers.rows, tables.failed_ids)
-        unknown = [
-            id_
-            for id_ in dict.fromkeys(candidates)
-            if id_ in self._prefetched or not any(id_ in table for table in known)
-        ]
-        first = transfers.blocks[0]
-        sealed = {id_: self._kept[id_] for id_ in unknown if id_ in self._kept} if self._kept else {}
-        if unknown := [id_ for id_ in unknown if id_ not in sealed] if sealed else unknown:
+        unknown = []
+        for id_ in dict.fromkeys(candidates):
+            is_in_memory = id_ in transfers.rows or id_ in tables.failed_ids
+            if not is_in_memory or id_ in self._prefetched:
+                unknown.append(id_)
+        oldest_block = transfers.blocks[0]
+        sealed: dict[str, LedgerRow | FailedId] = {}
+        if self._kept:
+            sealed = {id_: self._kept[id_] for id_ in unknown if id_ in self._kept}
+            unknown = [id_ for id_ in unknown if id_ not in sealed]
+        if unknown:
             sealed.update((yield from self._sealed.find(unknown)))
-        return {
-            id_: found
-            for id_, found in sealed.items()
-            if (found.row < first.first if isinstance(found, LedgerRow) else found.number < first.first_failed)
-        }
+        return {id_: found for id_, found in sealed.items() if _is_before(found, oldest_block)}
 
     # Queries by row number.
 

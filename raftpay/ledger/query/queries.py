@@ -151,10 +151,10 @@ def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple
 
 def _has_second_key(query: TransferQuery) -> bool:
     """Return whether the query looks up one key in an index, and also has other filters to check afterwards."""
-    others = (query.reference is not None) + len(query.metadata or ()) - 1
-    return bool(query.reference or query.metadata) and bool(
-        others or query.code is not None or query.currency is not None
-    )
+    if not query.reference and not query.metadata:
+        return False
+    key_count = (query.reference is not None) + len(query.metadata or ())
+    return key_count > 1 or query.code is not None or query.currency is not None
 
 
 def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
@@ -324,7 +324,9 @@ class Queries:
             if first:
                 yield
             found += yield from self._history.refusals(ids[first : first + ROWS_PER_SLICE])
-        return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
+        if not prefix:
+            return found
+        return [refusal if refusal and prefix_of(refusal.caller, access) == prefix else None for refusal in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
         """Return those ids that were refused earlier and can never be used again."""
@@ -554,21 +556,22 @@ def transaction_of(
 
     Only the parts that touch accounts with `prefix` are included. Returns None if no leg touches such an account.
     """
-    balances = {
-        account_id: BalanceRecord(note.timestamp, *after, record.id)
-        for leg, record in zip(legs, records, strict=True)
-        for account_id, after in ((record.debit_account, leg.debit), (record.credit_account, leg.credit))
-        if is_shown(account_id, prefix)
-    }
+    balances = {}
+    for leg, record in zip(legs, records, strict=True):
+        for account_id, after in ((record.debit_account, leg.debit), (record.credit_account, leg.credit)):
+            if is_shown(account_id, prefix):
+                balances[account_id] = BalanceRecord(note.timestamp, *after, record.id)
     if not balances:
         return None
-    found = note_details(note)
+    details = note_details(note)
+    shown_legs = [record for record in records if record.debit_account in balances or record.credit_account in balances]
+    shown_conditions = [condition for condition in details.conditions if is_shown(condition.account_id, prefix)]
     return TransactionRecord(
         id=note.id,
-        legs=[record for record in records if record.debit_account in balances or record.credit_account in balances],
-        conditions=[condition for condition in found.conditions if is_shown(condition.account_id, prefix)],
+        legs=shown_legs,
+        conditions=shown_conditions,
         metadata=decode_metadata(note.metadata),
-        reverses=found.reverses,
+        reverses=details.reverses,
         timestamp=note.timestamp,
         by=note.caller,
         balances=balances,

@@ -219,4 +219,6 @@ def places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]
     """Return the places of the texts that contain `part` or, with `is_whole`, are equal to it."""
     if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.places_with(part.encode(), is_whole)
-    return [place for place, text in enumerate(texts) if (part == text if is_whole else part in text)]
+    if is_whole:
+        return [place for place, text in enumerate(texts) if part == text]
+    return [place for place, text in enumerate(texts) if part in text]

@@ -41,21 +41,30 @@ class RefundReader:
 
     def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
         """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
-        found = dict[int, int]()
+        amounts = dict[int, int]()
         sealed_end = self._blocks[0].first
-        old = [row for row in targets if row < sealed_end]
-        for target in (yield from self._sealed.targeting(old, end=sealed_end)) if old else ():
-            first = target + 1
-            while first < sealed_end:
-                query = RowQuery(first, sealed_end, _ROWS_PER_SLICE, target=target)
-                page = yield from self._sealed.rows(query, self._currencies)
-                found.update((one.row, one.amount) for one in page)
-                first = page[-1].row + 1 if len(page) == _ROWS_PER_SLICE else sealed_end
-                yield
+        if old := [row for row in targets if row < sealed_end]:
+            for target in (yield from self._sealed.targeting(old, end=sealed_end)):
+                amounts |= yield from self._sealed_reversals_of(target, sealed_end)
         for block in self._blocks:
             if len(block.ids) - block.reversals_known > 4 * _ROWS_PER_SLICE:
-                yield
-            if by_target := block.reversals():
-                offsets = (offset for target in targets for offset in by_target.get(target, ()))
-                found.update((block.first + at, block.amounts[at]) for at in offsets if block.first + at < self._end)
-        return found
+                yield  # `reversals` is about to scan that many rows.
+            offsets_by_target = block.reversals()
+            if not offsets_by_target:
+                continue
+            for target in targets:
+                for offset in offsets_by_target.get(target, ()):
+                    if block.first + offset < self._end:
+                        amounts[block.first + offset] = block.amounts[offset]
+        return amounts
+
+    def _sealed_reversals_of(self, target: int, end: int) -> Slices[dict[int, int]]:
+        """Return the same for one target, from the rows on disk before the row number `end`."""
+        amounts = dict[int, int]()
+        first = target + 1
+        while first < end:
+            page = yield from self._sealed.rows(RowQuery(first, end, _ROWS_PER_SLICE, target=target), self._currencies)
+            amounts.update((reversal.row, reversal.amount) for reversal in page)
+            first = page[-1].row + 1 if len(page) == _ROWS_PER_SLICE else end
+            yield
+        return amounts

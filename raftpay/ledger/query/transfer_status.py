@@ -59,32 +59,38 @@ class TransferStatusReader:
         `records` is keyed by transfer id and is updated in place.
         """
         transfers = self._tables.transfers
-        holds = list[LedgerRow]()
-        old = dict[int, str]()
         amounts = transfers.reversed_amounts
-        end = transfers.firsts[0]
+        first_in_memory = transfers.firsts[0]
+        holds = list[LedgerRow]()
+        # The ids of the posted transfers that have left memory, by row number. Their refunds may have left it too.
+        old_ids = dict[int, str]()
         for row in rows:
             if row.flags & PENDING:
                 holds.append(row)
             elif not row.flags & VOID:
+                # The refunded amount is net: a refund that was reversed in turn does not count.
                 if refunded := amounts.in_memory(row.row) - amounts.reversed_refunds.get(row.row, 0):
                     records[row.id] = replace(records[row.id], refunded=refunded)
-                if row.row < end:
-                    old[row.row] = row.id
+                if row.row < first_in_memory:
+                    old_ids[row.row] = row.id
         # Read everything else that is needed from memory now, because commands may change it after the next yield.
-        unknown = [row for row in old if row not in amounts.reversed_refunds]
-        reader = RefundReader(self._tables, self._history.sealed) if unknown else None
+        uncached = [number for number in old_ids if number not in amounts.reversed_refunds]
+        reader = RefundReader(self._tables, self._history.sealed) if uncached else None
         changes = amounts.reversed_refund_changes
         evicts_outcomes = self._tables.evicts_outcomes
+
         if holds:
             for id_, state in (yield from self._states(holds)).items():
                 records[id_] = state.applied_to(records[id_])
-        if old and evicts_outcomes:
-            for number, reversals in (yield from self._history.targeting(list(old), end=end)).items():
-                record = records[old[number]]
+        if old_ids and evicts_outcomes:
+            # Add the refunds that are only on disk.
+            sealed_refunds = yield from self._history.targeting(list(old_ids), end=first_in_memory)
+            for number, reversals in sealed_refunds.items():
+                record = records[old_ids[number]]
                 records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
-        for number in unknown:
-            record = records[old[number]]
+        # Subtract the reversed refunds that the cache did not have.
+        for number in uncached:
+            record = records[old_ids[number]]
             if reader and record.refunded:
                 reversed_refunds = yield from reader.reversed_refunds(number)
                 amounts.cache_reversed_refunds(number, reversed_refunds, changes=changes)
@@ -142,8 +148,10 @@ class TransferStatusReader:
         transfers = self._tables.transfers
         if (part := transfers.retained.part_from(first)) is not None:
             return part.rows, part.cells
-        blocks = (block for block in transfers.blocks if block.pending_rows and block.pending_rows[-1] >= first)
-        return next(((range(block.first, block.end), block) for block in blocks), None)
+        for block in transfers.blocks:
+            if block.pending_rows and block.pending_rows[-1] >= first:
+                return range(block.first, block.end), block
+        return None
 
 
 def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[str]]:

@@ -17,7 +17,7 @@ written about three times in all.
 """
 
 from array import array
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Container, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -93,6 +93,17 @@ class _Changed(NamedTuple):
     edited: "array[int]"
     start: Moment
 
+    @property
+    def count_max(self) -> int:
+        """The number of accounts in the longer of the two lists."""
+        return max(len(self.paid), len(self.edited))
+
+
+def _has_intact_values(group: StoredGroup, layout: AccountLayout, intact: Container[bytes]) -> bool:
+    """Return whether the group's base and all its change files are among the `intact` digests."""
+    files = [group.base, *(layout.changes[serial] for serial in group.changes)]
+    return all(file.digest in intact for file in files)
+
 
 class AccountFileWriter:
     """Writes the files for one snapshot. `opening` is the view at its oldest segment boundary."""
@@ -108,35 +119,49 @@ class AccountFileWriter:
         """Write what the files of `old` lack, and replace those that are lost. Return the new layout."""
         intact = self._files.intact_digests()
         moment = Moment.of(self._opening, self._now)
-        known, starts, due = self._continued(old)
+        earlier_groups, starts, due = self._continued(old)
         serial = max(old.changes, default=0) + 1
         groups = list[StoredGroup]()
+        # The changes of each group that keeps its base. They go into the change file with the new serial number.
         changed = dict[int, _Changed]()
         for number in range(len(self._now) // self._size):
-            group = known[number] if number < len(known) else None
-            if group is not None and group.columns.digest in intact:
-                columns = group.columns
-            else:
-                rows = self._rows(number)
-                columns = yield from self._files.write("accounts", [_encode(self._accounts.packed(rows[0], rows.stop))])
+            group = earlier_groups[number] if number < len(earlier_groups) else None
+            columns = yield from self._columns_file(number, group, intact)
             details = yield from self._accounts.details.store(number)
-            needed = [] if group is None else [group.base, *map(old.changes.__getitem__, group.changes)]
-            if group is not None and number not in due and all(ref.digest in intact for ref in needed):
-                found = self._changed(number, starts[number])
-                if 2 * max(len(found.paid), len(found.edited)) < self._size:
-                    changed[number] = found
-                    serials = (*group.changes, serial) if found.paid or found.edited else group.changes
+            if group is not None and number not in due and _has_intact_values(group, old, intact):
+                accounts = self._changed(number, starts[number])
+                if 2 * accounts.count_max < self._size:
+                    changed[number] = accounts
+                    serials = (*group.changes, serial) if accounts.count_max else group.changes
                     groups.append(StoredGroup(columns, details, group.base, serials))
                     yield
                     continue
             base = yield from self._files.write("balances", self._base(number))
             groups.append(StoredGroup(columns, details, base, ()))
-        used = sorted({one for group in groups for one in group.changes})
-        changes = {one: old.changes[one] for one in used if one != serial}
-        if serial in used:
-            changes[serial] = yield from self._files.write("changes", self._changes(changed))
+
+        change_files = yield from self._change_files(groups, old, serial, changed)
+        open_serial = serial if serial in change_files else 0
         starts = [changed[number].start if number in changed else moment for number in range(len(groups))]
-        return AccountLayout(groups, changes, serial if serial in used else 0, moment, starts)
+        return AccountLayout(groups, change_files, open_serial, moment, starts)
+
+    def _columns_file(
+        self, number: int, group: StoredGroup | None, intact: Container[bytes]
+    ) -> Generator[None, None, TableRef]:
+        """Return the file with a group's unchanging columns. Write it if the group is new, or the file is lost."""
+        if group is not None and group.columns.digest in intact:
+            return group.columns
+        rows = self._rows(number)
+        return (yield from self._files.write("accounts", [_encode(self._accounts.packed(rows[0], rows.stop))]))
+
+    def _change_files(
+        self, groups: Sequence[StoredGroup], old: AccountLayout, new_serial: int, changed: Mapping[int, _Changed]
+    ) -> Generator[None, None, dict[int, TableRef]]:
+        """Return the change files that the groups need, by serial number. Write the new one, if any group needs it."""
+        needed = sorted({serial for group in groups for serial in group.changes})
+        files = {serial: old.changes[serial] for serial in needed if serial != new_serial}
+        if new_serial in needed:
+            files[new_serial] = yield from self._files.write("changes", self._changes(changed))
+        return files
 
     def _continued(self, old: AccountLayout) -> tuple[Sequence[StoredGroup], Sequence[Moment], set[int]]:
         """Replace or close the newest change file.
@@ -150,12 +175,17 @@ class AccountFileWriter:
         closed_bytes_min = max(sum(costs) // _CHANGE_FILES_PER_BASES, min(costs) // _REWRITTEN_PER_BYTE)
         size_bytes = old.changes[old.open_serial].size_bytes
         if old.starts and size_bytes < closed_bytes_min:
-            earlier = (tuple(one for one in group.changes if one != old.open_serial) for group in old.groups)
-            groups = [structs.replace(group, changes=own) for group, own in zip(old.groups, earlier, strict=True)]
+            # Replace the file: go back to the moment at which it began, as if no group had it.
+            groups = []
+            for group in old.groups:
+                closed_serials = tuple(serial for serial in group.changes if serial != old.open_serial)
+                groups.append(structs.replace(group, changes=closed_serials))
             return groups, old.starts, set()
+        # Close the file, and pay for that with new bases for the groups that have the oldest changes.
         owed_bytes = _REWRITTEN_PER_BYTE * max(size_bytes, closed_bytes_min)
         due = set[int]()
-        for _, number in sorted((group.changes[0], number) for number, group in enumerate(old.groups) if group.changes):
+        oldest_first = sorted((group.changes[0], number) for number, group in enumerate(old.groups) if group.changes)
+        for _, number in oldest_first:
             if owed_bytes <= 0:
                 break
             owed_bytes -= costs[number]
@@ -185,11 +215,13 @@ class AccountFileWriter:
         has_limits = bool(limits)
         has_texts = bool(texts)
         for number in range(max(changed) + 1):
-            if number not in changed or not (changed[number].paid or changed[number].edited):
+            if number not in changed or not changed[number].count_max:
                 yield b""
                 continue
             paid, edited, start = changed[number]
-            first_limits = [(row, one) for row in edited if (one := limits.get(row)) is not None] if has_limits else []
+            first_limits = []
+            if has_limits:
+                first_limits = [(row, limit) for row in edited if (limit := limits.get(row)) is not None]
             metadata = []
             if has_texts:
                 for row in edited:

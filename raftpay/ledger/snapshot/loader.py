@@ -60,6 +60,7 @@ from raftpay.ledger.tables.account_columns import (
     zeros,
 )
 from raftpay.ledger.tables.account_details import AccountDetails
+from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN, RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
@@ -134,10 +135,12 @@ class _SnapshotLoader:
 
     def add(self, part: LedgerPart) -> None:
         tables = self._tables
+        # An AccountsPart is held back until the next part has come, because that may be the details of its accounts.
         if self._accounts_part is not None:
             self._add_accounts(self._accounts_part, part if isinstance(part, AccountDetailsPart) else None)
         elif isinstance(part, AccountDetailsPart):
             raise ValueError("the ledger snapshot is corrupt: it has details of accounts that do not come before them")
+
         if isinstance(part, AccountsPart | AccountDetailsPart):
             self._accounts_part = part if isinstance(part, AccountsPart) else None
         elif isinstance(part, FilesPart):
@@ -166,7 +169,8 @@ class _SnapshotLoader:
             for key, value in part.pairs:
                 tables.settings.put(key, value)
         elif isinstance(part, RetainedHoldsPart):
-            self._retained += [_retained_part(part.movements)] if part.movements else []
+            if part.movements:
+                self._retained.append(_retained_part(part.movements))
         elif isinstance(part, BlockHead):
             self._blocks.append(RowBlock(part.first, part.first_slot, part.first_failed))
         else:
@@ -329,9 +333,14 @@ class _SnapshotLoader:
             for place in compress(range(len(rows)), map(is_successor, cells.flags)):
                 self._tables.transfers.newest[hold_id(cells.ids[place])] = rows[place]
 
+    def _cells_with_holds(self) -> list[RowColumns]:
+        """Return the groups of rows that may contain a hold: the retained holds, and the blocks that have one."""
+        retained = [kept.cells for kept in self._retained]
+        return [*retained, *(block for block in self._blocks if block.pending_rows)]
+
     def _count_empty_holds(self) -> None:
         pendings = self._tables.pendings
-        for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
+        for cells in self._cells_with_holds():
             if 0 in cells.amounts:
                 rows = zip(cells.debits, cells.credits, cells.amounts, strict=True)
                 for debit, credit, amount in compress(rows, pendings.open_among(cells)):
@@ -353,10 +362,10 @@ class _SnapshotLoader:
 
     def _check_accounts_of_transfers(self) -> None:
         size = len(self._tables.accounts)
-        tables = (*self._blocks, *(part.cells for part in self._retained))
-        columns = (column for cells in tables for column in (cells.debits, cells.credits))
-        if any(column and not (min(column) >= 0 and max(column) < size) for column in columns):
-            raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
+        for cells in (*self._blocks, *(part.cells for part in self._retained)):
+            for column in (cells.debits, cells.credits):
+                if column and (min(column) < 0 or max(column) >= size):
+                    raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
 
     def _check_pendings(self) -> None:
         """Check that the snapshot has exactly the open holds among its old rows, and rebuild the expiry queue."""
@@ -375,14 +384,12 @@ class _SnapshotLoader:
             slots += kept.cells.links
         if self._tables.evicts_outcomes:
             is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
-            are_all = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
+            is_complete = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
         else:
-            are_all = slots == array("q", pendings.open_slots(first.first_slot))
-        if (
-            not are_all
-            or not all(all(_are_pending(kept.cells)) for kept in self._retained)
-            or not all(row < following for row, following in pairwise(chain(rows, [first.first])))
-        ):
+            is_complete = slots == array("q", pendings.open_slots(first.first_slot))
+        are_holds = (all(_are_pending(kept.cells)) for kept in self._retained)
+        are_in_order = (row < following for row, following in pairwise(chain(rows, [first.first])))
+        if not (is_complete and all(are_holds) and all(are_in_order)):
             raise ValueError("the pending transfers kept in the ledger snapshot are not those that are open")
         for kept in self._retained:
             transfers.retained.add(kept)
@@ -390,7 +397,7 @@ class _SnapshotLoader:
 
     def _expiries(self) -> Iterator[tuple[int, int]]:
         """Yield the slot and the deadline of each open hold that has a timeout."""
-        for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
+        for cells in self._cells_with_holds():
             rows = zip(cells.links, cells.timestamps, cells.timeouts, cells.deadlines, strict=True)
             for slot, timestamp, timeout_s, expires_at in compress(rows, self._tables.pendings.open_among(cells)):
                 if timeout_s:
@@ -439,13 +446,18 @@ class _SnapshotLoader:
         size = accounts.details.group_accounts
         groups = self._layout.accounts.groups
         self._layout.accounts = replace(self._layout.accounts, moment=Moment.of(boundaries[0].balances, now))
-        if (
-            [part.group for part in self._replayed] != [*range(len(groups))]
-            or not all(follows_from_rows(now, size, part) for part in self._replayed)
-            or not all(map(_ends_with, accounts.balance_columns(), repeat(self._filed_count), self._final))
-        ):
+        if not self._are_balances_as_stored(now, size, len(groups)):
             raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
         return boundaries
+
+    def _are_balances_as_stored(self, now: AccountsView, group_size: int, group_count: int) -> bool:
+        """Return whether the replayed balances match the snapshot's: for each group in files, and for the rest."""
+        if [part.group for part in self._replayed] != list(range(group_count)):
+            return False
+        if not all(follows_from_rows(now, group_size, part) for part in self._replayed):
+            return False
+        columns = self._tables.accounts.balance_columns()
+        return all(map(_ends_with, columns, repeat(self._filed_count), self._final))
 
 
 def _are_pending(cells: RowColumns) -> bytes:

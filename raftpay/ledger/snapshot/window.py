@@ -275,8 +275,10 @@ class RowWindow:
         transfers = self._tables.transfers
         sealed = transfers.blocks[: self.boundaries[0].block - transfers.dropped_blocks]
         open_among = self._tables.pendings.open_among
-        kept = (place for place, block in enumerate(sealed) if block.pending_rows and 1 in open_among(block))
-        return next(kept, len(sealed))
+        for place, block in enumerate(sealed):
+            if block.pending_rows and 1 in open_among(block):
+                return place
+        return len(sealed)
 
     def _drop_block(self) -> None:
         """Free the oldest block of transfer rows, but keep its open holds in memory."""

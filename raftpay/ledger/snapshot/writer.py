@@ -180,12 +180,16 @@ class LedgerSnapshot:
         # block that was being filled, because full blocks never change and can be checked later.
         closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
-        row_version = max(row_version, TABLE_FILES_VERSION) if self._layout else row_version
+        if self._layout:
+            row_version = max(row_version, TABLE_FILES_VERSION)
         yield structs.replace(self._head, version=row_version + 1)
-        yield from [self._v4_start] if self._v4_start else []
+        if self._v4_start:
+            yield self._v4_start
         opening, view = self._views
+        # The accounts before this number are in table files, so the messages have only the others.
         start = len(self._layout.accounts.groups) * self._columns.details.group_accounts
-        yield from self._files_messages() if self._layout else ()
+        if self._layout:
+            yield from self._files_messages()
         for first, last, values in _values_in_parts(view, start):
             references, metadata = self._columns.details.between(first, last)
             yield self._accounts(first, last, values, references)
@@ -197,12 +201,9 @@ class LedgerSnapshot:
         statuses = self._pendings.statuses[self._first_status :]
         for first, last in spans(len(statuses)):
             yield StatusesPart(pack_numbers(statuses[first:last]))
-        for pairs in in_parts(view.first_limits.items(start, len(view))):
-            yield FirstLimitsPart(pairs)
-        for pairs in in_parts(entries_of(self._reversed_amounts)):
-            yield ReversedPart(pairs)
-        for entries in in_parts(self._access):
-            yield AccessPart(entries)
+        yield from map(FirstLimitsPart, in_parts(view.first_limits.items(start, len(view))))
+        yield from map(ReversedPart, in_parts(entries_of(self._reversed_amounts)))
+        yield from map(AccessPart, in_parts(self._access))
         yield from map(SettingsPart, in_parts(self._settings.items()))
         yield from self._retained_holds(row_version)
         for block in self._blocks:

@@ -239,9 +239,8 @@ class LedgerTables:
         block.target_amounts.append(target_amount)
         block.timeouts.append(event.timeout_s)
         block.callers.append(target.caller if target is not None and flags & PENDING else self.caller)
-        block.metadata.append(
-            encode_metadata(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata)
-        )
+        inherited_metadata = "" if target is None or flags == EXPIRY else target.metadata
+        block.metadata.append(encode_metadata(event.metadata) or inherited_metadata)
         block.transaction_ids.append(self.transaction_id)
         block.value_dates.append(day_number(event.value_date) if event.value_date else 0)
         block.hold_totals.append(hold_total)

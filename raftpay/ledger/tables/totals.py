@@ -42,8 +42,15 @@ class AccountGroups(NamedTuple):
         if not account_id.startswith(prefix) or (hidden and account_id.startswith(hidden)):
             return None
         parts = account_id.split(":", depth)
-        name = account_id[: max(len(prefix), len(account_id) - len(parts[-1]))] if len(parts) > depth else account_id
-        return None if (after and name <= after) or (until and name > until) else name
+        name = account_id
+        if len(parts) > depth:
+            last_colon_end = len(account_id) - len(parts[-1])
+            name = account_id[: max(len(prefix), last_colon_end)]
+        if after and name <= after:
+            return None
+        if until and name > until:
+            return None
+        return name
 
 
 class GroupSums:
