@@ -74,9 +74,13 @@ class Look(NamedTuple):
 
     @property
     def stem(self) -> str:
-        """What the labels of similar payments share, such as "Total Fuels, May" and "Total Fuels, bill 7"."""
-        text = self.text.lower()
-        return " ".join([*_NUMBER_OR_MONTH.sub("#", text).split()[:2], *_LOOSE(text)])
+        return _stem_of(self.text)
+
+
+def _stem_of(label: str) -> str:
+    """Return what the labels of similar payments share, such as "Total Fuels, May" and "Total Fuels, bill 7"."""
+    text = label.lower()
+    return " ".join([*_NUMBER_OR_MONTH.sub("#", text).split()[:2], *_LOOSE(text)])
 
 
 class RowLooks:
@@ -115,6 +119,16 @@ class RowLooks:
             else:
                 yield row, None if row.problem else self._see(cells)
             payee_above = payee or payee_above
+
+    def stem_of_ordinary_row(self, cells: list[str]) -> str | None:
+        """Return the stem of the label of a row that has no description, or None if the row has no label.
+
+        With both accounts in the table, the first payment to a payee is ordinary whatever its reference says.
+        """
+        name_places = self._name_places.values()
+        texts = (cell.strip() for at, cell in enumerate(cells) if at not in name_places)
+        labels = [text for text in texts if _has_word(text)]
+        return _stem_of(" ".join(labels)) if labels else None
 
     def _see(self, cells: list[str]) -> Look | Note | None:
         header = self._columns.names

@@ -117,6 +117,9 @@ class RowJudge:
         self._payments = 0
         # For each label that a payment had, the value of `_payments` after the last such payment.
         self._paid_labels: dict[str, int] = {}
+        self._looks = RowLooks(columns)
+        # The cells of the last payment, if that was an ordinary row. Its label is not among `_paid_labels`.
+        self._ordinary_above: list[str] = []
         # The doubtful rows that a later total may prove to be totals.
         self._unproved: dict[int, TotalRow] = {}
         self._watch = WrongTotalWatch()
@@ -127,13 +130,14 @@ class RowJudge:
     def judge(self, rows: Iterable[TableRow]) -> RowVerdicts:
         if not self._survey.has_odd_rows:
             return self._verdicts
-        for row, look in RowLooks(self._columns).describe(rows):
+        for row, look in self._looks.describe(rows):
             if isinstance(look, Look):
                 self._judge_row(row, look)
             elif look is not None and self._is_skipped(row.line, look):
                 self._verdicts.notes.add(row.line)
             else:
                 self._add_payment(row.fields)
+                self._ordinary_above = row.fields
         verdicts = self._verdicts
         for doubts in self._unconfirmed.values():
             verdicts.doubtful |= doubts
@@ -197,6 +201,7 @@ class RowJudge:
             self._unconfirmed[currency][row.line] = _doubt(look, facts)
         self._add_payment(row.fields, is_suspect=is_suspect)
         self._paid_labels[look.stem] = self._payments
+        self._ordinary_above = []
         if look.label in JUST_TOTAL or (look.names in NAMELESS and look.text):
             self._verdicts.lookalikes.append(row.line)
 
@@ -239,6 +244,8 @@ class RowJudge:
         is_checked = self._survey.last_amount_line > self._survey.last_payable_line and not self._has_malformed_amount
         if look.is_total_or_firm and self._survey.is_framed and not is_checked:
             return Place.FRAMED
+        if look.stem == self._looks.stem_of_ordinary_row(self._ordinary_above):
+            return Place.REPEATED
         if look.stem in self._paid_labels:
             return Place.REPEATED if self._paid_labels[look.stem] == self._payments else Place.OTHER
         # One payment with a reference does not yet make the next one stand out for having none.

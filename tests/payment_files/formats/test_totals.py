@@ -58,6 +58,9 @@ def test_each_row_of_an_awkward_table_is_read_rightly_or_named(tmp_path, save, s
     assert without_needless_question >= 0.8 * len(seeds)
 
 
+BOTH_ACCOUNTS = "debit_account,credit_account,amount,reference / "
+
+
 def euros(rows):
     """Return what a table pays. Its rows are separated by " / ", and --set gives what its header lacks."""
     settings = {name: value for name, value in GIVEN.items() if name not in rows}
@@ -79,6 +82,8 @@ def euros(rows):
         ("credit_account,reference,amount / ann,May,5 / suma,May,5", [5, 5]),
         ("credit_account,reference,amount / ann,Total Fuels 17,5 / ann,Total Fuels 18,5", [5, 5]),
         ("debit_account,amount / total,1 / total,1", [1, 1]),
+        (BOTH_ACCOUNTS + "firm,ann,2,Rent / firm,oil,21,Total Energies 7 / firm,oil,31,Total Energies 8", [2, 21, 31]),
+        (BOTH_ACCOUNTS + "firm,ann,2,Rent / firm,oil,21,Total Energies 7 / firm,oil,21,Total Energies 8", [2, 21, 21]),
     ],
 )
 def test_a_payment_that_only_resembles_a_total_is_paid(rows, paid):
@@ -150,6 +155,8 @@ def test_a_row_that_may_be_a_payment_or_not_is_named_with_advice(rows, advice):
         ("credit_account,amount,reference / ann,100,May / dev,75,May / dev,17,Total / bank,2,Fee", [4]),
         ("credit_account,amount,reference / ann,900,May / dev,7,May / dev,5,June / dev,13,Dev total / bank,2,Fee", [5]),
         ("id,reference,amount / p1,Oil,1 / p2,Wax,2 / p3,Total payments,4 / p4,Fee,1", [4]),
+        (BOTH_ACCOUNTS + "firm,ann,2,Rent / firm,oil,21,Total Energies 7 / firm,oil,24,Total payments", [4]),
+        (BOTH_ACCOUNTS + "firm,oil,21,Total Energies 7 / firm,oil,2,Fee / firm,oil,24,Total Energies 8", [4]),
     ],
 )
 def test_a_row_that_may_be_a_wrong_total_is_named_and_not_paid(rows, lines):
