@@ -37,6 +37,8 @@ MakeId = Callable[[Transfer], str]
 TIMEOUT_S_MAX: Final = 10 * 366 * 24 * 3600
 # Columns with this prefix hold metadata: the column metadata.order has the values of the key "order".
 METADATA: Final = "metadata."
+# Until they are turned into an id, the cells of --key are among a line's fields, under names with this prefix.
+KEY: Final = "key."
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
 _ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
@@ -107,6 +109,28 @@ _REASONS: Final = {
     ),
 }
 
+# With --key, a line's id is the same in every file, so other advice is safe. It speaks of keys instead of ids.
+_RETRY_BY_KEY: Final = (
+    "Nothing was paid for this key. If it is still owed and was not paid in another way, fix the cause, and run this "
+    f"or a corrected file with --retry-refused, and with the same --key and --run. {_RETRY_EFFECTS}"
+)
+_KEY_PAID_OTHERWISE: Final = (
+    "This key was paid under this --run name, and the line now says something else. Nothing was paid now. If the line "
+    "means that payment, look it up by its id, and pay only the difference, with a key of its own; if it means a "
+    "second payment, give it a key of its own"
+)
+_ADVICE_BY_KEY: Final = {
+    int(CreateTransferResult.ID_ALREADY_FAILED): f"The ledger refused this key in an earlier run. {_RETRY_BY_KEY}",
+    int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): (
+        "The amount was reserved, and somebody has voided the hold since. Only if it is still owed, give the line "
+        "another key"
+    ),
+    int(FileResult.REPLACED): (
+        "A file without this --key took over this line, and may have paid it: run that one. Only if it does not have "
+        "the line, give the line another key"
+    ),
+}
+
 
 class LineError(Exception):
     """Raised for a line that cannot become a transfer or an account. The file's reader then rejects that line."""
@@ -167,6 +191,8 @@ class PaymentForm:
     number: Callable[[int], int] = int
     # The number of lines so far that had no id of their own.
     made_ids: int = 0
+    # Whether the lines' ids were made from --key.
+    has_key: bool = False
     noun: str = "payments"
     required: tuple[str, ...] = ("debit_account", "credit_account", "amount", "currency")
     optional: tuple[str, ...] = ("id", "code", "reference", "pending", "timeout_s")
@@ -209,15 +235,19 @@ class PaymentForm:
         return payment
 
     def why(self, number: int) -> "RejectionReason":
+        if self.has_key and number in _ADVICE_BY_KEY:
+            return _REASONS[number]._replace(reason=_ADVICE_BY_KEY[number])
         if number in _REASONS:
             return _REASONS[number]
         result = _TRANSFER_RESULTS[number]
         if result.result_class is ResultClass.STATE:
             # Keep only the cause from the ledger's message, and drop its advice to use a new id. A user who followed
             # that advice and also ran --retry-refused would pay the line twice.
-            return RejectionReason(result.wire_name, result.iso_reason, f"{result.cause}. {_RETRY}")
+            advice = _RETRY_BY_KEY if self.has_key else _RETRY
+            return RejectionReason(result.wire_name, result.iso_reason, f"{result.cause}. {advice}")
         if result.wire_name.startswith("exists_with"):
-            return RejectionReason(result.wire_name, result.iso_reason, _PAID_OTHERWISE)
+            advice = _KEY_PAID_OTHERWISE if self.has_key else _PAID_OTHERWISE
+            return RejectionReason(result.wire_name, result.iso_reason, advice)
         return RejectionReason(result.wire_name, result.iso_reason, result.sentence)
 
     def total_minor(self, events: Sequence[Transfer | Account]) -> int:

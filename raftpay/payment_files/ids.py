@@ -5,6 +5,8 @@ file (register.py). Line 17 in the file's first run has the id `DIGEST:1:17`, wh
 line's content plays no part. So two equal lines are two payments, and an edit cannot give a paid line a new id
 unnoticed.
 
+With --key, the id comes from the --run name and the line's key alone (`KeyedIds`), so it is the same in every file.
+
 An id that the ledger has refused can never be used again. `--retry-refused` derives the next id from the refused one.
 So each line has exactly one usable id, however often and by whomever the file is run.
 
@@ -15,6 +17,8 @@ change. In the formula, `name` is the value of --run, or else the file's name wi
          and for the k-th repetition of a line in the file (k = 1, 2, …) + msgpack(k)
 """
 
+import re
+import unicodedata
 from array import array
 from collections.abc import Iterable
 from hashlib import blake2b
@@ -29,6 +33,9 @@ from raftpay.ledger import Transfer, TransferRecord
 RETRY_PREFIX: Final = "again:"
 _DIGEST_BYTES: Final = 16
 _BUCKETS: Final = 256
+_KEY_HASH_BYTES: Final = 12
+_KEY_PERSON: Final = b"raftpay pay key"
+_WHOLE_NUMBER_WITH_DECIMALS: Final = re.compile("([0-9]+)[.,]00?").fullmatch
 
 
 def digest(text: str) -> str:
@@ -39,6 +46,38 @@ def digest(text: str) -> str:
 def next_id(dead_id: str) -> str:
     """Return the id with which to retry a payment after the ledger has refused its id `dead_id`."""
     return RETRY_PREFIX + digest(dead_id)
+
+
+def normal_key(cell: str) -> str:
+    """Return a cell of a key without what spreadsheets and exports change. Ids depend on this, so it must not change.
+
+    Blanks, case, leading zeros and the zero decimals of a whole number are dropped: " 0017.0" becomes "17".
+    """
+    text = "".join(unicodedata.normalize("NFKC", cell).casefold().split())
+    if number := _WHOLE_NUMBER_WITH_DECIMALS(text):
+        text = number[1]
+    return text.lstrip("0")
+
+
+class KeyedIds:
+    """Makes the ids of the lines that are paid with --key under one --run name. The formula must never change.
+
+        id = NAME + ":0:" + KEY
+        NAME = BLAKE2b-128, person "raftpay pay key", of the name in NFC and UTF-8, as 32 hexadecimal digits
+        KEY = BLAKE2b-96 of the key's parts in UTF-8, joined by zero bytes, as 29 decimal digits
+
+    Such an id has the form of a generated one, with a run number that no file has. So the nodes keep limited tokens
+    from taking it, and a node that lacks history can tell that the ids of a new name are new.
+    """
+
+    def __init__(self, run_name: str) -> None:
+        name = unicodedata.normalize("NFC", run_name).encode(errors="backslashreplace")
+        self._name_hash = blake2b(name, digest_size=_DIGEST_BYTES, person=_KEY_PERSON).hexdigest()
+
+    def id_of(self, parts: Iterable[str]) -> str:
+        """`parts` has the `normal_key` of each cell of the key."""
+        key_hash = blake2b("\0".join(parts).encode(), digest_size=_KEY_HASH_BYTES).digest()
+        return f"{self._name_hash}:0:{int.from_bytes(key_hash):029}"
 
 
 class SeenIds:

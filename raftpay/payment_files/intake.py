@@ -9,6 +9,8 @@ options. A row that begins with "..." is a special case of the last row above it
 
 | the file | decided in | outcome |
 | --- | --- | --- |
+| has another --key than its --run name, or none | `RunName.check_key` | refused |
+| has a --key | `_prepare_keyed` | every line is sent, since its id says whether it was paid |
 | has known bytes, and is fully paid | `_try_open` | nothing is sent, unless it has holds |
 | has known bytes, and is not fully paid | `_try_open` | its run resumes, with the same ids |
 | is a known file in another format | `_try_adopt_original` | it counts as that file, and gets its ids |
@@ -21,11 +23,15 @@ options. A row that begins with "..." is a special case of the last row above it
 | has no ids, and overlaps a recent file | `_begin_without_ids` | asks; --rest then pays only the other lines |
 | has no ids, and copies a file of any age | `_find_copied` | asks, even if a row is malformed or parsed differently |
 | has no ids, and corrects a file with unpaid lines | `_begin_without_ids` | asks, for 90 days |
-| is renamed and edited, same --run name | `_begin` | it counts as an edited version of that run's file |
+| is a recent file, edited, same --run name | `_begin` | it counts as an edited version of that run's file |
+| has no ids, and a line of an old file with its --run name | `_begin_without_ids` | asks, at any age |
 | has no ids, and a new --run name | `_check_new` | all lines are new; refused if a similar run is under way |
 | is unknown, but --rest is given | `_check_new` | refused |
 | is unknown | `_begin` | a new run pays every line |
 | ... has an id that was paid earlier | `PaymentSubmitter` | that line is rejected as `id_paid_before` |
+
+Ids and keys give an exact guarantee. The rules for other files are a safety net, and are frozen: a repeat that they
+miss gets no new rule, because each such rule has needed further ones.
 
 A run that has begun counts even before its first payment, since another command may be about to send it.
 
@@ -68,6 +74,7 @@ from raftpay.payment_files.register import (
     moment,
     recorded_name,
 )
+from raftpay.payment_files.run_names import RunName
 from raftpay.payment_files.spool import CheckedBatches, FileCopy, copy_file
 from raftpay.payment_files.summary import Summary
 from raftpay.payment_files.versions import (
@@ -77,6 +84,7 @@ from raftpay.payment_files.versions import (
     RunChoice,
     VersionDifference,
     choose_run,
+    next_run,
 )
 from raftpay.protocol import LedgerClock
 
@@ -114,7 +122,8 @@ def form_of(
     if options.is_lenient and not run:
         # The file is only being validated. Lenient mode allows empty id fields, so they get placeholder ids.
         make_id = LegacyIds("").id_of
-    return PaymentForm(run, own_currencies, options.exponents, make_id, number)
+    has_key = bool(options.layout.key_columns)
+    return PaymentForm(run, own_currencies, options.exponents, make_id, number, has_key=has_key)
 
 
 def copy_of(options: PayOptions) -> FileCopy:
@@ -135,6 +144,8 @@ async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Calla
         # The ledger's clock was not available when the file was opened, so its dates were checked by this machine's
         # clock. Opening it again with the ledger's clock repeats that check.
         source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
+    if source.key_names:
+        return await _prepare_keyed(source, client)
     return await _PaymentIntake(source, client, on_notice).open()
 
 
@@ -157,6 +168,42 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
         checked.close()
         raise
     return PreparedFile(checked, is_resumed=not source.record.is_new)
+
+
+async def _prepare_keyed(source: LineSource, client: AsyncClient) -> PreparedFile:
+    """Validate a table with --key, and record its run. It is compared with no other file."""
+    checked = await _check(source, form_of(source.options), on_batch=lambda _: None)
+    try:
+        for _ in range(_RACES_MAX):
+            if prepared := await _try_begin_keyed(source, checked, client):
+                return prepared
+        raise _too_many_races(source.name)
+    except BaseException:
+        checked.close()
+        raise
+
+
+async def _try_begin_keyed(source: LineSource, checked: CheckedBatches, client: AsyncClient) -> PreparedFile | None:
+    """Begin or resume the run of a table with --key. Return None if another command has changed the register first."""
+    register = FileRegister(client, content=source.content, name=source.name, bytes_digest=source.copy.content)
+    history = await register.runs()
+    key_records = await RunName(register, source.options.run).check_key(source.key_names, history)
+    for run in history:
+        if run.content == source.content:
+            await register.resume(run)
+            return PreparedFile(checked, run, is_resumed=True)
+    version = FileVersion(source.name, source.content, source.lines, has_ids=True)
+    run = next_run(history, version, run_name=recorded_name(source.options.run))
+    # The ids and checksums let the safety net recognise these payments if somebody pays them again without --key.
+    await register.record_ids(run, (event.id for batch in checked for event in batch.events))
+    sketch_record = await register.record_sketch(run, checked.sketch)
+    begun = await register.begin(run, [sketch_record, *key_records])
+    # Another file may have the same keys, and requests of its command may be in flight.
+    return PreparedFile(checked, begun, is_resumed=not key_records) if begun else None
+
+
+def _too_many_races(file_name: str) -> OutcomeUnknown:
+    return OutcomeUnknown(f"nothing was sent now: the ledger does not record the start of {file_name}")
 
 
 async def _check(source: LineSource, form: Form, on_batch: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
@@ -198,16 +245,24 @@ async def _check(source: LineSource, form: Form, on_batch: Callable[[LineBatch],
 
 
 def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
-    """Raise ConfigError if two lines have the same id. The ledger would pay one, but both would be reported as paid."""
+    """Raise ConfigError if two lines have the same id or key. The ledger would pay one, and report both as paid."""
     lines: dict[str, int] = {}
     for batch in batches:
         for event, line in zip(batch.events, batch.lines, strict=True):
             first = lines.setdefault(event.id, line)
-            if first != line:
+            if first == line:
+                continue
+            if options.layout.key_columns:
                 raise ConfigError(
-                    f"{options.path}: lines {first} and {line} have the same id, {event.id}, and nothing was sent. "
-                    "If both mean one payment, remove one of them. Only if they are two, give each its own id"
+                    f"{options.path}: lines {first} and {line} have the same key, and nothing was sent. Blanks, case "
+                    "and leading zeros do not count. If both mean one payment, remove one of them. If they are two, "
+                    "give the one that is not paid yet a key of its own, such as 1017/2, and keep that key in every "
+                    "later file under this --run name"
                 )
+            raise ConfigError(
+                f"{options.path}: lines {first} and {line} have the same id, {event.id}, and nothing was sent. "
+                "If both mean one payment, remove one of them. Only if they are two, give each its own id"
+            )
 
 
 class _PaymentIntake:
@@ -234,6 +289,8 @@ class _PaymentIntake:
         # For lines that were already paid under a different id, this maps the line's own id to that id. The payment
         # came from another file, or from a release that parsed this file differently.
         self._paid: dict[str, str] = {}
+        # The record that the --run name has no key, if this command is the first to use the name.
+        self._key_records: list[tuple[str, str]] = []
         self._use_register(source.content)
 
     def _use_register(self, content: str) -> None:
@@ -249,7 +306,7 @@ class _PaymentIntake:
                 opened = await self._try_open()
                 if opened is not None:
                     return opened
-            raise OutcomeUnknown(f"nothing was sent now: the ledger does not record the start of {self._version.name}")
+            raise _too_many_races(self._version.name)
         finally:
             for checked in self._checked:
                 if opened is None or checked is not opened.batches:
@@ -263,6 +320,8 @@ class _PaymentIntake:
         """
         self._history = await self._register.runs()
         self._paid = {}
+        if self._run_name:
+            self._key_records = await RunName(self._register, self._options.run).check_key((), self._history)
         found = choose_run(self._history, self._version, run_name=self._run_name)
         if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
             return None
@@ -373,7 +432,7 @@ class _PaymentIntake:
     async def _begin_without_ids(
         self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
     ) -> RunChoice | None:
-        """Compare a file that has no id column with the files of the last few days, then record that its run begins.
+        """Compare a file without ids with recent files and those of its --run name, then record that its run begins.
 
         The run claims the day's next *turn* (overlap.py). If another file claims that first, the comparison repeats.
         """
@@ -389,6 +448,9 @@ class _PaymentIntake:
             versions = await recent.versions(copied)
             recent.files[copied.family] = RecentFile(versions[-1], checked.sketch)
         comparison = OverlapSearch(recent, checked, choice, self._options)
+        run_name = RunName(self._register, run.name)
+        if run.name:
+            comparison.add_namesakes(await run_name.find_old_namesakes(run, checked, recent))
         turn = None
         records = None
         while True:
@@ -411,7 +473,8 @@ class _PaymentIntake:
                     await self._ask(choice, difference, overlap, repeats=repeats)
             records = records or await self._prepare_records(run, is_original=is_original)
             listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
-            if begun := await self._register.begin(listed, [*records, *turn]):
+            entries = [await run_name.next_entry(run, checked.sketch)] if run.name else []
+            if begun := await self._register.begin(listed, [*records, *turn, *entries]):
                 return RunChoice(begun, earlier)
 
     @cached_property
@@ -447,7 +510,7 @@ class _PaymentIntake:
 
         `is_original` says that no other file is known to have the same payments.
         """
-        records = [await self._register.record_sketch(run, self._checked[-1].sketch)]
+        records = [await self._register.record_sketch(run, self._checked[-1].sketch), *self._key_records]
         if self._source is self._given:
             records.append((run.dialects_record_id, ""))
         if not run.has_ids:
@@ -570,8 +633,9 @@ class _PaymentIntake:
             return VersionDifference()
         if choice.earlier[-1].has_ids and not self._version.has_ids:
             raise ConfigError(
-                "an earlier version of this file had ids, and this one does not, so nobody can tell which payments "
-                "have been made. Put the id column back; nothing was sent"
+                "an earlier version of this file had ids or a key, and this one does not, so nobody can tell which "
+                "payments have been made. "
+                "Put the id column back, or give the same --key and --run; nothing was sent"
             )
         paid = self._earlier = EarlierPayments(self._options.exponents, has_ids=self._version.has_ids)
         try:

@@ -34,6 +34,14 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ignore: tuple[str, ...] = ()
     # What to do with the hidden rows of a workbook.
     hidden: Literal["", "skip", "read"] = ""
+    # The column or columns that identify a payment under one `PayOptions.run`, each by its name or its number.
+    key: str | int | tuple[str | int, ...] = ()
+
+    @property
+    def key_columns(self) -> tuple[str, ...]:
+        """The columns of `key`, whether it gives one or several."""
+        given = (self.key,) if isinstance(self.key, str | int) else self.key
+        return tuple(str(column) for column in given)
 
     @property
     def meaning(self) -> str:

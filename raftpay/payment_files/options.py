@@ -48,6 +48,7 @@ class PayOptions:
     # How long to keep retrying while the cluster gives no answer at all.
     patience_s: float = PATIENCE_DEFAULT_S
     # A name of your choice that marks the payments as new, even if the file or its name was paid before; "" for none.
+    # With `layout.key`, each key is paid at most once under this name.
     run: str = ""
     # To pay only the unpaid lines of a changed file, give the confirmation code from the error message; "" for none.
     rest: str = ""
@@ -96,8 +97,10 @@ class PayOptions:
         return self if self.is_lenient else replace(self, exponents={**self.exponents, **recorded})
 
     def check(self) -> None:
-        """Raise ConfigError if an option is out of range."""
+        """Raise ConfigError if an option is out of range, or does not fit the others."""
         self.layout.check()
+        if self.layout.key_columns:
+            self._check_use_of_key()
         if not 1 <= self.batch <= BATCH_EVENTS_MAX:
             raise ConfigError(f"batch is {self.batch}: expected 1 to {BATCH_EVENTS_MAX} lines")
         if not 1 <= self.workers <= WORKERS_MAX:
@@ -116,6 +119,14 @@ class PayOptions:
                 raise ConfigError(
                     f"{code} is an ISO 4217 currency, with {money.EXPONENTS[code]} decimals, and not your own"
                 )
+
+    def _check_use_of_key(self) -> None:
+        if self.noun is Noun.ACCOUNTS:
+            raise ConfigError("a key is for payments, and accounts have ids: use a profile without `key`")
+        if not self.run:
+            raise ConfigError("--key needs --run with the name of the period, such as --run wages-2026-12")
+        if self.rest:
+            raise ConfigError("with --key, only the unpaid keys are paid anyway: leave out --rest")
 
 
 def machine_clock() -> LedgerClock:

@@ -7,6 +7,7 @@ are coincidences, so another file counts as *related*, and the user is asked, on
    other files together match more than half of this one.
 2. More than a few matches also have the same reference, or have no reference on either side.
 3. One match has the same distinctive reference: one that contains a digit, or that no other line has.
+4. One match has the same reference, and the other file is older than those days and has the same --run name.
 
 There is one exception, for scripts that pay the same wages every day. Two files are not related if their names contain
 different dates, and the references of the matching lines contain the date of their own file. The exception does not
@@ -22,7 +23,7 @@ import asyncio
 import re
 import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import date
@@ -308,9 +309,17 @@ class OverlapSearch:
         self._shared = set[int]()
         # The `FileRun.family` of each file that has taken over from a compared file.
         self._successors = set[tuple[str, int]]()
+        # The `FileRun.family` of each older file that has this file's --run name and one of its lines.
+        self._namesakes = set[tuple[str, int]]()
         # The unpaid lines that were also in the file's previous version, counted by checksum. They are skipped, because
         # they were compared with other files when that version began.
         self._known = Counter[int]()
+
+    def add_namesakes(self, files: Iterable[RecentFile]) -> None:
+        """Compare these older files too. Each has this file's --run name and one of its lines."""
+        for file in files:
+            self._recent.files.setdefault(file.run.family, file)
+            self._namesakes.add(file.run.family)
 
     async def overlap(self) -> Overlap:
         await self._add_successors()
@@ -365,7 +374,10 @@ class OverlapSearch:
         """
         recent = self._recent
         own = self._checked.sketch
-        is_limited_by_name = self._last is None and self._run.name != ""
+        is_limited_by_name = self._run.name != ""
+        if is_limited_by_name and self._last:
+            # Whatever their names, the files that took over from this one may have paid its lines.
+            self._successors.update(run.family for run in await recent.register.all_successors([self._last]))
         for run, theirs in list(recent.files.values()):
             is_old = run.begun_at < recent.loaded_from_ns
             # The successors of a loaded first version are loaded too, so only --run can keep them out.
@@ -383,9 +395,13 @@ class OverlapSearch:
                     self._successors.add(later.family)
 
     def _is_comparable(self, other: FileRun) -> bool:
+        # --run declares the payments to be new, except to the files of that name and to their successors.
+        is_apart = self._run.name and not other.is_named(self._run.name) and other.family not in self._successors
         if self._last is None:
-            # --run declares the payments to be new, except to the files of that name and to their successors.
-            return not self._run.name or other.is_named(self._run.name) or other.family in self._successors
+            return not is_apart
+        # A line that is new in this version may have been paid meanwhile, in a file of its own and without --run.
+        if is_apart and other.name:
+            return False
         was_compared = self._last.content == self._run.content and other.begun_at < self._last.begun_at
         return other.family != self._run.family and not was_compared
 
@@ -434,6 +450,7 @@ class OverlapSearch:
             smaller = min(size, len(own.keys))
             is_many = 3 * same.total() >= smaller or same.total() > max(_FEW, smaller // 100)
             is_many |= 2 * matches > smaller or matches > max(2 * _FEW, smaller // 4)
+            is_many |= bool(same) and file.run.family in self._namesakes
             if matches and (is_mostly_paid or is_many or 0 < replaced_at < file.run.begun_at):
                 related.append(_Related(file, 2 * matches >= size, is_certain=True))
             elif same:

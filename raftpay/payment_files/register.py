@@ -27,8 +27,11 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
+    name:RUN_NAME:key           -> KEY or ""    the --key with which a --run name was first used, see run_names.py
+    ids:RUN_NAME:named:1, 2 …   -> HISTORY N SKETCH PIECES   the runs without ids under that name, since 0.12.0
 
 A new kind of record must reuse one of these prefixes, since nodes protect only those (server/writes/account_scope.py).
+A prefix protects an id only if at least 24 hexadecimal digits follow it.
 
 The ledger accepts an id only once. So if two commands begin different versions at the same time, the second one fails
 to write its record and notices the first.
@@ -87,6 +90,7 @@ _TAKEOVER_ID: Final = "file:{}:by:.+"
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _NUMBERED: Final = ":numbered"
+NAMED: Final = ":named"
 _RUN: Final = "run:"
 _RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
 # The advice for the user after the ledger has lost payments, which may already have been paid out by other systems.
@@ -107,7 +111,7 @@ class FileRun:
     # The digest of the file's bytes.
     content: str
     lines: int
-    # Whether the file has an id column.
+    # Whether the file has an id column, or is paid with --key.
     has_ids: bool
     # If the file corrects or extends an earlier version, the number of the first version's run. Otherwise `number`.
     base: int
@@ -134,7 +138,7 @@ class FileRun:
 
     def is_named(self, name: str) -> bool:
         """Return whether the run has this --run name, in whichever form a release has stored either."""
-        return _name_key(self.name) == _name_key(name)
+        return name_key(self.name) == name_key(name)
 
     @property
     def family(self) -> tuple[str, int]:
@@ -236,7 +240,7 @@ def _hashed_name(run_name: str) -> str:
     return _NOT_STORED.sub("_", whole[: RUN_NAME_MAX - len(suffix)]) + suffix
 
 
-def _name_key(stored: str) -> bytes:
+def name_key(stored: str) -> bytes:
     """Return the same value for each form in which a --run name may be stored.
 
     Releases up to 0.10.0 also hashed a name if their Python did not know one of its characters, and wrote "_" for that.
@@ -292,8 +296,8 @@ def is_run(record: TransferRecord) -> bool:
 
 
 def is_turn(record: TransferRecord) -> bool:
-    """Return whether a record only orders one day's runs. After a restore, another run may take its id without harm."""
-    return record.debit_account == FILES and record.id.rpartition(":")[0].endswith(_NUMBERED)
+    """Return whether a record only lists a run of one day or one name. After a restore, another run may take its id."""
+    return record.debit_account == FILES and record.id.rpartition(":")[0].endswith((_NUMBERED, NAMED))
 
 
 def run_name(record: TransferRecord) -> str:
@@ -383,7 +387,7 @@ class FileRegister:
 
         `own` is a subset of `pointers`. Its missing records are remembered, so that `begin` creates them.
         """
-        found = dict(zip(pointers, await self._lookup(pointers), strict=True))
+        found = dict(zip(pointers, await self.lookup(pointers), strict=True))
         self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
         history = next((record.reference for record in found.values() if record is not None), "")
         return await self.runs_of(history) if history else []
@@ -393,7 +397,7 @@ class FileRegister:
         while True:
             # The first request asks for only a few runs, because most files have just one.
             numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_PER_REQUEST if runs else 8))
-            found = await self._lookup(
+            found = await self.lookup(
                 [each.format(f"{history}:{number}") for number in numbers for each in _RUN_RECORD_IDS]
             )
             for place, number in enumerate(numbers):
@@ -463,7 +467,7 @@ class FileRegister:
 
     async def original(self, payments: FileFingerprint) -> OriginalFile | None:
         """Return the first file that contained exactly these payments, or None if there was none."""
-        (found,) = await self._lookup([f"file:{payments.digest}:same"])
+        (found,) = await self.lookup([f"file:{payments.digest}:same"])
         if found is None:
             return None
         content, lines, has_jumps = found.reference.split(" ")
@@ -487,11 +491,11 @@ class FileRegister:
 
     async def has_left_out_only_totals(self, run: FileRun) -> bool:
         """Return whether the run is fully paid, and was begun by 0.10.0 or later, which record the digest of rows."""
-        return None not in await self._lookup([run.rows_record_id, f"done:{run.prefix}"])
+        return None not in await self.lookup([run.rows_record_id, f"done:{run.prefix}"])
 
     async def runs_with_sketch(self, digests: Sequence[str]) -> list[FileRun]:
         """Return the latest runs whose sketch has one of these digests, without their progress."""
-        stored = await self._lookup([f"ids:{name}:sketch:1" for name in digests])
+        stored = await self.lookup([f"ids:{name}:sketch:1" for name in digests])
         runs = list[FileRun]()
         # A run begins after its sketch is stored, so the search needs no older history.
         for name, since in {name: one.timestamp for name, one in zip(digests, stored, strict=True) if one}.items():
@@ -501,7 +505,7 @@ class FileRegister:
     async def runs_with_note(self, kind: str, text: str, *, time_from: int = 0) -> list[FileRun]:
         """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
         hits = await self._search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
-        begun = await self._lookup([f"run:{hit.prefix}" for hit in hits])
+        begun = await self.lookup([f"run:{hit.prefix}" for hit in hits])
         return [run_of(hit.history, hit.number, record) for hit, record in zip(hits, begun, strict=True) if record]
 
     async def _search(self, pattern: str, text: str, *, time_from: int, count_max: int | None = None) -> list[_Hit]:
@@ -526,7 +530,7 @@ class FileRegister:
         # Records that `reconcile` has brought back may name earlier days than that of the accounts' opening.
         days = range(self._first_day - UNSETTLED_DAYS, self.today + 1)
         pointers = [f"like:{day}:{mark}" for day in days for mark in marks]
-        histories = {record.reference for record in await self._lookup(pointers) if record}
+        histories = {record.reference for record in await self.lookup(pointers) if record}
         return [run for history in sorted(histories) for run in await self.runs_of(history)]
 
     async def record_takeover(self, run: FileRun, successor: FileRun, *, is_copy: bool) -> None:
@@ -586,7 +590,7 @@ class FileRegister:
     async def _successors(self, run: FileRun) -> list[_Successor]:
         """Return the files that have taken over from the run, newest first."""
         keys = [hit.record_id.rpartition(":")[2] for hit in await self._takeovers(run)]
-        found = await self._lookup([f"file:{key}:successor" for key in keys])
+        found = await self.lookup([f"file:{key}:successor" for key in keys])
         return [
             _Successor(await self._versions_from(history, int(number)), is_copy == "1")
             for history, number, is_copy in (record.reference.split(" ") for record in found if record)
@@ -607,9 +611,9 @@ class FileRegister:
 
         Only the start of each run's sketch is read, because whole sketches may be large.
         """
-        notes = await self._lookup([f"file:{hit.prefix}:sketch" for hit in hits])
+        notes = await self.lookup([f"file:{hit.prefix}:sketch" for hit in hits])
         sketched = [(hit.history, note.reference) for hit, note in zip(hits, notes, strict=True) if note]
-        pieces = await self._lookup([f"ids:{name}:sketch:1" for _, name in sketched])
+        pieces = await self.lookup([f"ids:{name}:sketch:1" for _, name in sketched])
         starts = [Sketch.decode_start(piece.reference if piece else "") for piece in pieces]
         shared = sketch.shared_with(starts)
         return {
@@ -630,7 +634,7 @@ class FileRegister:
             entries = [entry async for some in self._list(prefix) for entry in some]
             next_ids.append(f"{prefix}:{len(entries) + 1}")
             begun += entries
-        through = await self._lookup([f"through:{prefix}" for prefix in begun])
+        through = await self.lookup([f"through:{prefix}" for prefix in begun])
         unfinished = {prefix for prefix, record in zip(begun, through, strict=True) if record is None}
         histories = sorted({prefix.partition(":")[0] for prefix in unfinished})
         runs = [run for history in histories for run in await self.runs_of(history) if run.prefix in unfinished]
@@ -643,7 +647,7 @@ class FileRegister:
 
     async def runs_copied_by_name(self) -> list[FileRun]:
         """Return the run that a file of this name was found to copy, or an empty list."""
-        (found,) = await self._lookup([self._copy_record_id])
+        (found,) = await self.lookup([self._copy_record_id])
         if found is None:
             return []
         history, number = found.reference.split(":")
@@ -651,7 +655,7 @@ class FileRegister:
 
     async def reads_dialects(self, run: FileRun) -> bool:
         """Return whether the run uses the current CSV parser. Files begun by releases up to 0.2.0 keep the old one."""
-        return (await self._lookup([run.dialects_record_id]))[0] is not None
+        return (await self.lookup([run.dialects_record_id]))[0] is not None
 
     async def _record_list(self, prefix: str, items: Iterable[str]) -> None:
         await self._open_accounts()
@@ -669,7 +673,7 @@ class FileRegister:
 
     async def _list(self, prefix: str) -> AsyncIterator[list[str]]:
         for first in count(1, _RUNS_PER_REQUEST):
-            found = await self._lookup([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
+            found = await self.lookup([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
             given = (each for record in found if record is not None for each in record.reference.split(" "))
             while some := list(islice(given, ITEMS_PER_REQUEST)):
                 yield some
@@ -708,7 +712,8 @@ class FileRegister:
             self._first_day = account.created_at // DAY_NS
         self._now_ns = outcomes[0].timestamp
 
-    async def _lookup(self, ids: Sequence[str]) -> list[TransferRecord | None]:
+    async def lookup(self, ids: Sequence[str]) -> list[TransferRecord | None]:
+        """Return the register's record with each id, or None."""
         found = list[TransferRecord | None]()
         with before_payments():
             for first in range(0, len(ids), ITEMS_PER_REQUEST):

@@ -73,7 +73,7 @@ class Summary:
     trouble: str = ""
     # The name that the file had when its payment first began.
     file: str = ""
-    # Whether the file has an id column.
+    # Whether the file has an id column, or a key from which its ids are made.
     has_ids: bool = False
     # Whether some lines are holds, which only reserve their amount.
     has_pending: bool = False

@@ -11,7 +11,7 @@ form.
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from operator import eq
 from typing import Final
@@ -66,18 +66,25 @@ def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: st
     versions = [run for run in history if known and run.base == known[-1].base]
     if versions and versions[-1].content == version.content and not _has_lost_ids(versions[-1]):
         return RunChoice(versions[-1], versions[:-1])
+    run = next_run(history, version, run_name=run_name)
+    if versions:
+        run = replace(run, base=versions[-1].base, name=versions[-1].name)
+    return RunChoice(run, versions)
+
+
+def next_run(history: Sequence[FileRun], version: FileVersion, *, run_name: str) -> FileRun:
+    """Return a run that would follow `history`, and that continues no earlier version."""
     number = len(history) + 1
-    run = FileRun(
-        history[0].history if history else version.content,
-        number,
-        version.content,
-        version.lines,
-        version.has_ids,
-        base=versions[-1].base if versions else number,
-        name=versions[-1].name if versions else run_name,
+    return FileRun(
+        history=history[0].history if history else version.content,
+        number=number,
+        content=version.content,
+        lines=version.lines,
+        has_ids=version.has_ids,
+        base=number,
+        name=run_name,
         file=version.name,
     )
-    return RunChoice(run, versions)
 
 
 def _has_lost_ids(run: FileRun) -> bool:

@@ -132,6 +132,8 @@ def test_the_adjustment_of_a_hold_is_no_substitute_for_a_lost_payment(lost):
 DATED = replace(OTHER, value_date=date(1970, 1, 2))
 RUN = register_record("run:f:1", "f 2 1 1 /f.csv")
 TURN = register_record("ids:d:numbered:1", "f:1")
+NAME_ENTRY = register_record("ids:n:named:1", "f 1 s 1")
+NAME_KEY = register_record("name:n:key", "h --key nr")
 
 
 @table(
@@ -152,6 +154,8 @@ TURN = register_record("ids:d:numbered:1", "f:1")
         "a hold was partly captured": ([HOLD, PART], [], [DECIDE, DECIDE]),
         "a run of a file": ([RUN, replace(OTHER, id="f:1:2")], [], [LOST, LOST]),
         "another run has its turn": ([TURN], [replace(TURN, reference="g:1")], [AGAIN]),
+        "another run has its place under a name": ([NAME_ENTRY], [replace(NAME_ENTRY, reference="g 1 t 1")], [AGAIN]),
+        "its name has no key now": ([NAME_KEY], [replace(NAME_KEY, reference="")], [OTHERWISE]),
         "a retry of a refused payment": ([replace(OTHER, id=next_id("a"))], [], [DECIDE]),
         "a record of a file with the id of a retry": ([register_record(next_id("a"))], [], [LOST]),
         "a retry beside a payment that has another reference now": (

@@ -119,7 +119,14 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
     "--run",
     metavar="NAME",
     default="",
-    help="Pay all lines as new payments, even if the file is known. NAME identifies this run, like 2026-12.",
+    help="The period that these payments belong to, like wages-2026-12. Under a new NAME, all lines are new payments, "
+    "even if the file is known.",
+)
+@click.option(
+    "--key",
+    multiple=True,
+    metavar="COLUMN",
+    help="Pay each value of this column at most once under the name of --run, in whichever file; repeatable.",
 )
 @click.option(
     "--rest",
@@ -130,7 +137,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
 @click.option("--retry-refused", is_flag=True, help="Retry payments that the ledger has refused.")
 @pass_settings
 def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
-    """Pay every line of FILE exactly once. If interrupted, run the same command again.
+    """Pay the lines of FILE. If interrupted, run the same command again: it pays what is missing.
 
     FILE is CSV in any usual dialect, a workbook, an ISO 20022 message (pain.001, pacs.008, pacs.004), or - for a pipe.
 
@@ -139,8 +146,10 @@ def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
       debit_account, credit_account, amount (like 12.34), currency
       optional: id, code, reference, pending, timeout_s, metadata.KEY
 
-    The same file is never paid twice, even from another machine. If a known file has changed, or shares payments with
-    files paid in the last 6 days, nothing is sent, and you are told your options. Lines with new ids are new payments.
+    Each id is paid at most once. With --key COLUMN --run NAME, so is each key under that name, however the file is
+    renamed, sorted, split or corrected. Without ids or a key, the same file is never paid twice, even from another
+    machine. If such a file seems to repeat another one, nothing is sent, and you are told your options. That check
+    is only a safety net.
 
     To continue even if a standby cluster takes over, give --address for the nodes of both clusters.
     """
@@ -195,6 +204,7 @@ def _layout(given: dict[str, Any]) -> Layout:
         warn(f"the profile {given['profile']} changes no setting, so the defaults are used.")
     overrides = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete", "hidden") if given[name]}
     overrides["ignore"] = (*layout.ignore, *given["ignore"])
+    overrides["key"] = given.get("key") or layout.key
     for name in ("map", "set"):
         pairs = [text.partition("=") for text in given[name]]
         for ours, equals, _ in pairs:

@@ -15,7 +15,8 @@ from typing import Final, NamedTuple, Self
 
 from raftpay import money
 from raftpay.money import notation
-from raftpay.payment_files.forms import is_metadata_column, malformed
+from raftpay.payment_files.forms import KEY, is_metadata_column, malformed
+from raftpay.payment_files.ids import normal_key
 
 UNCALCULATED: Final = "is a formula that was never calculated"
 ERROR: Final = "shows an error"
@@ -204,12 +205,24 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
         return cell if isinstance(cell, NumberCell) else str(cell)
     if is_text:
         return cell.shown
+    if name.startswith(KEY):
+        return _text_of_key(cell)
     is_padded = cell.shown.startswith("0") and not cell.startswith("0")
     found = notation.split_amount(cell.shown)
     if cell.shown != cell and name.endswith(("id", "account")) and (is_padded or not _means(found, cell)):
         raise malformed(
             f"{name} is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Enter the right one as text. If this "
             f"line was paid before, that was with {cell}"
+        )
+    return str(cell)
+
+
+def _text_of_key(cell: WorkbookCell) -> str:
+    # A CSV export of the sheet would have the shown text, and so another key.
+    if normal_key(cell.shown) != normal_key(cell):
+        raise malformed(
+            f"the key is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Enter the right one as text. If this "
+            "line was paid before, enter the key with which it was paid"
         )
     return str(cell)
 

@@ -232,6 +232,19 @@ def _check_options(form: Form, options: PayOptions) -> None:
                 raise ConfigError(f"--set {name}=…: each line needs its own {name}")
 
 
+def find_column(given: str, names: Sequence[str]) -> int | None:
+    """Return the index of the column that an option gives by its name, its number from 1, or a similar name."""
+    exact = [name.strip().lower() for name in names]
+    if given.strip().lower() in exact:
+        return exact.index(given.strip().lower())
+    if given.isdecimal() and 0 < int(given[:9]) <= len(names):
+        return int(given) - 1
+    keys = [column_key(_OPTIONAL.sub("", name)) for name in names]
+    if column_key(given) and column_key(given) in keys:
+        return keys.index(column_key(given))
+    return None
+
+
 def _match(columns: ColumnMapping, options: PayOptions) -> None:
     """Find each of raftpay's columns in the header: first by --map, then by its own name, then by its aliases."""
     layout = options.layout
@@ -244,12 +257,8 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
     for name, given in layout.map.items():
         theirs = str(given).removeprefix("-")
         columns.is_negated |= name in ("amount", MINOR) and theirs != str(given)
-        if theirs.strip().lower() in exact:
-            places[name] = exact.index(theirs.strip().lower())
-        elif theirs.isdecimal() and 0 < int(theirs[:9]) <= len(keys):
-            places[name] = int(theirs) - 1
-        elif column_key(theirs) and column_key(theirs) in keys:
-            places[name] = keys.index(column_key(theirs))
+        if (mapped := find_column(theirs, columns.names)) is not None:
+            places[name] = mapped
 
     def take(name: str, found: Iterable[int]) -> None:
         free = [place for place in found if place not in places.values()]
@@ -309,7 +318,7 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
         )
     for name, theirs in layout.map.items():
         if name not in columns.places:
-            raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
+            raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {listed_names(columns)}")
     statement_columns = [name for name in _not_ignored(columns, options) if is_statement_column(name)]
     is_confirmed = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
     if statement_columns and not is_confirmed:
@@ -341,13 +350,13 @@ def missing_columns_error(columns: ColumnMapping, options: PayOptions) -> Config
     fixed = [name for name in missing if name in ("debit_account", "currency")]
     setting = f", or give all lines one value with --set {fixed[0]}=VALUE" if fixed else ""
     return ConfigError(
-        f"{options.path}, line {columns.line or 1}: the header lacks {', '.join(missing)}; it has {_listed(columns)}. "
-        f"Name a column, or give its number, with --map {missing[-1]}=COLUMN{setting}"
+        f"{options.path}, line {columns.line or 1}: the header lacks {', '.join(missing)}; "
+        f"it has {listed_names(columns)}. Name a column, or give its number, with --map {missing[-1]}=COLUMN{setting}"
         f"{map_effects(columns, options, missing[-1])}"
     )
 
 
-def _listed(columns: ColumnMapping) -> str:
+def listed_names(columns: ColumnMapping) -> str:
     return ", ".join(name.strip()[:40] for name in columns.names[:20])
 
 

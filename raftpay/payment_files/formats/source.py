@@ -14,8 +14,10 @@ from raftpay.payment_files.spool import FileCopy
 class LineSource(ABC):
     """The base class of a reader for one file. The constructor raises ConfigError if the whole file is unusable."""
 
-    # Whether the file gives every payment an id.
+    # Whether every payment has an id that does not depend on the file: one from an id column, or one made from a key.
     has_ids = False
+    # The normalised names of the columns of --key, sorted.
+    key_names: Sequence[str] = ()
     # Whether the file is an ISO 20022 message. If so, rejected lines never keep the other lines from being sent.
     is_message = False
     # This is added to each line number in generated ids. It is 1 for a table without a header, so ids start at 2.

@@ -27,10 +27,11 @@ from raftpay.payment_files.formats.columns import (
     missing_columns_error,
 )
 from raftpay.payment_files.formats.csv_reader import CsvReader, TableRow, cell_at, encoding_of
+from raftpay.payment_files.formats.key_columns import KeyColumns
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.formats.totals import RowJudge, RowVerdicts
 from raftpay.payment_files.formats.unused_columns import check_unused_cells, check_unused_names
-from raftpay.payment_files.forms import Form, LineError, PaymentForm, is_metadata_column, malformed
+from raftpay.payment_files.forms import KEY, Form, LineError, PaymentForm, is_metadata_column, malformed
 from raftpay.payment_files.ids import digest
 from raftpay.payment_files.lines import ParsedLine, Rejection
 from raftpay.payment_files.options import Noun, PayOptions
@@ -66,6 +67,7 @@ class TableSource(LineSource):
         super().__init__(copy, options)
         columns = self._columns = find_header(tables, options)
         check_header(columns, options)
+        self._key = KeyColumns(columns, options) if options.layout.key_columns else None
         self._text = columns.rows if isinstance(columns.rows, CsvReader) else None
         self._is_plain = False
         self._line = 0
@@ -86,6 +88,8 @@ class TableSource(LineSource):
         self.lines = max(copy.lines if self._text else 0, survey.last.line) + self.shift
         if options.layout.meaning:
             self.content = digest(copy.content + options.layout.meaning)
+        if self._key:
+            self._use_key(self._key)
         self.is_read_differently = bool(options.layout.meaning) or any(map(is_metadata_column, columns.places))
         if copy.is_pipe:
             # A pipe has no file name, so derive one from its first data row. A later, longer copy gets the same name.
@@ -98,6 +102,17 @@ class TableSource(LineSource):
             raise ConfigError(f"{options.path}, {verdicts.wrong_total}")
         self.understood += self._described()
         self._publish_verdicts()
+
+    def _use_key(self, key: KeyColumns) -> None:
+        if self.has_ids:
+            raise ConfigError(
+                f"{self.options.path} has a column of ids, which identify its payments already. Leave out --key. "
+                "If the ids begin anew in each period, name their column with --key"
+            )
+        self.has_ids = True
+        self.key_names = key.names
+        # The same bytes are other payments under another --run name or key.
+        self.content = digest(ascii([self.content, self.options.run, *key.names]))
 
     def _publish_verdicts(self) -> None:
         verdicts = self._verdicts
@@ -119,7 +134,7 @@ class TableSource(LineSource):
     def legacy_reading(self) -> LineSource | None:
         columns = self._columns
         text = self._text
-        if not (text and text.separator == "," and columns.is_documented and not columns.titles):
+        if self._key or not (text and text.separator == "," and columns.is_documented and not columns.titles):
             return None
         known = (*columns.form.required, *columns.form.optional)
         places = {name: place for place, each in enumerate(columns.names) if (name := each.strip().lower()) in known}
@@ -180,6 +195,8 @@ class TableSource(LineSource):
                 # For speed, skip the conversion if the row is already in raftpay's format, as most rows are.
                 if not (is_plain and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
                     self._normalise(fields, cells)
+                if self._key:
+                    fields["id"] = self._key.take_id(fields)
                 if line in doubtful:
                     # A row that could not be sent anyway keeps the result that says what it lacks.
                     trial_form.event(fields, line)
@@ -385,8 +402,10 @@ class TableSource(LineSource):
         if columns.titles or not columns.line:
             yield f"header in line {columns.line}" if columns.line else "no header"
         for name, place in columns.places.items():
-            if column_key(columns.names[place]) != column_key(name):
+            if column_key(columns.names[place]) != column_key(name) and not name.startswith(KEY):
                 yield f"{name} from {columns.names[place].strip()!r}"
+        if self._key:
+            yield self._key.described
         for name, value in columns.values.items():
             yield f"{name} is {value!r}"
         if columns.unused and columns.line:

@@ -149,7 +149,7 @@ def _check_options(options: PayOptions) -> None:
         raise ConfigError(f"{options.path} is XML, and accounts come from tables. For payments, use `raftpay pay`")
     advice = ""
     if options.run or options.rest:
-        advice = "--run and --rest are for tables. A message is known by its MsgId, and new payments need a new one"
+        advice = "--run, --key and --rest are for tables. A message is known by its MsgId: new payments need a new one"
     elif options.is_retry:
         advice = "--retry-refused is for tables. RJCT is final: give a new MsgId only to rejected payments still owed"
     elif options.skips_malformed and not options.is_lenient:
