@@ -6,7 +6,7 @@ server's libraries. The backup check is defined here, because the simulator uses
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay.protocol import NodeStatus, ShippingInfo
 
@@ -14,21 +14,28 @@ from raftpay.protocol import NodeStatus, ShippingInfo
 BACKUP_BEHIND_S_MAX: Final = 30.0
 
 
-def best_shipper(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> tuple[str, ShippingInfo, bool] | None:
-    """Pick the node with the most reliable report on how far the backup lags. Return None if there is no backup.
+class ShipperReport(NamedTuple):
+    """What one node says about the backup."""
 
-    The result is the node's name, its report, and whether the node is up to date enough to know the true lag.
-    """
+    name: str
+    shipping: ShippingInfo
+    # True if the node is up to date enough to know how far the backup really lags.
+    knows_lag: bool
+
+
+def best_shipper(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> ShipperReport | None:
+    """Pick the most reliable report on how far the backup lags. Return None if there is no backup."""
     # Prefer the nodes that are uploading the backup. During a handover no node is, so fall back on the leader.
-    shippers = [node for node in nodes if node.shipping and node.shipping.is_shipping] or [leader]
-    # A node knows the true lag only if its own ledger is recent, and the backup has caught up since the node started.
-    recent = leader.ledger_time - int(BACKUP_BEHIND_S_MAX * 10**9)
-    reports = [
-        (node.name, node.shipping, node.shipping.has_caught_up and node.ledger_time >= recent)
-        for node in shippers
-        if node.shipping
-    ]
-    return min(reports, key=lambda report: (not report[2], report[1].behind_s), default=None)
+    shippers = [node for node in nodes if node.shipping and node.shipping.is_shipping]
+    recent_ns = leader.ledger_time - int(BACKUP_BEHIND_S_MAX * 10**9)
+    reports = []
+    for node in shippers or [leader]:
+        if node.shipping is None:
+            continue
+        # A node knows the true lag only if its ledger is recent, and the backup has caught up since the node started.
+        knows_lag = node.shipping.has_caught_up and node.ledger_time >= recent_ns
+        reports.append(ShipperReport(node.name, node.shipping, knows_lag))
+    return min(reports, key=lambda report: (not report.knows_lag, report.shipping.behind_s), default=None)
 
 
 def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
@@ -42,13 +49,15 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
     if leader.shipping is None:
         return f"{leader.name} has no [backup] in its cluster file. Every node needs that section"
     # Check every node for reports of backup damage, because the current uploader may not have read the damaged object.
-    if damaged := next((name for name, info in backups.items() if info.damage), None):
-        return f"a restore would fail. {damaged} reports: {backups[damaged].damage}"
-    name, best, is_knowing = best_shipper(leader, nodes) or (leader.name, leader.shipping, False)
-    failing = next((name for name, info in backups.items() if info.problem), None)
-    if not is_knowing and failing is not None:
-        return f"no node knows the backup to be up to date. {failing} reports: {backups[failing].problem}"
-    if best.behind_s <= BACKUP_BEHIND_S_MAX:
+    for name, shipping in backups.items():
+        if shipping.damage:
+            return f"a restore would fail. {name} reports: {shipping.damage}"
+    best = best_shipper(leader, nodes) or ShipperReport(leader.name, leader.shipping, knows_lag=False)
+    if not best.knows_lag:
+        for name, shipping in backups.items():
+            if shipping.problem:
+                return f"no node knows the backup to be up to date. {name} reports: {shipping.problem}"
+    if best.shipping.behind_s <= BACKUP_BEHIND_S_MAX:
         return ""
-    why = best.problem or "the target is too slow, or does not answer"
-    return f"the backup has been stalled for {best.behind_s:,.0f} s. {name} reports: {why}"
+    why = best.shipping.problem or "the target is too slow, or does not answer"
+    return f"the backup has been stalled for {best.shipping.behind_s:,.0f} s. {best.name} reports: {why}"

@@ -5,13 +5,21 @@ blame. A third reports a reason for refusal that has become much more frequent t
 """
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftpay.health.conditions import CONDITIONS, finding
 from raftpay.health.findings import Cause, Finding, figure, span
-from raftpay.health.model import WINDOW_S, DecisionTree, Signals, SignalWindow, measure_node
+from raftpay.health.model import (
+    WINDOW_S,
+    DecisionTree,
+    LinkMeasurements,
+    NodeMeasurements,
+    Signals,
+    SignalWindow,
+    measure_node,
+)
 from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import SAMPLES_MAX, Sample
 
@@ -31,6 +39,8 @@ _MORE_LOAD: Final = 1.5
 # The whole cluster is slow if every node waits for a CPU for this share of the time, or has fsyncs this long.
 _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
+# A node counts for that judgment only if it took this many samples in the last _SLOW_FOR_S seconds.
+_SLOW_SAMPLES_MIN: Final = 10
 
 
 class Suspect(NamedTuple):
@@ -54,22 +64,22 @@ class CommitTimes(NamedTuple):
 
 def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
     """Return the slow nodes and their evidence. The tree judges each node, and then each link between healthy nodes."""
-    found = {}
+    suspects = {}
     for node in moment.nodes:
         if cause := model.decide(signals := window.of_node(node.name)):
-            found[Suspect(node.name, cause)] = SuspectEvidence(signals)
-    if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
-        verdict, grounds = found.popitem()
+            suspects[Suspect(node.name, cause)] = SuspectEvidence(signals)
+    if len(suspects) == len(moment.nodes) and len({verdict.cause for verdict in suspects}) == 1:
+        verdict, grounds = suspects.popitem()
         # All nodes have the same problem. Report only link problems here, and leave disks and CPUs to `slow_cluster`.
         return {Suspect(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
-    blamed = {verdict.node for verdict in found}
+    blamed = {verdict.node for verdict in suspects}
     rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
     for ends, signals in rest.items():
         cause = model.decide(signals)
         if cause is Cause.LOSSY_LINK or (cause is Cause.SLOW_LINK and _stands_out(signals, list(rest.values()))):
             name, peer = _blame(moment, window, ends, cause)
-            found.setdefault(Suspect(name, cause), SuspectEvidence(signals, peer))
-    return found
+            suspects.setdefault(Suspect(name, cause), SuspectEvidence(signals, peer))
+    return suspects
 
 
 def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
@@ -78,7 +88,7 @@ def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
     The baseline is the fastest third of the links, not the median, because most links can be slow at once. A slow route
     between two nodes and the other three affects 6 of the 10 links.
     """
-    ratios = sorted(one["round_trip_ratio"] for one in links)
+    ratios = sorted(other["round_trip_ratio"] for other in links)
     return len(ratios) < 2 or link["round_trip_ratio"] > _NEARLY_SLOW * ratios[(len(ratios) - 1) // 3]
 
 
@@ -89,15 +99,18 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
     link is bad: the blame goes to an end that is not the leader, and peer is the opposite end.
     """
     signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
-    one, other = ends
-    one_badness, other_badness = (
-        sum(max(0.0, window.of_links([link])[signal] - good) for link in window.links_of(name) if link != ends)
-        for name in ends
-    )
-    if one_badness != other_badness:
-        return (one if one_badness > other_badness else other), ""
+
+    def badness(name: str) -> float:
+        other_links = [link for link in window.links_of(name) if link != ends]
+        return sum(max(0.0, window.of_links([link])[signal] - good) for link in other_links)
+
+    first, second = ends
+    if badness(first) != badness(second):
+        return max(ends, key=badness), ""
     leader = moment.leader
-    return (one, other) if leader is not None and leader.name == other else (other, one)
+    if leader is not None and leader.name == second:
+        return first, second
+    return second, first
 
 
 def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
@@ -115,11 +128,18 @@ def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Fin
     window = SignalWindow(moment)
     leader = moment.leader
     for verdict, (signals, peer) in _verdicts(moment, window, model).items():
-        since_s = next((one.since_s for one in lasting if (one.node, one.cause) == verdict), None)
+        since_s = next((known.since_s for known in lasting if (known.node, known.cause) == verdict), None)
         if since_s is None and not _is_confirmed(moment, verdict, peer, model):
             continue
         since_s = since_s or _since(moment, verdict, model)
         name, cause = verdict
+        title = CONDITIONS[cause].title.format(node=name or "every node")
+        if peer:
+            title += f" (to {peer} only)"
+        if cause in _LINK_CAUSES:
+            evidence = _link_evidence(window, verdict, peer)
+        else:
+            evidence = _own_evidence(moment, window, verdict, since_s)
         advice = CONDITIONS[cause].advice
         if leader is not None and leader.name == name:
             advice += " If it does not step aside, choose another leader: `raftpay member lead NAME`."
@@ -127,10 +147,8 @@ def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Fin
         yield finding(
             cause.value,
             name,
-            _link_evidence(window, verdict, peer)
-            if cause in _LINK_CAUSES
-            else _own_evidence(moment, window, verdict, since_s),
-            title=CONDITIONS[cause].title.format(node=name or "every node") + (f" (to {peer} only)" if peer else ""),
+            evidence,
+            title=title,
             since_s=since_s,
             effect=_effect(moment, verdict, since_s),
             advice=advice,
@@ -173,26 +191,43 @@ def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect,
     return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{was}."
 
 
-def _link_evidence(window: SignalWindow, verdict: Suspect, only: str) -> str:
+def _link_evidence(window: SignalWindow, verdict: Suspect, only_peer: str) -> str:
+    """Describe the suspect's links, or only its link to `only_peer`, and compare them with the other links."""
+    # If all nodes are affected, one of them serves as the example, and no link is good enough for a comparison.
     name = verdict.node or next(iter(window.links))[0]
-    own = {
-        other if one == name else one: window.links[one, other]
-        for one, other in window.links_of(name)
-        if not only or only in (one, other)
-    }
-    others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
-    if verdict.cause is Cause.LOSSY_LINK:
-        lossy = ", ".join(f"{link.loss:.0%} to {peer}" for peer, link in own.items())
-        rest = f" On the other links it is {typical(link.loss for link in others) or 0:.0%}." if others else ""
-        return f"The share of recent seconds in which {name} waited for a lost packet is {lossy}.{rest}"
-    trips = ", ".join(
-        f"{span(link.round_trip_s)} to {peer} (at best {span(link.usual_s)})" for peer, link in own.items()
-    )
-    rest = f" On the other links it takes {span(typical(link.round_trip_s for link in others) or 0)}." if others else ""
-    return f"A round trip from {name} takes {trips}.{rest}"
+    bad = window.links_of(name)
+    if only_peer:
+        bad = [ends for ends in bad if only_peer in ends]
+    by_peer = {}
+    for first, second in bad:
+        by_peer[second if first == name else first] = window.links[first, second]
+    others = []
+    if verdict.node:
+        others = [link for ends, link in window.links.items() if ends not in bad]
+    describe = _describe_losses if verdict.cause is Cause.LOSSY_LINK else _describe_round_trips
+    return describe(name, by_peer, others)
+
+
+def _describe_losses(name: str, by_peer: Mapping[str, LinkMeasurements], others: Sequence[LinkMeasurements]) -> str:
+    losses = ", ".join(f"{link.loss:.0%} to {peer}" for peer, link in by_peer.items())
+    evidence = f"The share of recent seconds in which {name} waited for a lost packet is {losses}."
+    if (elsewhere := typical(link.loss for link in others)) is not None:
+        evidence += f" On the other links it is {elsewhere:.0%}."
+    return evidence
+
+
+def _describe_round_trips(
+    name: str, by_peer: Mapping[str, LinkMeasurements], others: Sequence[LinkMeasurements]
+) -> str:
+    trips = [f"{span(link.round_trip_s)} to {peer} (at best {span(link.usual_s)})" for peer, link in by_peer.items()]
+    evidence = f"A round trip from {name} takes {', '.join(trips)}."
+    if (elsewhere_s := typical(link.round_trip_s for link in others)) is not None:
+        evidence += f" On the other links it takes {span(elsewhere_s)}."
+    return evidence
 
 
 def _paying(moment: ClusterMoment, first_s: float, last_s: float) -> list[Sample]:
+    """Return the samples of this period in which a leader committed requests."""
     return [sample for node in moment.nodes for sample in node.between(first_s, last_s) if sample.commits]
 
 
@@ -219,40 +254,54 @@ def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
 
 def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     """Report if all nodes are slow together, or if payments are slower than the load explains."""
-    recent = {
-        node.name: measure_node(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9
-    }
-    if len(recent) < max(2, sum(map(moment.is_up, moment.nodes))):
+    measurements = []
+    for node in moment.nodes:
+        if len(samples := moment.recent(node, _SLOW_FOR_S)) >= _SLOW_SAMPLES_MIN:
+            measurements.append(measure_node(samples))
+    up_count = sum(map(moment.is_up, moment.nodes))
+    if len(measurements) < max(2, up_count):
         return
-    stalled = min(own.stalled for own in recent.values())
-    fsync_s = min(own.fsync_s or 0.0 for own in recent.values())
     slower = _try_slower(moment)
-    where = "the machine" if _share_machine(moment.nodes) else "every node"
-    if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
-        cause = Cause.STARVED_CPU
-        evidence = f"Each node waits for a CPU at least {stalled:.0%} of the time."
-    elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower.now_s / 4):
-        cause = Cause.SLOW_DISK
-        evidence = f"On each node an fsync takes at least {span(fsync_s)}."
-    elif slower is not None:
-        cause = Cause.UNKNOWN
-        evidence = "The load has not grown, and no node's disk, processor or links stand out."
-    else:
+    if (shared := _shared_cause(measurements, slower)) is None:
         return
-    explanation = ["the model finds no node worse than the others"]
-    node = moment.leader or moment.nodes[0]
+    cause, evidence = shared
+    why = ["the model finds no node worse than the others"]
     if slower is not None:
-        since_s = moment.since(node, lambda sample: (sample.commit_s or slower.now_s) > 2 * slower.before_s)
-        explanation.append(f"commits against before: {figure(slower.now_s / slower.before_s)}, above {_SLOWER_MIN:g}")
-    else:
-        since_s = moment.since(
-            node, lambda one: 2 * one.stalled > _ALL_STALLED or 2 * (one.fsync_max_s or 0.0) > _ALL_FSYNC_S
-        )
-    since_s = min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
+        why.append(f"commits against before: {figure(slower.now_s / slower.before_s)}, above {_SLOWER_MIN:g}")
+    since_s = _all_slow_since(moment, slower)
     name = "slow_payments" if cause is Cause.UNKNOWN else cause.value
-    title = CONDITIONS[name].title.format(node=where)
+    title = CONDITIONS[name].title.format(node="the machine" if _share_machine(moment.nodes) else "every node")
     effect = _effect(moment, Suspect(None, cause), since_s)
-    yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=explanation)
+    yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=why)
+
+
+def _shared_cause(measurements: Sequence[NodeMeasurements], slower: CommitTimes | None) -> tuple[Cause, str] | None:
+    """Return what slows all nodes down, and the evidence, or None if nothing does.
+
+    The healthiest node decides. If commits have become `slower`, a weaker symptom is enough.
+    """
+    stalled = min(own.stalled for own in measurements)
+    fsync_s = min(own.fsync_s or 0.0 for own in measurements)
+    if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
+        return Cause.STARVED_CPU, f"Each node waits for a CPU at least {stalled:.0%} of the time."
+    if fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower.now_s / 4):
+        return Cause.SLOW_DISK, f"On each node an fsync takes at least {span(fsync_s)}."
+    if slower is not None:
+        return Cause.UNKNOWN, "The load has not grown, and no node's disk, processor or links stand out."
+    return None
+
+
+def _all_slow_since(moment: ClusterMoment, slower: CommitTimes | None) -> float:
+    """Estimate from the leader's samples when the cluster became slow."""
+
+    def is_slow(sample: Sample) -> bool:
+        if slower is not None:
+            return (sample.commit_s or slower.now_s) > 2 * slower.before_s
+        return sample.stalled > _ALL_STALLED / 2 or (sample.fsync_max_s or 0.0) > _ALL_FSYNC_S / 2
+
+    since_s = moment.since(moment.leader or moment.nodes[0], is_slow)
+    # The rule judges medians, so the slowness has lasted for at least half of its window.
+    return min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
 
 
 def _try_slower(moment: ClusterMoment) -> CommitTimes | None:
@@ -264,13 +313,19 @@ def _try_slower(moment: ClusterMoment) -> CommitTimes | None:
         return None
     # Use the lower quartile, so that commits count as slow only if three quarters of the recent seconds were slow.
     now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
-    events = typical(sample.events for sample in now) or 0
-    cpu = typical(sample.cpu for sample in now) or 0
-    alike = [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
+    alike = _under_similar_load(before, now)
     if len(alike) < _SLOW_FOR_S / 2:
         return None
     before_s = typical(sample.commit_s for sample in alike) or now_s
-    return CommitTimes(now_s, before_s) if now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN) else None
+    is_slower = now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN)
+    return CommitTimes(now_s, before_s) if is_slower else None
+
+
+def _under_similar_load(before: Sequence[Sample], now: Sequence[Sample]) -> list[Sample]:
+    """Return the samples of `before` whose load was not much lower than it is now."""
+    events = typical(sample.events for sample in now) or 0
+    cpu = typical(sample.cpu for sample in now) or 0
+    return [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
 
 
 def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
@@ -298,26 +353,49 @@ def _total(sample: Sample) -> int:
 
 
 def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
+    """Report the most frequent reason for refusals that is much more frequent than usual, if there is one."""
     recent = [(node, sample) for node in moment.nodes for sample in moment.recent(node, _WINDOW_S)]
-    counts: Counter[str] = sum((Counter(found) for _, sample in recent if (found := _reasons(sample))), Counter())
-    total = sum(_total(sample) for _, sample in recent)
+    counts = Counter[str]()
+    total = 0
+    for _, sample in recent:
+        counts += Counter(_reasons(sample))
+        total += _total(sample)
     for reason, count in counts.most_common():
         if count < max(_COUNT_MIN, total * _SHARE_MIN):
             return
-        past = [one for node in moment.nodes for one in moment.past(node, moment.time_s - _WINDOW_S) if _total(one)]
-        # A refusal reason's normal share of requests is its past lower quartile, which a long incident barely raises.
-        shares = sorted(_reasons(sample).get(reason, 0) / _total(sample) for sample in past)
-        if len(shares) < _HISTORY_MIN or count / total < (usual := shares[len(shares) // 4]) * _TIMES_USUAL_MIN:
+        usual = _usual_share(moment, reason)
+        if usual is None or count / total < usual * _TIMES_USUAL_MIN:
             continue
         node, _ = max(recent, key=lambda pair: _reasons(pair[1]).get(reason, 0))
-        began_s = min(one.time_of(sample) - sample.span_s for one, sample in recent if reason in _reasons(sample))
-        lasting_s = moment.since(node, lambda sample: reason in _reasons(sample))  # noqa: B023  called at once
+        since_s = min(refuser.start_of(sample) for refuser, sample in recent if reason in _reasons(sample))
+        # A reason that is normally absent may have begun before the window.
+        if not usual and (unbroken_s := _refusing_since(moment, node, reason)):
+            since_s = min(since_s, unbroken_s)
         yield finding(
             "unusual_refusals",
             node.name,
             f"{count:,} of {total:,} in the last {_WINDOW_S:g} s ({count / total:.0%}); usually {usual:.0%}.",
             title=f"unusually many requests end in {reason}",
-            since_s=began_s if usual else min(began_s, lasting_s or began_s),
+            since_s=since_s,
             why=[f"more than {_SHARE_MIN:.0%} of all, and more than {_TIMES_USUAL_MIN:g} times the usual share"],
         )
         return
+
+
+def _usual_share(moment: ClusterMoment, reason: str) -> float | None:
+    """Return the share of requests that normally ends in this reason, or None if too little of the past is known.
+
+    It is the lower quartile of the seconds before the window, which a long incident barely raises.
+    """
+    shares = []
+    for node in moment.nodes:
+        for sample in moment.past(node, moment.time_s - _WINDOW_S):
+            if total := _total(sample):
+                shares.append(_reasons(sample).get(reason, 0) / total)
+    if len(shares) < _HISTORY_MIN:
+        return None
+    return sorted(shares)[len(shares) // 4]
+
+
+def _refusing_since(moment: ClusterMoment, node: ObservedNode, reason: str) -> float | None:
+    return moment.since(node, lambda sample: reason in _reasons(sample))

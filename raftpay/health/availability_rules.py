@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,42 +23,77 @@ _BEHIND_S_MAX: Final = 10.0
 _LEDGER_BEHIND_S_MAX: Final = 30.0
 # Before 0.8, a node does not report a fetch. It is assumed if it writes this many bytes a second more than the leader.
 _FETCHING_BYTES_S: Final = 256 * 1024
+# Within this window, a node may start _STARTS_MAX times, and the leader may change _TERMS_MAX times without a restart.
 _FLAPPING_WINDOW_S: Final = 120.0
 _STARTS_MAX: Final = 4
 _TERMS_MAX: Final = 6
 
 
+class _Contact(NamedTuple):
+    """What a node's peers have recorded of it. A time is 0 if it is unknown."""
+
+    # The last sign of life from the node.
+    replied_s: float
+    # The start of the peers' records.
+    listening_s: float
+
+
+class _Lag(NamedTuple):
+    """How many committed entries a node lacks, and for how long it has lacked the oldest."""
+
+    entries: int
+    behind_s: float
+
+
 def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
     """Report missing nodes and a missing leader, however brief. The caller filters out short absences by `since_s`."""
-    voters = [node for node in moment.nodes if node.is_voter]
     silent = [node for node in moment.nodes if not moment.is_up(node)]
-    down = [node for node in silent if (_is_down if moment.is_present else _was_down)(moment, node)]
-    margin = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
-    if awaited := awaited_voters(moment.statuses):
+    down = [node for node in silent if _is_down(moment, node)]
+    voter_count = sum(node.is_voter for node in moment.nodes)
+    # The cluster survives the loss of this many more voters. Below 0, a majority is down.
+    margin = (voter_count - 1) // 2 - sum(node.is_voter for node in down)
+    # A node that runs but does not answer us could be the leader.
+    may_have_hidden_leader = margin >= 0 and len(silent) > len(down)
+    awaited = awaited_voters(moment.statuses)
+    if awaited:
         yield _waiting_for_catch_up(moment, awaited)
-    # A node that runs but does not answer us could be the leader. Report "no leader" only if there is no such node, or
-    # if a majority is down anyway.
-    elif moment.leader is None and (margin < 0 or len(silent) == len(down)):
+    elif moment.leader is None and not may_have_hidden_leader:
         yield _no_quorum(moment, down, has_majority=margin >= 0)
+    if moment.is_present:
+        yield from _answering_only_peers(moment, silent)
+    if margin < 0 or awaited:
+        effect = STOPPED
+    elif margin == 0:
+        effect = "Payments go on. One more failure stops them."
+    else:
+        effect = "Payments go on."
+    for node in down:
+        yield _node_down(moment, node, effect)
+
+
+def _answering_only_peers(moment: ClusterMoment, silent: Sequence[ObservedNode]) -> Iterator[Finding]:
+    """This finding can be a brief false alarm: a node that is shutting down also answers only its peers."""
     for node in silent:
-        if moment.is_present and not node.refusal and _is_heard_now(moment, node):
-            # This finding can be a brief false alarm: a node that is shutting down also answers only its peers.
+        if not node.refusal and _is_heard_now(moment, node):
             evidence = f"Its peers reach the node, but it does not answer at {node.address}.{_dns_note(node)}"
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
-    for node in down:
-        heard_s = _heard_s(moment, node)
-        effect = "Payments go on. One more failure stops them." if margin == 0 else "Payments go on."
-        yield finding(
-            "node_down",
-            node.name,
-            (f"The node does not answer at {node.address}" if moment.is_present else "The node took no samples")
-            + _silence(moment, node)
-            + (_dns_note(node) if moment.is_present else "")
-            + _outlook(moment, node),
-            since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
-            effect=STOPPED if margin < 0 or awaited else effect,
-            why=[f"silent for more than {GRACE_S:g} s, or with no node left that could tell for how long"],
-        )
+
+
+def _node_down(moment: ClusterMoment, node: ObservedNode, effect: str) -> Finding:
+    silence = _silence(moment, node)
+    if moment.is_present:
+        evidence = f"The node does not answer at {node.address}{silence}{_dns_note(node)}"
+    else:
+        evidence = f"The node took no samples{silence}"
+    heard_s = _heard_s(moment, node)
+    return finding(
+        "node_down",
+        node.name,
+        evidence + _outlook(moment, node),
+        since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
+        effect=effect,
+        why=[f"silent for more than {GRACE_S:g} s, or with no node left that could tell for how long"],
+    )
 
 
 def awaited_voters(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
@@ -67,15 +102,19 @@ def awaited_voters(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
     leader = max(elected, key=attrgetter("term"), default=None)
     if leader is None:
         return []
-    voters = [peer for peer in leader.peers if peer.is_voter]
+    other_voters = [peer for peer in leader.peers if peer.is_voter]
+    connected = [peer for peer in other_voters if peer.connected]
     # A voter that has stored the log, and is only slow to apply it, holds up no payment.
-    lacking = {peer.name for peer in voters if peer.connected and (peer.match_index or 0) < leader.commit_index}
+    lacking = {peer.name for peer in connected if (peer.match_index or 0) < leader.commit_index}
     awaited = [status for status in statuses if status.catch_up is not None and status.name in lacking]
-    storing = 1 + sum(peer.connected for peer in voters) - len(awaited)
-    return awaited if 2 * storing <= 1 + len(voters) else []
+    # The leader counts too.
+    voter_count = 1 + len(other_voters)
+    storing_count = 1 + len(connected) - len(awaited)
+    return [] if 2 * storing_count > voter_count else awaited
 
 
 def _waiting_for_catch_up(moment: ClusterMoment, awaited: Sequence[NodeStatus]) -> Finding:
+    longest_s = max(status.catch_up.elapsed_s for status in awaited if status.catch_up)
     leader = moment.leader
     return finding(
         # A new leader counts as one only once a majority has stored its first entry.
@@ -83,7 +122,7 @@ def _waiting_for_catch_up(moment: ClusterMoment, awaited: Sequence[NodeStatus]) 
         None if leader is None else leader.name,
         " ".join(["A payment must be stored by a majority.", *catch_up_notes(awaited)]),
         title="too few nodes have caught up",
-        since_s=moment.time_s - max(status.catch_up.elapsed_s for status in awaited if status.catch_up),
+        since_s=moment.time_s - longest_s,
         advice="Keep these nodes running: payments resume by themselves once a majority has caught up. Starting a node "
         "that is down may be quicker. If one makes no progress, its log says why.",
         why=["the leader and the voters that have its log are no majority"],
@@ -106,8 +145,17 @@ def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
 
 def _outlook(moment: ClusterMoment, node: ObservedNode) -> str:
     """Return the leader's statement on whether a spare will replace this node, or ""."""
-    status = moment.leader and moment.status(moment.leader)
-    return f" {status.replacement}." if status and status.replacement and not node.is_spare else ""
+    if node.is_spare or moment.leader is None:
+        return ""
+    status = moment.status(moment.leader)
+    return f" {status.replacement}." if status and status.replacement else ""
+
+
+def _is_down(moment: ClusterMoment, node: ObservedNode) -> bool:
+    """Return whether a node from which we have nothing is really down, and not just out of our reach."""
+    if not moment.is_present:
+        return _was_down(moment, node)
+    return not node.refusal and not _is_heard_now(moment, node)
 
 
 def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
@@ -118,10 +166,6 @@ def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
     if heard_s := _heard_s(moment, node):
         return heard_s < moment.time_s - FRESH_S
     return not any(map(moment.is_up, moment.nodes))
-
-
-def _is_down(moment: ClusterMoment, node: ObservedNode) -> bool:
-    return not node.refusal and not _is_heard_now(moment, node)
 
 
 def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
@@ -146,33 +190,45 @@ def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
     return replied_s or listening_s
 
 
-def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]:
-    """Return two times: the last sign of life from the node, and the start of its peers' records. 0 means unknown."""
-    heard = []
+def _contact_s(moment: ClusterMoment, node: ObservedNode) -> _Contact:
+    # Older releases take no samples and reply only to a leader, so for them an open connection is the sign of life.
+    # A node that does not answer us has no samples either, but may hang with its connections open.
+    is_old = not node.samples and node.status is not None
+    shows_life = attrgetter("is_connected" if is_old else "replies")
+    replied = []
     listening = []
     for other in moment.others(node):
-        past = [sample for sample in moment.past(other) if node.name in sample.peers]
-        # Older releases take no samples and reply only to a leader, so for them an open connection is the sign of life.
-        # A node that does not answer us has no samples either, but may hang with its connections open.
-        is_old = not node.samples and node.status is not None
-        sign = attrgetter("is_connected" if is_old else "replies")
-        last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
-        heard += [] if last is None else [other.time_of(last)]
-        listening += [other.time_of(sample) - sample.span_s for sample in past[:1]]
-    return max(heard, default=0.0), min(listening, default=0.0)
+        samples = [sample for sample in moment.past(other) if node.name in sample.peers]
+        if not samples:
+            continue
+        listening.append(other.start_of(samples[0]))
+        for sample in reversed(samples):
+            if shows_life(sample.peers[node.name]):
+                replied.append(other.time_of(sample))
+                break
+    return _Contact(replied_s=max(replied, default=0.0), listening_s=min(listening, default=0.0))
 
 
 def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority: bool) -> Finding:
-    led = [node.time_of(sample) for node in moment.nodes for sample in moment.past(node) if sample.has_leader]
-    began = [node.time_of(sample) - sample.span_s for node in moment.nodes for sample in moment.past(node)[:1]]
     return finding(
         "no_quorum",
         None,
         f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes answer, and none has a majority.",
-        since_s=max(led, default=min(began, default=None)),
+        since_s=_leaderless_since(moment),
         advice=election_advice(moment, has_majority=has_majority),
         why=[f"no leader for more than {GRACE_S:g} s" if has_majority else "no majority of voters is up"],
     )
+
+
+def _leaderless_since(moment: ClusterMoment) -> float | None:
+    """Return when a node last knew a leader. If none ever did, return when the records begin, or None without any."""
+    led = []
+    began = []
+    for node in moment.nodes:
+        if samples := moment.past(node):
+            began.append(node.start_of(samples[0]))
+            led += [node.time_of(sample) for sample in samples if sample.has_leader]
+    return max(led) if led else min(began, default=None)
 
 
 def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
@@ -188,6 +244,7 @@ def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _cut_since(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> float | None:
+    """Return since when the leader has had no reply from this running node, or None if that is within the grace."""
     if len(moment.recent(node, GRACE_S)) < GRACE_S - 1 or not moment.is_up(node):
         return None
     since_s = moment.since(leader, lambda sample: (peer := sample.peers.get(node.name)) and not peer.replies)
@@ -198,37 +255,46 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
     if (leader := moment.leader) is None:
         return
     for node in moment.others(leader):
-        status = moment.status(node)
-        ahead = moment.status(leader)
-        behind = _try_behind(moment, leader, node)
-        if status is not None and ahead is not None and status.uptime_s > 2 * GRACE_S and behind is None:
-            behind_s = (ahead.ledger_time - status.ledger_time) / 1e9
-            lacks = ahead.commit_index - status.applied_index
-            if not (node.samples and leader.samples) and behind_s > _LEDGER_BEHIND_S_MAX and lacks > 1:
-                behind = lacks, behind_s
-        if behind is None:
+        lag = _lag_by_samples(moment, leader, node) or _lag_by_statuses(moment, leader, node)
+        if lag is None:
             continue
-        said = f" It says: {status.waits_for}." if status is not None and status.waits_for else ""
         evidence = (
-            f"The node lacks {behind[0]:,} entries that {leader.name} has committed, the oldest for "
-            f"{span(behind[1])}, and is not catching up.{said}"
+            f"The node lacks {lag.entries:,} entries that {leader.name} has committed, the oldest for "
+            f"{span(lag.behind_s)}, and is not catching up."
         )
+        status = moment.status(node)
+        if status is not None and status.waits_for:
+            evidence += f" It says: {status.waits_for}."
         why = f"behind by more than {_BEHIND_S_MAX:g} s, and the gap is not shrinking"
-        yield finding("lagging", node.name, evidence, since_s=moment.time_s - behind[1], why=[why])
+        yield finding("lagging", node.name, evidence, since_s=moment.time_s - lag.behind_s, why=[why])
 
 
-def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> tuple[int, float] | None:
-    """If the node lags and is not catching up, return (missing log entries, seconds of lag). Otherwise return None."""
+def _lag_by_samples(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> _Lag | None:
+    """Return the node's lag if it is far behind and is not catching up. Otherwise return None."""
     own = moment.recent(node, GRACE_S)
     ahead = moment.recent(leader, GRACE_S)
-    if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * GRACE_S:
+    if not own or not ahead or moment.latest(node) is None:
+        return None
+    if own[-1].uptime_s < 2 * GRACE_S:
         return None
     applied = own[-1].applied_index
     since_s = moment.since(leader, lambda sample: sample.commit_index > applied)
-    lacks = ahead[-1].commit_index - applied
     if since_s is None or _is_catching_up(own, ahead):
         return None
-    return (lacks, moment.time_s - since_s) if moment.time_s - since_s > _BEHIND_S_MAX else None
+    lag = _Lag(entries=ahead[-1].commit_index - applied, behind_s=moment.time_s - since_s)
+    return lag if lag.behind_s > _BEHIND_S_MAX else None
+
+
+def _lag_by_statuses(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> _Lag | None:
+    """Judge the lag by the ledger's time, if the node or the leader runs an older release that takes no samples."""
+    if node.samples and leader.samples:
+        return None
+    own = moment.status(node)
+    ahead = moment.status(leader)
+    if own is None or ahead is None or own.uptime_s <= 2 * GRACE_S:
+        return None
+    lag = _Lag(entries=ahead.commit_index - own.applied_index, behind_s=(ahead.ledger_time - own.ledger_time) / 1e9)
+    return lag if lag.behind_s > _LEDGER_BEHIND_S_MAX and lag.entries > 1 else None
 
 
 def _is_catching_up(own: Sequence[Sample], ahead: Sequence[Sample]) -> bool:
@@ -242,31 +308,42 @@ def _is_catching_up(own: Sequence[Sample], ahead: Sequence[Sample]) -> bool:
 
 def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
     """Report nodes that restart often, and frequent elections. Each such outage is too short for the other rules."""
-    starts = {}
+    start_count = 0
     for node in moment.nodes:
-        pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
-        starts[node.name] = [node.time_of(new) for old, new in pairs if new.uptime_s < old.uptime_s + new.span_s / 2]
-        if len(starts[node.name]) > _STARTS_MAX and moment.is_up(node):
+        starts = _recent_starts(moment, node)
+        start_count += len(starts)
+        if len(starts) > _STARTS_MAX and moment.is_up(node):
             yield finding(
                 "node_down",
                 node.name,
-                f"The node has started {len(starts[node.name])} times in {span(_FLAPPING_WINDOW_S)}.",
+                f"The node has started {len(starts)} times in {span(_FLAPPING_WINDOW_S)}.",
                 title=f"{node.name} keeps restarting",
-                since_s=starts[node.name][0],
+                since_s=starts[0],
                 effect="While it is down, one failure fewer is survived.",
                 advice="Read its log, and look for a probe or a memory limit that ends it.",
                 why=[f"more than {_STARTS_MAX} starts"],
             )
-    terms = {
-        sample.term: node.time_of(sample)
-        for node in moment.nodes
-        for sample in moment.recent(node, _FLAPPING_WINDOW_S)
-        if sample.is_leader
-    }
-    if len(terms) - sum(map(len, starts.values())) > _TERMS_MAX:
+    terms = _recent_terms(moment)
+    if len(terms) - start_count > _TERMS_MAX:
         evidence = f"There were {len(terms)} leaders in {span(_FLAPPING_WINDOW_S)}."
         why = f"more than {_TERMS_MAX} changes that no restart explains"
         yield finding("leader_changes", None, evidence, since_s=min(terms.values()), why=[why])
+
+
+def _recent_starts(moment: ClusterMoment, node: ObservedNode) -> list[float]:
+    """Return the times of the samples at which the node's uptime has not grown as it should."""
+    pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
+    return [node.time_of(new) for old, new in pairs if new.uptime_s < old.uptime_s + new.span_s / 2]
+
+
+def _recent_terms(moment: ClusterMoment) -> dict[int, float]:
+    """Return the recent terms that had a leader, each with the time of that leader's last sample."""
+    terms = {}
+    for node in moment.nodes:
+        for sample in moment.recent(node, _FLAPPING_WINDOW_S):
+            if sample.is_leader:
+                terms[sample.term] = node.time_of(sample)
+    return terms
 
 
 def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
@@ -279,8 +356,10 @@ def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
         # The checks treat a node with `is_ready` as the leader. Set it only for the real one, not a deposed leader.
         for name, evidence in evidence_in(replace(status, is_ready=node is leader)).items():
             if evidence:
-                yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")
-        if leader is not None and status.waits_for and status.uptime_s > 2 * GRACE_S and not status.members_index:
+                is_about_node = "{node}" in CONDITIONS[name].title
+                yield finding(name, node.name if is_about_node else None, f"{evidence}.")
+        waits_to_join = status.waits_for and not status.members_index
+        if leader is not None and waits_to_join and status.uptime_s > 2 * GRACE_S:
             title = f"{node.name} does not take part"
             evidence = f"The node says: {status.waits_for}."
             yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)

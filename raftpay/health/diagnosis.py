@@ -1,6 +1,6 @@
 """Runs all health rules for one moment, drops findings that merely follow from other findings, and writes a summary."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -32,7 +32,10 @@ _RULES: Final = (
     unusual_refusals,
 )
 _ORDER: Final = {name: number for number, name in enumerate(CONDITIONS)}
+# `past_findings` diagnoses the past at intervals of this many seconds.
 _STEP_S: Final = 3.0
+# A summary names at most this many findings.
+_TITLES_MAX: Final = 3
 
 
 def diagnose_cluster(
@@ -52,25 +55,24 @@ def diagnose_cluster(
     decision tree.
     """
     moment = ClusterMoment(nodes, time_s, is_present)
-    absent = list(availability_rules.find_absences(moment))
-    is_majority_down = any(one.cause is Cause.NODE_DOWN and one.effect == STOPPED for one in absent)
-    pending = [one for one in absent if not is_majority_down and time_s - (one.since_s or 0.0) < grace_s]
-    gone = {one.node for one in absent if one.cause is Cause.NODE_DOWN}
-    slow = [one for one in slow_nodes(moment, model or default_model(), lasting) if one.node not in gone]
-    findings = [one for one in absent if one not in pending] + (slow or list(slow_cluster(moment)))
-    findings += [one for rule in _RULES for one in rule(moment)]
-    explained = {one.node for one in slow} | {one.node for one in findings if one.cause is Cause.DISK_FILLING}
-    findings += [one for one in availability_rules.find_lagging(moment) if one.node not in explained]
-    known = {(one.node, one.condition) for one in findings}
-    findings += [one for one in availability_rules.find_self_reported(moment) if (one.node, one.condition) not in known]
-    if any(one.condition == "backup_stalled" for one in findings):
-        findings = [one for one in findings if one.condition != "cannot_back_up"]
-    findings.sort(key=lambda one: (one.effect != STOPPED, _ORDER[one.condition]))
-    if forks := [one for one in findings if one.condition == "log_forked"]:
-        # Advice for lesser findings, such as to rebuild a node that lags, could destroy the only copy of a payment.
-        sentences = dict.fromkeys(one.evidence for one in forks)  # A node may repeat what another has reported.
-        fork = replace(forks[0], evidence=" ".join(sentences))
-        findings = [fork, *(one for one in findings if one.effect == STOPPED)]
+    absences = list(availability_rules.find_absences(moment))
+    pending = _within_grace(absences, time_s, grace_s)
+    findings = [absence for absence in absences if absence not in pending]
+
+    down = {absence.node for absence in absences if absence.cause is Cause.NODE_DOWN}
+    slow = list(slow_nodes(moment, model or default_model(), lasting))
+    slow = [finding for finding in slow if finding.node not in down]
+    findings += slow or slow_cluster(moment)
+    for rule in _RULES:
+        findings += rule(moment)
+
+    # A node that is slow, or short of disk space, lags for that reason.
+    explained = {finding.node for finding in slow}
+    explained |= {finding.node for finding in findings if finding.cause is Cause.DISK_FILLING}
+    findings += [finding for finding in availability_rules.find_lagging(moment) if finding.node not in explained]
+    findings += _new_among(availability_rules.find_self_reported(moment), findings)
+
+    findings = _worth_showing(findings)
     leader = moment.leader
     return Diagnosis(
         summary=_summary(moment, findings, pending),
@@ -82,6 +84,33 @@ def diagnose_cluster(
     )
 
 
+def _within_grace(absences: Sequence[Finding], time_s: float, grace_s: float) -> list[Finding]:
+    """Return the absences that may be just a restart or an election. If a majority is down, none is excused."""
+    if any(absence.cause is Cause.NODE_DOWN and absence.effect == STOPPED for absence in absences):
+        return []
+    return [absence for absence in absences if time_s - (absence.since_s or 0.0) < grace_s]
+
+
+def _new_among(candidates: Iterable[Finding], known: Iterable[Finding]) -> list[Finding]:
+    """Return the candidates that are about another problem than the `known` findings."""
+    known_keys = {finding.key for finding in known}
+    return [finding for finding in candidates if finding.key not in known_keys]
+
+
+def _worth_showing(findings: list[Finding]) -> list[Finding]:
+    """Sort the findings by urgency, and drop those that a graver one makes needless or dangerous."""
+    if any(finding.condition == "backup_stalled" for finding in findings):
+        findings = [finding for finding in findings if finding.condition != "cannot_back_up"]
+    findings = sorted(findings, key=lambda finding: (finding.effect != STOPPED, _ORDER[finding.condition]))
+    forks = [finding for finding in findings if finding.condition == "log_forked"]
+    if not forks:
+        return findings
+    # Advice for lesser findings, such as to rebuild a node that lags, could destroy the only copy of a payment.
+    stopping = [finding for finding in findings if finding.effect == STOPPED]
+    sentences = dict.fromkeys(fork.evidence for fork in forks)  # A node may repeat what another has reported.
+    return [replace(forks[0], evidence=" ".join(sentences)), *stopping]
+
+
 def known_since(nodes: Sequence[ObservedNode]) -> float | None:
     """Return the earliest time for which a majority of the nodes have recorded measurements, or None if none has."""
     firsts = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
@@ -91,49 +120,64 @@ def known_since(nodes: Sequence[ObservedNode]) -> float | None:
 def diagnose_past(nodes: Sequence[ObservedNode], time_s: float, now_s: float) -> Diagnosis:
     """Diagnose a past moment, including problems that had begun by then but became detectable only a little later."""
     then = diagnose_cluster(nodes, time_s, is_present=False, grace_s=0)
-    known = {(one.node, one.condition) for one in then.findings}
-    later = diagnose_cluster(nodes, min(time_s + WINDOW_S, now_s), is_present=False).findings
-    begun = [one for one in later if (one.node, one.condition) not in known and (one.since_s or now_s) <= time_s]
-    findings = then.findings + begun
+    later = diagnose_cluster(nodes, min(time_s + WINDOW_S, now_s), is_present=False)
+    begun = [finding for finding in later.findings if (finding.since_s or now_s) <= time_s]
+    findings = then.findings + _new_among(begun, then.findings)
     return replace(then, findings=findings, summary=_summary(ClusterMoment(nodes, time_s), findings, []))
 
 
 def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
     """Return all problems, ended or ongoing, that the nodes' recorded measurements show, earliest first."""
-    at_s = known_since(nodes) or now_s
     ended: list[Finding] = []
     lasting: dict[tuple[str | None, str], Finding] = {}
-    times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
-    for time_s in [*_without_gaps(nodes, times), now_s]:
+    for time_s in [*_past_times(nodes, now_s), now_s]:
         is_now = time_s == now_s
-        known = list(lasting.values())
         grace_s = 0 if is_now else availability_rules.GRACE_S
-        diagnosis = diagnose_cluster(nodes, time_s, is_present=is_now, grace_s=grace_s, lasting=known)
-        found = {(one.node, one.condition): one for one in diagnosis.findings}
-        ended += [replace(one, until_s=time_s) for key, one in lasting.items() if key not in found]
-        lasting = {key: lasting.get(key) or replace(one, since_s=one.since_s or time_s) for key, one in found.items()}
-    return sorted([*ended, *lasting.values()], key=lambda one: one.since_s or 0.0)
+        diagnosis = diagnose_cluster(nodes, time_s, is_present=is_now, grace_s=grace_s, lasting=list(lasting.values()))
+        before = lasting
+        lasting = {}
+        for finding in diagnosis.findings:
+            # A problem keeps the description from the time when it was first seen.
+            lasting[finding.key] = before.get(finding.key) or replace(finding, since_s=finding.since_s or time_s)
+        ended += [replace(finding, until_s=time_s) for key, finding in before.items() if key not in lasting]
+    return sorted([*ended, *lasting.values()], key=lambda finding: finding.since_s or 0.0)
 
 
-def _without_gaps(nodes: Sequence[ObservedNode], times: Sequence[float]) -> list[float]:
-    """Drop the times at which all nodes had been down for a while, so that a days-long outage is skipped quickly."""
-    return [time_s for time_s in times if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes)]
+def _past_times(nodes: Sequence[ObservedNode], now_s: float) -> Iterator[float]:
+    """Yield the past times that are worth a diagnosis, oldest first."""
+    first_s = known_since(nodes) or now_s
+    for step in range(1, int((now_s - first_s) / _STEP_S)):
+        time_s = first_s + _STEP_S * step
+        # Skip the times at which all nodes had been down for a while, so that an outage of days is passed quickly.
+        if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes):
+            yield time_s
 
 
 def _summary(moment: ClusterMoment, findings: Sequence[Finding], pending: Sequence[Finding]) -> str:
-    are_disks_named = any((one.condition, one.cause) == ("payments_refused", Cause.DISK_FILLING) for one in findings)
-    titles = [one.title for one in findings if not (are_disks_named and one.condition == "disk_full")]
-    if len(titles) > 3:
-        titles[2:] = [f"there are {len(titles) - 2} more findings"]
-    listed = ", and ".join(filter(None, [", ".join(titles[:-1]), *titles[-1:]]))
-    if any(one.effect == STOPPED for one in findings):
-        return f"Payments have stopped: {listed}."
+    if any(finding.effect == STOPPED for finding in findings):
+        return f"Payments have stopped: {_listed_titles(findings)}."
     if findings:
-        return f"The cluster needs attention: {listed}."
+        return f"The cluster needs attention: {_listed_titles(findings)}."
     if pending:
-        return (
-            f"Since a moment ago {' and '.join(one.title for one in pending)}, which may be a restart or an election."
-        )
+        titles = " and ".join(finding.title for finding in pending)
+        return f"Since a moment ago {titles}, which may be a restart or an election."
+    return _summary_without_findings(moment)
+
+
+def _listed_titles(findings: Sequence[Finding]) -> str:
+    """Join the titles of one or more findings, as in "A, B, and there are 3 more findings"."""
+    # The title of a leader's refusal names the full disks already.
+    if any(finding.condition == "payments_refused" and finding.cause is Cause.DISK_FILLING for finding in findings):
+        findings = [finding for finding in findings if finding.condition != "disk_full"]
+    titles = [finding.title for finding in findings]
+    if len(titles) > _TITLES_MAX:
+        named = titles[: _TITLES_MAX - 1]
+        titles = [*named, f"there are {len(titles) - len(named)} more findings"]
+    *others, last = titles
+    return f"{', '.join(others)}, and {last}" if others else last
+
+
+def _summary_without_findings(moment: ClusterMoment) -> str:
     leader = moment.leader
     if leader is None:
         return "Nothing is known to be wrong."
@@ -141,14 +185,13 @@ def _summary(moment: ClusterMoment, findings: Sequence[Finding], pending: Sequen
     closed = ", but the ledger is read-only" if status is not None and not status.epoch.is_open else ""
     if len(moment.nodes) == 1:
         return f"The cluster is healthy{closed}. It has only the node {leader.name}, so it is not fault tolerant."
-    if behind := [one.name for one in moment.statuses if one.catch_up is not None]:
-        return (
-            f"All {len(moment.nodes)} nodes are up, and {leader.name} leads{closed}. "
-            f"Stop no other node while {' and '.join(behind)} {'is' if len(behind) == 1 else 'are'} catching up."
-        )
+    are_up = f"{len(moment.nodes)} nodes are up, and {leader.name} leads{closed}"
+    if behind := [status.name for status in moment.statuses if status.catch_up is not None]:
+        verb = "is" if len(behind) == 1 else "are"
+        return f"All {are_up}. Stop no other node while {' and '.join(behind)} {verb} catching up."
     if _margin_notes(moment):
-        return f"All {len(moment.nodes)} nodes are up, and {leader.name} leads{closed}. One failure stops payments."
-    return f"The cluster is healthy: all {len(moment.nodes)} nodes are up, and {leader.name} leads{closed}."
+        return f"All {are_up}. One failure stops payments."
+    return f"The cluster is healthy: all {are_up}."
 
 
 def _margin_notes(moment: ClusterMoment) -> list[str]:
@@ -156,17 +199,26 @@ def _margin_notes(moment: ClusterMoment) -> list[str]:
 
 
 def _notes(moment: ClusterMoment) -> list[str]:
-    notes = journal_notes(moment.statuses) + catch_up_notes(moment.statuses)
-    for node in moment.nodes:
-        status = moment.status(node)
-        if status is not None and not node.machine and not node.samples:
-            notes.append(
-                f"{node.name} sent no indicators, as older releases do not: its disk and processor are not judged."
-            )
-        elif status is not None and status.uptime_s < WINDOW_S:
-            notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
     voters = {node.name: node.zone for node in moment.nodes if node.is_voter}
-    notes += _margin_notes(moment)
-    notes += zone_notes(voters, [node.name for node in moment.nodes if not moment.is_up(node)])
-    notes += leader_notes(voters, moment.status(moment.leader) if moment.leader else None)
-    return notes + quota_notes(moment.statuses)
+    down = [node.name for node in moment.nodes if not moment.is_up(node)]
+    leader = moment.status(moment.leader) if moment.leader else None
+    return [
+        *journal_notes(moment.statuses),
+        *catch_up_notes(moment.statuses),
+        *_unjudged_notes(moment),
+        *_margin_notes(moment),
+        *zone_notes(voters, down),
+        *leader_notes(voters, leader),
+        *quota_notes(moment.statuses),
+    ]
+
+
+def _unjudged_notes(moment: ClusterMoment) -> Iterator[str]:
+    """Name the nodes that answer, but have too few measurements for the rules on speed."""
+    for node in moment.nodes:
+        if (status := moment.status(node)) is None:
+            continue
+        if not node.machine and not node.samples:
+            yield f"{node.name} sent no indicators, as older releases do not: its disk and processor are not judged."
+        elif status.uptime_s < WINDOW_S:
+            yield f"{node.name} has just started: its speed can be judged in a few seconds."

@@ -1,10 +1,13 @@
 """Says why no node leads, and what to do. It repeats what the nodes report, and guesses no cause."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from raftpay.health.conditions import CONDITIONS
-from raftpay.health.observations import ClusterMoment
+from raftpay.health.observations import ClusterMoment, ObservedNode
+from raftpay.protocol import NodeStatus
 
+_USUAL: Final = CONDITIONS["no_quorum"].advice
 FIRST_START: Final = (
     "If this cluster has never run, start each node with `sudo systemctl start raftpay@NAME` or `raftpay node run "
     "--name NAME`, and then run `raftpay found`. If it has run before: "
@@ -15,33 +18,45 @@ _OLD_COPIES: Final = (
 
 
 def election_advice(moment: ClusterMoment, *, has_majority: bool) -> str:
-    """`has_majority` says that most voters are up."""
-    usual = CONDITIONS["no_quorum"].advice
+    """Return the advice for a cluster without a leader. `has_majority` says that most voters are up."""
     statuses = [status for node in moment.nodes if not node.is_spare and (status := moment.status(node))]
     waiting = [status for status in statuses if status.waits_for]
+    # A node that has no `members_index` is new, or is being rebuilt.
     if waiting and not any(status.members_index for status in statuses):
         return f"A node says: {waiting[0].waits_for}."
-    if moment.is_present and not moment.statuses and not any(node.samples for node in moment.nodes):
-        return FIRST_START + usual
+    if _may_never_have_run(moment):
+        return FIRST_START + _USUAL
     if not has_majority:
-        return usual
-    said = [f"{status.name} says: {status.waits_for}." for status in waiting if status.members_index]
-    voting = [status for status in statuses if status.is_voter and status.members_index]
-    lacks_votes = 2 * len(voting) <= sum(node.is_voter for node in moment.nodes)
-    if statuses and (lacks_votes or all(status.waits_for for status in voting)):
-        advice = f"{_OLD_COPIES} {usual}"
-    elif full := [status.name for status in statuses if status.is_disk_full]:
-        advice = f"If no election ends within seconds, free disk space on {', '.join(full)}: a reserve may be used up."
-    elif unable := [status for status in statuses if status.file_error]:
-        advice = " ".join(f"{status.name} cannot store a vote: {status.file_error}." for status in unable)
-    elif links := _silent_links(moment):
-        advice = (
+        return _USUAL
+    quotes = [f"{status.name} says: {status.waits_for}." for status in waiting if status.members_index]
+    return " ".join([*quotes, _advice_for_running_majority(moment, statuses)])
+
+
+def _may_never_have_run(moment: ClusterMoment) -> bool:
+    return moment.is_present and not moment.statuses and not any(node.samples for node in moment.nodes)
+
+
+def _advice_for_running_majority(moment: ClusterMoment, statuses: Sequence[NodeStatus]) -> str:
+    """Say what may keep the running nodes from electing a leader. `statuses` leaves out the spares."""
+    if statuses and not _can_elect(moment, statuses):
+        return f"{_OLD_COPIES} {_USUAL}"
+    if full := [status.name for status in statuses if status.is_disk_full]:
+        return f"If no election ends within seconds, free disk space on {', '.join(full)}: a reserve may be used up."
+    if unable := [status for status in statuses if status.file_error]:
+        return " ".join(f"{status.name} cannot store a vote: {status.file_error}." for status in unable)
+    if links := _silent_links(moment):
+        return (
             f"A majority is up, but {'; '.join(links)}. If that lasts, check their peer ports; their logs may say "
             "more. Under `raftpay up`, `raftpay local heal` ends a cut."
         )
-    else:
-        advice = "A majority is up, so an election should end within seconds. If it does not, the nodes' logs say why."
-    return " ".join([*said, advice])
+    return "A majority is up, so an election should end within seconds. If it does not, the nodes' logs say why."
+
+
+def _can_elect(moment: ClusterMoment, statuses: Sequence[NodeStatus]) -> bool:
+    """Return whether a majority of the voters may vote, and at least one of those waits for nothing."""
+    voting = [status for status in statuses if status.is_voter and status.members_index]
+    voter_count = sum(node.is_voter for node in moment.nodes)
+    return 2 * len(voting) > voter_count and not all(status.waits_for for status in voting)
 
 
 def _silent_links(moment: ClusterMoment) -> list[str]:
@@ -49,10 +64,15 @@ def _silent_links(moment: ClusterMoment) -> list[str]:
     up = {node.name: node for node in moment.nodes if node.is_voter and moment.is_up(node)}
     links = []
     for name, node in up.items():
-        status = moment.status(node)
-        silent = set() if status is None else {peer.name for peer in status.peers if not peer.connected}
-        if (sample := moment.latest(node)) is not None:
-            silent |= {other for other, link in sample.peers.items() if not link.replies}
-        if unreached := sorted(silent & up.keys()):
+        if unreached := sorted(_silent_peers(moment, node) & up.keys()):
             links.append(f"{name} does not reach {', '.join(unreached)}")
     return links
+
+
+def _silent_peers(moment: ClusterMoment, node: ObservedNode) -> set[str]:
+    silent = set[str]()
+    if (status := moment.status(node)) is not None:
+        silent |= {peer.name for peer in status.peers if not peer.connected}
+    if (sample := moment.latest(node)) is not None:
+        silent |= {name for name, link in sample.peers.items() if not link.replies}
+    return silent

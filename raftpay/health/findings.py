@@ -49,6 +49,11 @@ class Finding(Struct, frozen=True, kw_only=True):
     condition: str = ""
     is_critical: bool = False
 
+    @property
+    def key(self) -> tuple[str | None, str]:
+        """The node and the condition. Two findings with the same key are about the same problem."""
+        return self.node, self.condition
+
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
     """The health of the cluster at `time_s`, in seconds since the epoch, with a one-sentence `summary`.

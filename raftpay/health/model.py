@@ -16,7 +16,7 @@ from functools import cache
 from importlib.resources import files
 from itertools import combinations
 from statistics import median_high, median_low
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -79,6 +79,14 @@ class LinkMeasurements:
     is_local: bool
 
 
+class _LinkSecond(NamedTuple):
+    """One sample's part of a `LinkMeasurements`."""
+
+    round_trip_s: float
+    usual_s: float | None
+    has_lost_packet: bool
+
+
 class SignalWindow:
     """The measurements of all nodes and links over the last WINDOW_S seconds, as input for the decision tree.
 
@@ -90,18 +98,11 @@ class SignalWindow:
     """
 
     def __init__(self, moment: ClusterMoment) -> None:
-        recent = {
-            node.name: [sample for sample in moment.recent(node, WINDOW_S) if sample.uptime_s > _STARTING_S]
-            for node in moment.nodes
-        }
+        recent = {node.name: _recent_samples(moment, node) for node in moment.nodes}
         self._moment = moment
         self.own = {name: measure_node(samples) for name, samples in recent.items() if _is_covered(samples)}
         self._fetching = {name for name, samples in recent.items() if _is_fetching(samples)}
-        self.links = {
-            (one.name, other.name): link
-            for one, other in combinations(moment.nodes, 2)
-            if not self._fetching and (link := _try_link(one, other, recent)) is not None
-        }
+        self.links = {} if self._fetching else _measure_links(moment.nodes, recent)
 
     def links_of(self, name: str) -> list[tuple[str, str]]:
         return [ends for ends in self.links if name in ends]
@@ -124,7 +125,9 @@ class SignalWindow:
         if slow_s < 2 * fast_s:
             return slow_s
         node = next(node for node in self._moment.nodes if node.name == name)
-        past = sorted(one.fsync_s for one in self._moment.past(node)[-SAMPLES_MAX::3] if one.fsync_s is not None)
+        past = sorted(
+            sample.fsync_s for sample in self._moment.past(node)[-SAMPLES_MAX::3] if sample.fsync_s is not None
+        )
         return min(slow_s, max(2 * fast_s, past[len(past) // 4] if past else 0.0))
 
     def expected_s(self, ends: tuple[str, str]) -> float:
@@ -164,14 +167,21 @@ class SignalWindow:
         return signals
 
 
+def _recent_samples(moment: ClusterMoment, node: ObservedNode) -> list[Sample]:
+    return [sample for sample in moment.recent(node, WINDOW_S) if sample.uptime_s > _STARTING_S]
+
+
 def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
     # Repeat each sample once per second that it covers. A node starved of CPU takes few, long samples.
-    seconds = [sample for sample in samples for _ in range(min(round(sample.span_s), int(WINDOW_S)) or 1)]
-    fsyncs = sorted(found for found in map(_fsync_s, seconds) if found is not None)
+    seconds = []
+    for sample in samples:
+        repeats = min(round(sample.span_s), int(WINDOW_S)) or 1
+        seconds += [sample] * repeats
+    fsyncs = sorted(fsync_s for fsync_s in map(_fsync_s, seconds) if fsync_s is not None)
     return NodeMeasurements(
-        typical(fsyncs),
-        fsyncs[(len(fsyncs) - 1) * 3 // 4] if fsyncs else None,
-        typical(sample.stalled for sample in seconds) or 0.0,
+        fsync_s=typical(fsyncs),
+        fsync_high_s=fsyncs[(len(fsyncs) - 1) * 3 // 4] if fsyncs else None,
+        stalled=typical(sample.stalled for sample in seconds) or 0.0,
     )
 
 
@@ -182,56 +192,84 @@ def _fsync_s(sample: Sample) -> float | None:
     return max(0.0, sample.fsync_mean_s - sample.written_bytes / max(1, sample.fsyncs) / _DISK_BYTES_S)
 
 
+def _measure_links(
+    nodes: Sequence[ObservedNode], recent: dict[str, list[Sample]]
+) -> dict[tuple[str, str], LinkMeasurements]:
+    links = {}
+    for one, other in combinations(nodes, 2):
+        if (link := _try_link(one, other, recent)) is not None:
+            links[one.name, other.name] = link
+    return links
+
+
 def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
     """Combine what both ends measured of a link, taking the better round trip and the worse loss."""
     ends = [_try_end(one, other, recent), _try_end(other, one, recent)]
     if not (links := [link for link in ends if link is not None]):
         return None
     return LinkMeasurements(
-        min(link.round_trip_s for link in links),
-        min(link.usual_s for link in links),
-        max(link.loss for link in links),
+        round_trip_s=min(link.round_trip_s for link in links),
+        usual_s=min(link.usual_s for link in links),
+        loss=max(link.loss for link in links),
         is_local=one.zone == other.zone,
     )
 
 
 def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
-    """Measure the link from `near` to `far` from the samples of `near`, or return None if there are too few.
+    """Measure the link from `near` to `far` from the samples of `near`, or return None if there are too few."""
+    connected = [sample for sample in recent[near.name] if _is_connected(sample, far.name)]
+    if not _is_covered(connected):
+        return None
+    seconds = [_try_second(near, sample, far, recent[far.name]) for sample in connected]
+    measured = [second for second in seconds if second is not None]
+    if not measured:
+        return None
+    round_trip_s = median_low(second.round_trip_s for second in measured)
+    usual_s = min((second.usual_s for second in measured if second.usual_s is not None), default=round_trip_s)
+    lossy_count = sum(second.has_lost_packet for second in measured)
+    # Never report a round trip below the link's usual one, or the other links would look slow by comparison.
+    return LinkMeasurements(max(round_trip_s, usual_s), usual_s, loss=min(1.0, lossy_count / WINDOW_S), is_local=True)
+
+
+def _is_connected(sample: Sample, peer_name: str) -> bool:
+    return peer_name in sample.peers and sample.peers[peer_name].is_connected
+
+
+def _try_second(
+    near: ObservedNode, sample: Sample, far: ObservedNode, far_samples: Sequence[Sample]
+) -> _LinkSecond | None:
+    """Return what one sample of `near` says about its link to `far`, or None if it measured no round trip.
 
     Packet loss is inferred from round trips that are much longer than the delays inside the two nodes explain. TCP's
     retransmission counter is not used: it misses what a proxy or tunnel resends, and it counts needless retransmissions
     to a busy node.
     """
-    connected = [one for one in recent[near.name] if (peer := one.peers.get(far.name)) and peer.is_connected]
-    if not _is_covered(connected):
+    peer = sample.peers[far.name]
+    if peer.round_trip_min_s is None or peer.round_trip_max_s is None:
         return None
-    trips = []
-    usual = []
-    lossy = 0
-    for sample in connected:
-        peer = sample.peers[far.name]
-        at_s = near.time_of(sample)
-        if peer.round_trip_min_s is None or peer.round_trip_max_s is None:
-            continue
-        first_s = at_s - sample.span_s - peer.round_trip_max_s
-        here = near.between(first_s, at_s + 0.001) or [sample]
-        there = [one for one in recent[far.name] if first_s < far.time_of(one) < at_s + one.span_s]
-        held_s = sum(max((one.loop_delay_max_s for one in end), default=0.0) for end in (here, there))
-        are_running = max(one.stalled for one in (*here, *there)) < _RUNNING_STALLED_MAX
-        # Estimate how long the fastest round trip waited inside the nodes: their median event loop delays, or their
-        # longest delays if either node is starved of CPU.
-        delay_s = sample.loop_delay_s + max((one.loop_delay_s for one in there), default=0.0) if are_running else held_s
-        trips.append(max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)))
-        if peer.round_trip_usual_s is not None:
-            usual.append(peer.round_trip_usual_s)
-        unexplained_s = peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * held_s
-        if there and are_running and unexplained_s > _SPIKE_S:
-            lossy += 1
-    if (round_trip_s := typical(trips)) is None:
-        return None
-    usual_s = min(usual, default=round_trip_s)
-    # Never report a round trip below the link's usual one, or the other links would look slow by comparison.
-    return LinkMeasurements(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
+    # `here` and `there` are the samples of the two nodes during which these round trips can have been under way.
+    first_s = near.start_of(sample) - peer.round_trip_max_s
+    last_s = near.time_of(sample)
+    here = near.between(first_s, last_s + 0.001) or [sample]
+    there = [other for other in far_samples if first_s < far.time_of(other) < last_s + other.span_s]
+    longest_delay_s = longest_loop_delay_s(here) + longest_loop_delay_s(there)
+    are_running = max(other.stalled for other in (*here, *there)) < _RUNNING_STALLED_MAX
+    # Estimate how long the fastest round trip waited inside the nodes: their median event loop delays, or their
+    # longest delays if either node is starved of CPU.
+    if are_running:
+        delay_s = sample.loop_delay_s + max((other.loop_delay_s for other in there), default=0.0)
+    else:
+        delay_s = longest_delay_s
+    unexplained_s = peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * longest_delay_s
+    return _LinkSecond(
+        round_trip_s=max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)),
+        usual_s=peer.round_trip_usual_s,
+        has_lost_packet=bool(there) and are_running and unexplained_s > _SPIKE_S,
+    )
+
+
+def longest_loop_delay_s(samples: Iterable[Sample]) -> float:
+    return max((sample.loop_delay_max_s for sample in samples), default=0.0)
 
 
 def _is_covered(samples: Iterable[Sample]) -> bool:
@@ -239,7 +277,8 @@ def _is_covered(samples: Iterable[Sample]) -> bool:
 
 
 def _is_fetching(samples: Iterable[Sample]) -> bool:
-    return sum(one.span_s for one in samples if one.is_catching_up or one.is_fetching_history) >= _FETCHING_S_MIN
+    fetching_s = sum(sample.span_s for sample in samples if sample.is_catching_up or sample.is_fetching_history)
+    return fetching_s >= _FETCHING_S_MIN
 
 
 def _ratio(own: float | None, others: float | None, floor: float) -> float:

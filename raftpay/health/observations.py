@@ -41,7 +41,7 @@ class ObservedNode:
     def with_status(
         self, status: NodeStatus | None, refusal: str, now_s: float, dns_problem: str = ""
     ) -> "ObservedNode":
-        since_s = self.silent_since_s or now_s if status is None else None
+        since_s = (self.silent_since_s or now_s) if status is None else None
         return replace(self, status=status, refusal=refusal, silent_since_s=since_s, dns_problem=dns_problem)
 
     def after_s(self, status: NodeStatus) -> float:
@@ -64,7 +64,11 @@ class ObservedNode:
         return self.samples[first:last]
 
     def time_of(self, sample: Sample) -> float:
+        """Return when the sample ended, on the monitoring program's clock."""
         return sample.time_s + self.shift_s
+
+    def start_of(self, sample: Sample) -> float:
+        return self.time_of(sample) - sample.span_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +119,7 @@ class ClusterMoment:
         for sample in reversed(self.past(node)):
             if not holds(sample):
                 break
-            since_s = node.time_of(sample) - sample.span_s
+            since_s = node.start_of(sample)
         return since_s
 
 

@@ -15,17 +15,21 @@ def journal_notes(statuses: Sequence[NodeStatus]) -> list[str]:
         f"{status.name} has yet to apply its journal, which goes up to entry {status.last_index:,}, and waits for a "
         f"leader to confirm it. Until then its counts and balances are those of entry {status.applied_index:,}."
         for status in statuses
-        if status.leader is None and status.members_index and status.last_index > status.applied_index
+        if _has_unconfirmed_entries(status)
     ]
+
+
+def _has_unconfirmed_entries(status: NodeStatus) -> bool:
+    return status.leader is None and status.members_index != 0 and status.last_index > status.applied_index
 
 
 def margin_notes(voters: Collection[str], statuses: Sequence[NodeStatus]) -> list[str]:
     """Return a note if the loss of one voter would stop payments. A lone node is reported elsewhere."""
     if not any(status.leads for status in statuses):
         return []
-    able = [status for status in statuses if status.name in voters and status.is_voter and _stores_payments(status)]
+    able = [status for status in statuses if status.name in voters and _counts_for_majority(status)]
     majority = len(voters) // 2 + 1
-    possible_leaders = [status.name for status in able if status.catch_up is None or status.catch_up.step != "history"]
+    possible_leaders = [status.name for status in able if not _waits_for_history(status)]
     if len(able) > majority and len(possible_leaders) == 1:
         return [
             f"One more failure stops payments, if it hits the only voter that waits for no history: "
@@ -39,9 +43,13 @@ def margin_notes(voters: Collection[str], statuses: Sequence[NodeStatus]) -> lis
     return [f"One more failure stops payments, which need every one of these nodes: {names}. {advice}."]
 
 
-def _stores_payments(status: NodeStatus) -> bool:
-    """Return whether the node would store a payment now. It need not have applied the earlier ones for that."""
-    if status.is_disk_full:
+def _waits_for_history(status: NodeStatus) -> bool:
+    return status.catch_up is not None and status.catch_up.step == "history"
+
+
+def _counts_for_majority(status: NodeStatus) -> bool:
+    """Return whether the node votes, and would store a payment now. It need not have applied the earlier ones."""
+    if not status.is_voter or status.is_disk_full:
         return False
     if (report := status.catch_up) is None:
         return True
