@@ -264,20 +264,24 @@ def _check_not_misnamed(name: str, files: Collection[str]) -> None:
         )
 
 
-def _access_table(found: list[AccessInfo]) -> Table:
+def _access_table(entries: list[AccessInfo]) -> Table:
     shown = table("name", "role", "accounts", "created", "last used", "expires", whole=["name"])
-    for entry in found:
+    for entry in entries:
         role = ", without ".join((entry.role or "none (revoked)", *entry.without))
-        expired = "expired " if entry.is_expired else ""
+        rights = ", with ".join((role, *entry.extra))
+        accounts = f"{entry.accounts}…" if entry.accounts else ""
         shown.add_row(
-            entry.name,
-            ", with ".join((role, *entry.extra)),
-            entry.accounts and f"{entry.accounts}…",
-            _minute(entry.created_at),
-            _minute(entry.last_used_at),
-            expired + _minute(entry.expires_at) or ("never" if entry.role else ""),
+            entry.name, rights, accounts, _minute(entry.created_at), _minute(entry.last_used_at), _expiry(entry)
         )
     return shown
+
+
+def _expiry(entry: AccessInfo) -> str:
+    if entry.is_expired:
+        return f"expired {_minute(entry.expires_at)}"
+    if entry.expires_at is not None:
+        return _minute(entry.expires_at)
+    return "never" if entry.role else ""
 
 
 def _minute(time_ns: int | None) -> str:

@@ -71,6 +71,14 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
         yield Text("No history was checked: no node has its data on this machine. Run this on a node's host.", "yellow")
         return
     yield "History, every row read"
+    yield _archive_table(checked)
+    yield ""
+    yield from _replay_tables(checked)
+    yield from _history_problems(checked)
+    yield from _history_verdict(checked)
+
+
+def _archive_table(checked: "DeepCheck") -> Table:
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
     for archive in checked.archives:
         digest = archive.findings[-1].manifest.digest.hex()[:DIGEST_SHOWN] if archive.findings else "-"
@@ -79,27 +87,36 @@ def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
         else:
             verdict = styled_word("differs" if archive.problems else "ok")
         shown.add_row(archive.node, f"{len(archive.findings):,}", f"{archive.rows:,}", digest, verdict)
-    yield shown
-    yield ""
-    yield from _replay_tables(checked)
-    node_problems = [f"{archive.node}: {problem}" for archive in checked.archives for problem in archive.problems]
-    for problem in (*checked.differences, *node_problems):
-        yield Text(problem, style="bold red")
+    return shown
+
+
+def _history_problems(checked: "DeepCheck") -> Iterator[Text]:
+    """List what is wrong, and then what could not be checked."""
+    for difference in checked.differences:
+        yield Text(difference, style="bold red")
+    for archive in checked.archives:
+        for problem in archive.problems:
+            yield Text(f"{archive.node}: {problem}", style="bold red")
     if checked.elsewhere:
         names = ", ".join(checked.elsewhere)
         yield Text(f"Not read, because their directories are not on this machine: {names}.", style="yellow")
-    for name in (archive.node for archive in checked.archives if archive.is_empty):
-        yield Text(f"{name} has no ledger, so nothing was checked there.", style="yellow")
+    for archive in checked.archives:
+        if archive.is_empty:
+            yield Text(f"{archive.node} has no ledger, so nothing was checked there.", style="yellow")
     if checked.uncompared:
         names = ", ".join(checked.uncompared)
         yield Text(
             f"Compared with no other ledger, because no other can be rebuilt at the same entry: {names}.", "yellow"
         )
+
+
+def _history_verdict(checked: "DeepCheck") -> Iterator[Text]:
+    is_damaged = any(archive.problems and not archive.is_partial for archive in checked.archives)
     if checked.forks:
         yield Text('Keep all these directories as they are, and see "The log has forked" in the runbook.', "bold red")
     elif checked.is_good:
         yield Text("Sealed history is intact, and its balances follow from its rows.", style="green")
-    elif checked.differences or any(archive.problems and not archive.is_partial for archive in checked.archives):
+    elif checked.differences or is_damaged:
         yield Text(
             "The history has changed: a disk has damaged it, or somebody has altered it. Keep the data directories as "
             "they are until you know which. A running node repairs damage on its disk when it scrubs. Unless "
@@ -174,14 +191,22 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
         directories = view.data_directories(settings.data_directories()) if deep else {}
     history = _check_history(directories, outcome) if deep else None
     code = _exit_code(outcome, history)
-    value = {} if outcome is None else _check_json(outcome)
-    is_complete = code is not ExitCode.NOT_COMMITTED and not (outcome and outcome.unreachable)
+    emit(_result_json(outcome, history, code), is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
+    return code
+
+
+def _result_json(outcome: ClusterCheck | None, history: "DeepCheck | None", code: ExitCode) -> dict[str, Any]:
+    value = {}
+    is_complete = code is not ExitCode.NOT_COMMITTED
+    if outcome is not None:
+        value = _check_json(outcome)
+        if outcome.unreachable:
+            is_complete = False
     if history is not None:
         value["history"] = _history_json(history)
-        is_complete = is_complete and not (history.elsewhere or history.uncompared)
-    value |= {"is_good": code is ExitCode.OK, "is_complete": is_complete}
-    emit(value, is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
-    return code
+        if history.elsewhere or history.uncompared:
+            is_complete = False
+    return value | {"is_good": code is ExitCode.OK, "is_complete": is_complete}
 
 
 def _exit_code(outcome: ClusterCheck | None, history: "DeepCheck | None") -> ExitCode:
@@ -190,9 +215,12 @@ def _exit_code(outcome: ClusterCheck | None, history: "DeepCheck | None") -> Exi
     if history is not None and history.archives and not history.is_good:
         return ExitCode.REFUSED
     # If only one of several nodes answered, its ledger could not be compared with any other.
-    is_alone = outcome is not None and len(outcome.nodes) > 1 and len(outcome.digests) == 1
-    is_unread = history is not None and (not history.archives or any(archive.is_empty for archive in history.archives))
-    return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
+    if outcome is not None and len(outcome.nodes) > 1 and len(outcome.digests) == 1:
+        return ExitCode.NOT_COMMITTED
+    if history is None:
+        return ExitCode.OK
+    is_unread = not history.archives or any(archive.is_empty for archive in history.archives)
+    return ExitCode.NOT_COMMITTED if is_unread else ExitCode.OK
 
 
 def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
@@ -254,11 +282,8 @@ def _tables(outcome: ClusterCheck) -> Iterator[Table | Text | str]:
     for node in outcome.nodes:
         yield from (Text(note, style="yellow") for note in node.notes)
     yield "Trial balance, as each node sums its own accounts"
-    yield (
-        _totals_table(outcome)
-        if any(node.totals and node.totals.totals for node in outcome.nodes)
-        else "no accounts yet"
-    )
+    has_accounts = any(node.totals and node.totals.totals for node in outcome.nodes)
+    yield _totals_table(outcome) if has_accounts else "no accounts yet"
     yield ""
     yield f"State at applied index {outcome.index:,}"
     yield _digest_table(outcome)

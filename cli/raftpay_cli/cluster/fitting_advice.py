@@ -24,26 +24,35 @@ def with_fitting_advice(settings: CliSettings, findings: list[Finding]) -> list[
     if settings.given_addresses or not findings:
         return findings
     path = settings.config_path()
-    if path.name == CONFIG_NAME and (path.parent / GATEWAY_URL_NAME).exists():
-        option = f" --config {shlex.quote(str(path))}"
-        if settings.config is None and path.parent.name == DATA_DEFAULT:
-            option = ""
-        try:
-            nodes = send(path.parent, ControlRequest("list"), timeout_s=_SUPERVISOR_TIMEOUT_S).nodes
-        except LocalClusterError:
-            # If a node answers although no supervisor runs, somebody now runs this cluster by hand.
-            down = {finding.node for finding in findings if finding.condition == "node_down"}
-            if down >= settings.named_addresses().keys():
-                advice = f"This local cluster is stopped. Start it with `raftpay up{option}`."
-                return [replace(finding, advice=advice) for finding in findings]
-        else:
-            commands = {
-                node.name: f"`raftpay local {'resume' if node.state == 'paused' else 'start'} {node.name}{option}`"
-                for node in nodes
-                if node.state != "running"
-            }
-            return [replace(finding, advice=_local_advice(finding, commands)) for finding in findings]
+    is_made_by_up = path.name == CONFIG_NAME and (path.parent / GATEWAY_URL_NAME).exists()
+    if not is_made_by_up:
+        return _without_local_advice(findings)
+    is_default = settings.config is None and path.parent.name == DATA_DEFAULT
+    option = "" if is_default else f" --config {shlex.quote(str(path))}"
+    try:
+        nodes = send(path.parent, ControlRequest("list"), timeout_s=_SUPERVISOR_TIMEOUT_S).nodes
+    except LocalClusterError:
+        return _without_supervisor(settings, findings, option)
+    commands = {}
+    for node in nodes:
+        if node.state != "running":
+            verb = "resume" if node.state == "paused" else "start"
+            commands[node.name] = f"`raftpay local {verb} {node.name}{option}`"
+    return [replace(finding, advice=_local_advice(finding, commands)) for finding in findings]
+
+
+def _without_local_advice(findings: list[Finding]) -> list[Finding]:
     return [replace(finding, advice=_UNDER_UP.sub("", finding.advice)) for finding in findings]
+
+
+def _without_supervisor(settings: CliSettings, findings: list[Finding], option: str) -> list[Finding]:
+    """Fit the advice to a cluster that `raftpay up` made, but does not run now."""
+    down = {finding.node for finding in findings if finding.condition == "node_down"}
+    if not down.issuperset(settings.named_addresses()):
+        # A node answers although no supervisor runs, so somebody now runs this cluster by hand.
+        return _without_local_advice(findings)
+    advice = f"This local cluster is stopped. Start it with `raftpay up{option}`."
+    return [replace(finding, advice=advice) for finding in findings]
 
 
 def _local_advice(finding: Finding, commands: dict[str, str]) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import signal
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -127,26 +128,32 @@ def status(settings: CliSettings) -> int:
                 seen = client.status(address=seen.leader_address)
     if not seen.is_ready:
         say(f"This is from {seen.name}, which does not lead: it may lack the latest reports.")
-    found = seen.relays
-    emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _endpoint_tables(found))
-    return ExitCode.OK if all(one.state == "ok" for one in found) else ExitCode.REFUSED
+    endpoints = seen.relays
+    emit(
+        {"endpoints": msgspec.to_builtins(endpoints)},
+        is_json=settings.is_json,
+        table=lambda: _endpoint_tables(endpoints),
+    )
+    return ExitCode.OK if all(endpoint.state == "ok" for endpoint in endpoints) else ExitCode.REFUSED
 
 
-def _endpoint_tables(found: list[EndpointInfo]) -> Iterator[Table | str]:
-    if not found:
+def _endpoint_tables(endpoints: list[EndpointInfo]) -> Iterator[Table | str]:
+    if not endpoints:
         yield "No relay has reported to this cluster. That needs a token added `--with relay`, and all nodes upgraded."
         return
-    names = {one.id: one.name if sum(other.name == one.name for other in found) == 1 else one.id for one in found}
+    # Endpoints that share a name are shown by their ids.
+    uses = Counter(endpoint.name for endpoint in endpoints)
+    names = {endpoint.id: endpoint.name if uses[endpoint.name] == 1 else endpoint.id for endpoint in endpoints}
     numbers = "events behind", "lag", "reported"
     shown = table("endpoint", "state", *numbers, "host", "token", right=numbers, whole=["endpoint"])
-    for one in found:
-        lags = f"{one.lag_events:,}", format_duration(one.lag_s), f"{format_duration(one.silent_s)} ago"
-        shown.add_row(names[one.id], one.state, *lags, one.host, one.owner)
+    for endpoint in endpoints:
+        lags = f"{endpoint.lag_events:,}", format_duration(endpoint.lag_s), f"{format_duration(endpoint.silent_s)} ago"
+        shown.add_row(names[endpoint.id], endpoint.state, *lags, endpoint.host, endpoint.owner)
     yield shown
-    for one in found:
-        if one.error:
-            what = f"event {one.event}" if one.event else "last error"
-            yield f"{names[one.id]}: {what} at {format_time_s(one.error_time)} UTC: {one.error}"
+    for endpoint in endpoints:
+        if endpoint.error:
+            what = f"event {endpoint.event}" if endpoint.event else "last error"
+            yield f"{names[endpoint.id]}: {what} at {format_time_s(endpoint.error_time)} UTC: {endpoint.error}"
 
 
 def _steer(settings: CliSettings, request: SteerRelayRequest, result: str) -> int:

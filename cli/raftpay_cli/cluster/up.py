@@ -175,8 +175,9 @@ def _show_ready(
     settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None], webhook: str | None
 ) -> None:
     status = try_status(cluster.address(leader), cluster.config.certificate)
-    spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
-    roles = dict.fromkeys(spares, "spare") | {leader: "leader"}
+    peers = [] if status is None else status.peers
+    roles = {peer.name: "spare" for peer in peers if peer.is_spare}
+    roles[leader] = "leader"
     nodes: list[dict[str, Any]] = [
         {
             "name": node.name,
