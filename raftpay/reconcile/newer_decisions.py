@@ -33,7 +33,10 @@ class NewerDecisions:
 
     def try_approve(self, batch: Sequence[PlanItem]) -> bool:
         """Return whether a batch of the last plan may still be sent."""
-        times = [(item.affected, item.step.time) for item in batch if item.affected and item.step]
+        times = []
+        for item in batch:
+            if item.affected and item.step:
+                times.append((item.affected, item.step.time))
         if times:
             self._read_new_changes()
         if any(time < self._changed_at.get(affected, 0) for affected, time in times):

@@ -189,17 +189,10 @@ class _Sender:
         waiting = deque(batch)
         items_max = len(batch)
         while waiting:
-            batch = [waiting.popleft() for _ in range(min(items_max, len(waiting)))]
-            if self.refused:
-                # With a payment missing, no file is complete, and no period has its old totals.
-                batch = [item for item in batch if not _concludes(item) and item.kind != CLOSINGS]
+            batch = self._take(waiting, items_max)
             if not (steps := [item.step for item in batch if item.step is not None]):
                 continue
-            if not self._try_approve(batch):
-                self.is_stale = True
-                return False
-            self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
-            if _is_refused_id(batch[0]) and self._was_any_paid(batch, results):
+            if (results := self._try_replay(batch, steps)) is None:
                 self.is_stale = True
                 return False
             # A result of 0 means success.
@@ -207,19 +200,14 @@ class _Sender:
                 items_max *= 2
                 continue
             place, result_number = _first_refusal(steps, results)
-            if result_number == STALE:  # Another replay ran meanwhile.
+            if _outdates_plan(steps[place], result_number):
                 self.is_stale = True
                 return False
             reason = _reason(steps[place], result_number)
-            # Plan again if a different transfer has just taken this id. Later items might otherwise post or reverse it.
-            if reason.startswith("exists_with"):
-                self.is_stale = True
-                return False
             # "exists" is no failure: the same request has reached the new ledger since the plan was made.
             if reason != "exists":
-                self.refused.append(
-                    batch[place].with_verdict(PlanVerdict.LEFT, f"The ledger would refuse it now: {reason}")
-                )
+                why = f"The ledger would refuse it now: {reason}"
+                self.refused.append(batch[place].with_verdict(PlanVerdict.LEFT, why))
                 if not self._keeps_going:
                     return False
             # The ledger applies nothing after a refused item, so queue the rest again. Shrink the batch too, so that
@@ -227,6 +215,23 @@ class _Sender:
             waiting.extendleft(reversed(batch[place + 1 :]))
             items_max = 2 * (place + 1)
         return True
+
+    def _take(self, waiting: deque[PlanItem], items_max: int) -> list[PlanItem]:
+        """Remove the next items from `waiting`, and return those that may still be sent."""
+        batch = [waiting.popleft() for _ in range(min(items_max, len(waiting)))]
+        if not self.refused:
+            return batch
+        # With a payment missing, no file is complete, and no period has its old totals.
+        return [item for item in batch if not _concludes(item) and item.kind != CLOSINGS]
+
+    def _try_replay(self, batch: Sequence[PlanItem], steps: Sequence[Step]) -> bytes | None:
+        """Send the batch if it is approved, and return a result for each event. Return None if the plan is outdated."""
+        if not self._try_approve(batch):
+            return None
+        self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
+        if _is_refused_id(batch[0]) and self._was_any_paid(batch, results):
+            return None
+        return results
 
     def _was_any_paid(self, refused_ids: Sequence[PlanItem], results: bytes) -> bool:
         """Return whether one of the ids that were just spent again had been paid since the plan was made.
@@ -245,6 +250,14 @@ def _first_refusal(steps: Sequence[Step], results: bytes) -> tuple[int, int]:
             return place, results[first_event]
         first_event += step.weight
     raise AssertionError("a refusal stands at the first event of its step")
+
+
+def _outdates_plan(step: Step, result_number: int) -> bool:
+    """Return whether this refusal shows a change of the new ledger that calls for a new plan."""
+    if result_number == STALE:  # Another replay ran meanwhile.
+        return True
+    # A different transfer has just taken this id. Later items of the plan might post or reverse it.
+    return _reason(step, result_number).startswith("exists_with")
 
 
 def _reason(step: Step, result_number: int) -> str:

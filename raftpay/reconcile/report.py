@@ -8,7 +8,7 @@ meant to undo.
 
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -23,6 +23,7 @@ from raftpay.ledger import (
     AccountRecord,
     Ledger,
     Transaction,
+    TransactionRecord,
     TransferRecord,
 )
 from raftpay.ledger.fields import encode_metadata
@@ -118,38 +119,61 @@ def reconcile(
     ConfigError if a named mistake is not among the differences.
     """
     summary = ReconcileSummary()
-    order = DecisionOrder(old)
     if files is not None:
         files.units |= units_in(old.settings)
-    for account in compare_accounts(old, new):
+    _report_accounts(compare_accounts(old, new), summary, files, mistake_filter)
+    findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns, trusts_ids=trusts_ids)
+    for transaction, legs in _revised_units(old, findings, mistake_filter):
+        summary.add_transfers(legs)
+        if files is None:
+            continue
+        if transaction is None:
+            files.add_transfer(legs[0])
+        else:
+            files.add_transaction(transaction_as_sent(transaction), legs)
+    if mistake_filter is not None:
+        mistake_filter.check_all_seen()
+    if files is not None:
+        files.add_restrictions()
+    return summary
+
+
+def _report_accounts(
+    findings: Iterable[AccountFinding],
+    summary: ReconcileSummary,
+    files: "ReportFiles | None",
+    mistake_filter: MistakeFilter | None,
+) -> None:
+    for account in findings:
         if mistake_filter is not None and mistake_filter.try_match(account.then.id):
             continue
         tally = summary.missing_accounts if account.now is None else summary.altered_accounts
         tally.add(account.then.id, account.then.currency)
-        if files is not None and mistake_filter is None:
+        if files is None:
+            continue
+        if mistake_filter is None:
             files.add_account(account)
-        elif files is not None and mistake_filter is not None:
+        else:
             files.add_suspect_account(account, may_open=mistake_filter.is_named)
-    findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns, trusts_ids=trusts_ids)
+
+
+def _revised_units(
+    old: Ledger, findings: Iterable[TransferFinding], mistake_filter: MistakeFilter | None
+) -> Iterator[tuple[TransactionRecord | None, list[TransferFinding]]]:
+    """Yield each transaction with the findings of its legs, and each other finding alone, with None.
+
+    The findings are revised for mistakes, for whole transactions, and for the order of payments.
+    """
+    order = DecisionOrder(old)
     for (transaction_id, _), group in groupby(findings, _unit_of):
         legs = list(group)
         if mistake_filter is not None:
             legs = mistake_filter.revise_all(legs)
         transaction = old.lookup_transactions([transaction_id])[0] if transaction_id else None
         if transaction is None:
-            legs = order.revise(legs, [])
+            yield None, order.revise(legs, [])
         else:
-            legs = order.revise(revise_transaction(legs), transaction.conditions)
-        summary.add_transfers(legs)
-        if files is not None and transaction is not None:
-            files.add_transaction(transaction_as_sent(transaction), legs)
-        elif files is not None:
-            files.add_transfer(legs[0])
-    if mistake_filter is not None:
-        mistake_filter.check_all_seen()
-    if files is not None:
-        files.add_restrictions()
-    return summary
+            yield transaction, order.revise(revise_transaction(legs), transaction.conditions)
 
 
 def _unit_of(finding: TransferFinding) -> tuple[str, object]:
@@ -191,30 +215,47 @@ class ReportFiles:
     def add_account(self, finding: AccountFinding) -> None:
         then = finding.then
         now = finding.now
-        if now is not None and identity_of(now) != identity_of(then):
-            self._add_decision("It had another currency, code, reference or flags", [], then.id)
-        if now is not None and now.metadata != then.metadata:
-            options = metadata_options(then.metadata)
-            removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]
-            update = [] if options is None else ["account", "update", then.id, *options, *removed]
-            self._add_decision("It had other metadata", update, then.id)
         if now is None:
             self._add_missing_account(then)
-        elif now.overdraft_limit != then.overdraft_limit:
-            limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
-            if spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0:
-                limit.append("--force")
-            if then.overdraft_limit > now.overdraft_limit:
-                self._add_decision("It had another overdraft limit", limit, then.id)
-            else:
-                self._restrictions.append(("It had another overdraft limit", limit, then.id))
-        status = "open" if now is None else now.status
-        if (then.status, status) == ("frozen", "open"):
-            self._restrictions.append(("It was frozen", ["account", "freeze", then.id], then.id))
-        elif now is not None and then.status != status:
-            command = ["account", "unfreeze", then.id] if (then.status, status) == ("open", "frozen") else []
-            self._add_decision(f"It was {then.status}, and is {status} now", command, then.id)
+            if then.status == "frozen":
+                self._add_lost_freeze(then.id)
+        else:
+            if identity_of(now) != identity_of(then):
+                self._add_decision("It had another currency, code, reference or flags", [], then.id)
+            if now.metadata != then.metadata:
+                self._add_other_metadata(then, now)
+            if now.overdraft_limit != then.overdraft_limit:
+                self._add_other_limit(then, now)
+            if now.status != then.status:
+                self._add_other_status(then, now)
         self.of_accounts = self.decisions.count
+
+    def _add_other_metadata(self, then: AccountRecord, now: AccountRecord) -> None:
+        options = metadata_options(then.metadata)
+        removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]
+        command = [] if options is None else ["account", "update", then.id, *options, *removed]
+        self._add_decision("It had other metadata", command, then.id)
+
+    def _add_other_limit(self, then: AccountRecord, now: AccountRecord) -> None:
+        why = "It had another overdraft limit"
+        command = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
+        if spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0:
+            command.append("--force")
+        if then.overdraft_limit > now.overdraft_limit:
+            self._add_decision(why, command, then.id)
+        else:
+            self._restrictions.append((why, command, then.id))
+
+    def _add_other_status(self, then: AccountRecord, now: AccountRecord) -> None:
+        statuses = then.status, now.status
+        if statuses == ("frozen", "open"):
+            self._add_lost_freeze(then.id)
+            return
+        command = ["account", "unfreeze", then.id] if statuses == ("open", "frozen") else []
+        self._add_decision(f"It was {then.status}, and is {now.status} now", command, then.id)
+
+    def _add_lost_freeze(self, account_id: str) -> None:
+        self._restrictions.append(("It was frozen", ["account", "freeze", account_id], account_id))
 
     def add_suspect_account(self, finding: AccountFinding, *, may_open: bool) -> None:
         """Report an account that differs after a point-in-time restore. The difference may have been intended."""
