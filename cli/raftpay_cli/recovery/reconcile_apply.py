@@ -59,6 +59,74 @@ def conclusion(exception: str, gaps: Sequence[str]) -> str:
     return f"The new ledger has everything that the old one had{exception}."
 
 
+class _Outcome(NamedTuple):
+    """What is left to do after a replay, or without one."""
+
+    # A plan of what is still missing.
+    rest: PlanSummary
+    refused: Sequence[PlanItem] = ()
+    # What somebody changed just as an older change of the same thing came back.
+    overridden: Sequence[Affected] = ()
+
+    @property
+    def is_reconciled(self) -> bool:
+        return not (self.rest.count or self.rest.left)
+
+
+class _Replayer:
+    """Makes the plans of one run, and sends them. The first plan is kept in the file `spool`."""
+
+    def __init__(
+        self, old: RebuiltLedger, client: Client, choices: PlanOptions, compared: ComparedLoss, spool: IO[bytes]
+    ) -> None:
+        self._old = old
+        self._client = client
+        self._choices = choices
+        self._spool = spool
+        # The new ledger's status, and the end of its change feed, before the first plan.
+        self.status = client.status()
+        self._end = client.changes_page("end").cursor if self.status.epoch.is_open else ""
+        cursor = self._end or f"@{self.status.ledger_time}"
+        self._newer = NewerDecisions(client, cursor, partial(compared.read_skips, client))
+
+    def make_first_plan(self, *, with_ids: bool) -> PlanSummary:
+        """Raises ConfigError if a name in --skip matches nothing."""
+        plan = summarize_plan(_counted("Planned", spool_plan(self._spool, self._make_plan())), with_ids=with_ids)
+        if unknown := set(self._choices.skip) - self._choices.matched - {"*"}:
+            names = ", ".join(sorted(unknown))
+            raise ConfigError(f"--skip {names} matches nothing that is missing. Nothing was changed")
+        return plan
+
+    def check_open(self) -> None:
+        if not self.status.epoch.is_open and not self._client.opening().epoch.is_open:
+            raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
+
+    def send(self, *, keeps_going: bool, with_ids: bool) -> _Outcome:
+        """Bring back what is missing, and then plan once more to see what is left."""
+        try:
+            # Reuse the plan that the user saw only if the ledger has had no new event since. Otherwise plan again.
+            is_unchanged = self._client.changes_page("end").cursor == self._end
+            unsent_plans = [read_spooled_plan(self._spool)] if is_unchanged else []
+            refused = replay_plan(
+                lambda: _counted("Sent", unsent_plans.pop() if unsent_plans else self._make_plan()),
+                self._client,
+                planned_at=self.status.ledger_time,
+                keeps_going=keeps_going,
+                try_approve=self._newer.try_approve,
+            )
+            overridden = _report_overridden(self._newer)
+            return _Outcome(summarize_plan(self._make_plan(), with_ids=with_ids), refused, overridden)
+        except (NotCommitted, OutcomeUnknown) as error:
+            raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
+        except KeyboardInterrupt:
+            say(f"{_RETRY_ADVICE}.")
+            raise
+
+    def _make_plan(self) -> Iterator[PlanItem]:
+        choices = replace(self._choices, skipped_before=self._newer.skips_for_plan())
+        return all_missing(self._old.ledger, self._old.replica.archive, self._client, choices)
+
+
 def apply(
     settings: CliSettings,
     old: RebuiltLedger,
@@ -69,63 +137,45 @@ def apply(
     scope: Scope,
     spool: IO[bytes],
 ) -> int:
-    status = client.status()
-    end = client.changes_page("end").cursor if status.epoch.is_open else ""
-    newer = NewerDecisions(client, end or f"@{status.ledger_time}", partial(scope.compared.read_skips, client))
-
-    def make_plan() -> Iterator[PlanItem]:
-        current = replace(choices, skipped_before=newer.skips_for_plan())
-        return all_missing(old.replica.ledger, old.replica.archive, client, current)
-
-    plan = rest = summarize_plan(_counted("Planned", spool_plan(spool, make_plan())), with_ids=settings.is_json)
-    if unknown := set(choices.skip) - choices.matched - {"*"}:
-        raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
+    """Show the plan, send it once the operator agrees, update the record of the loss, and report what is left."""
+    replayer = _Replayer(old, client, choices, scope.compared, spool)
+    plan = replayer.make_first_plan(with_ids=settings.is_json)
     if not settings.is_json:
         emit(None, is_json=False, table=lambda: [*_tables(plan), *unapplied_tables(old.unapplied)])
-    refused: list[PlanItem] = []
-    overridden: list[Affected] = []
-    if plan.count and not mode.dry_run:
-        if not status.epoch.is_open and not client.opening().epoch.is_open:
-            raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
+
+    outcome = _Outcome(rest=plan)
+    is_sending = plan.count > 0 and not mode.dry_run
+    if is_sending:
+        replayer.check_open()
         if not mode.yes and not _is_plan_confirmed(settings, plan):
             return ExitCode.NOT_COMMITTED
-        try:
-            # Reuse the plan that the user saw only if the ledger has had no new event since. Otherwise plan again.
-            unsent_plans = [read_spooled_plan(spool)] if client.changes_page("end").cursor == end else []
-            refused = replay_plan(
-                lambda: _counted("Sent", unsent_plans.pop() if unsent_plans else make_plan()),
-                client,
-                planned_at=status.ledger_time,
-                keeps_going=mode.keep_going,
-                try_approve=newer.try_approve,
-            )
-            overridden = _report_overridden(newer)
-            rest = summarize_plan(make_plan(), with_ids=settings.is_json)
-        except (NotCommitted, OutcomeUnknown) as error:
-            raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
-        except KeyboardInterrupt:
-            say(f"{_RETRY_ADVICE}.")
-            raise
-    is_reconciled = not (rest.count or rest.left)
-    code = ExitCode.OK if is_reconciled and not (scope.compared.open_elsewhere or overridden) else ExitCode.REFUSED
+        outcome = replayer.send(keeps_going=mode.keep_going, with_ids=settings.is_json)
+
+    rest, refused, overridden = outcome
+    is_good = outcome.is_reconciled and not scope.compared.open_elsewhere and not overridden
+    code = ExitCode.OK if is_good else ExitCode.REFUSED
     dropped = dropped_since(plan, rest, read_spooled_plan(spool))
-    count = plan.count - rest.count - dropped.count
-    unchanged = "Nothing was changed." if mode.dry_run or scope.compared.loss is None else "Nothing was brought back."
-    message = unchanged if rest is plan else f"Brought back {count:,} of {plan.count:,}."
+    if is_sending:
+        message = f"Brought back {plan.count - rest.count - dropped.count:,} of {plan.count:,}."
+    elif mode.dry_run or scope.compared.loss is None:
+        message = "Nothing was changed."
+    else:
+        message = "Nothing was brought back."  # But the record of the loss may change.
     settings.mark_done(message, code)
-    state, about_loss = _record(client, scope.compared, choices.skip, mode, is_reconciled=is_reconciled)
+    state, about_loss = _record(client, scope.compared, choices.skip, mode, is_reconciled=outcome.is_reconciled)
+
     value = {
         **_result_json(plan, rest, dropped, refused),
         "unapplied": msgspec.to_builtins(old.unapplied),
         "unchecked": scope.gaps,
         "overridden": [change._asdict() for change in overridden],
-        "is_good": code is ExitCode.OK,
+        "is_good": is_good,
         "loss_state": state,
     }
     emit(value, is_json=settings.is_json, table=lambda: [*_changes_to(plan, rest, refused), message])
     for line in (*_advice(rest, refused, mode, scope.gaps), *about_loss):
         say(line)
-    if code is ExitCode.OK and not status.epoch.is_admitted:
+    if is_good and not replayer.status.epoch.is_admitted:
         say("When nothing else is to come back, let the gateways take writes: `raftpay admit`.")
     return code
 
@@ -198,11 +248,13 @@ def _result_json(
         "plan": {kind.replace(" ", "_"): asdict(tally) for kind, tally in plan.kinds.items()},
         "brought_back": [id_ for id_ in plan.ids if id_ not in missing],
         "waiting": rest.ids,
-        **{
-            key: [{"id": id_, "what": _describe(item), "why": item.why} for item in items for id_ in item.ids]
-            for key, items in (("left", [*refused, *rest.left]), ("omitted", rest.omitted))
-        },
+        "left": _items_json([*refused, *rest.left]),
+        "omitted": _items_json(rest.omitted),
     }
+
+
+def _items_json(items: Sequence[PlanItem]) -> list[dict[str, str]]:
+    return [{"id": id_, "what": _describe(item), "why": item.why} for item in items for id_ in item.ids]
 
 
 def _tables(plan: PlanSummary) -> Iterator[Table | str]:
