@@ -126,6 +126,23 @@ def test_what_restarts_the_election_timer(lab, follower, event, is_restarted):
     assert (0.3 <= follower.elections.deadline_s - lab.clock.now_s <= 0.6) == is_restarted
 
 
+@pytest.mark.parametrize(
+    "message",
+    [
+        pytest.param(RequestVote(2, 1, 0), id="a candidate with a shorter log"),
+        pytest.param(HeartbeatReply(2, 0, 0), id="a reply from the next term"),
+    ],
+)
+def test_a_deposed_leader_gives_its_successor_a_whole_election_timeout(lab, message):
+    leader = lab.elect("n1")
+    lab.run_s(1)
+
+    leader.receive("n2", message)
+
+    assert leader.role is FOLLOWER
+    assert 0.3 <= leader.elections.deadline_s - lab.clock.now_s <= 0.6
+
+
 def test_followers_replace_a_leader_that_hung_up_within_a_heartbeat(lab, follower):
     lab.kill("n1")
 
