@@ -139,7 +139,8 @@ class RaftNode:
         self._incarnation = hard_state.incarnation
         self._handover = Handover(self._engine, self._driver.until, self.health)
         self.health.on_second.append(self._handover.view.end_second)
-        self.health.on_second.append(StalledLeaderWatch(self._engine, self._driver, self.health).end_second)
+        stall_watch = StalledLeaderWatch(self._engine, self._driver, self.health, self._transport.received_bytes)
+        self.health.on_second.append(stall_watch.end_second)
         self.lead_requests = LeadRequests(self._engine, self._transport.send)
 
     def _make_transfers(self, snapshots: SnapshotParts | None) -> FileTransfers:

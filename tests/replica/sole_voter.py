@@ -33,7 +33,7 @@ OPTIONS = RaftOptions(
 
 class NoPeers:
     sent_bytes = 0
-    send = set_peers = nothing
+    send = set_peers = received_bytes = nothing
     refusal = str
     retransmits = dict
 

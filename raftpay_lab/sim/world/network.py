@@ -12,7 +12,7 @@ Until the first fault, these links are slower still, so that one entry takes lon
 """
 
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
@@ -137,6 +137,9 @@ class _Host:
     speakers: dict[str, int] = field(default_factory=dict)
     is_started: bool = False
     sent_bytes: int = 0
+    # For each peer, the bytes of the whole messages on its present connection, and of a long one that is arriving.
+    received_bytes: Counter[str] = field(default_factory=Counter)
+    partial_bytes: Counter[str] = field(default_factory=Counter)
 
 
 def _is_large(message: Message) -> bool:
@@ -170,6 +173,9 @@ class SimLinks:
 
     def retransmits(self) -> dict[str, int]:
         return {}
+
+    def received_bytes(self, peer: str) -> int:
+        return self._host.received_bytes[peer] + self._host.partial_bytes[peer]
 
     async def stop(self) -> None:
         """Do nothing, because simulated connections end together with the node's process."""
@@ -357,6 +363,7 @@ class Network:
             self._schedule.after(self._delay_s(link.receiver, link.sender), self._dial_failed, link, epoch)
             return
         host.speakers[link.sender] = epoch
+        host.received_bytes[link.sender] = host.partial_bytes[link.sender] = 0
         if link.sender not in host.links:
             self._link(host, link.sender)
         self.dial(host.links[link.sender])
@@ -441,12 +448,13 @@ class Network:
         if payload is None:
             return
         wire = self.wires[link.sender, link.receiver]
-        lasts_s = max(0, len(payload) - self.free_bytes) / (wire.narrow_bytes_s if self.is_narrow else wire.bytes_s)
+        bytes_s = wire.narrow_bytes_s if self.is_narrow else wire.bytes_s
+        lasts_s = max(0, len(payload) - self.free_bytes) / bytes_s
         # A sender that stalled during its loop iteration wrote the message later than `now_s`, so wait until then.
         waits_s = max(0.0, link.written_s - self._schedule.now_s)
         for number in range(1, int(lasts_s / PART_S) + 1):
             part_s = waits_s + number * PART_S + self._delay_s(link.sender, link.receiver)
-            self._schedule.after(part_s, self._part_arrives, link, epoch)
+            self._schedule.after(part_s, self._part_arrives, link, epoch, int(PART_S * bytes_s))
         self._schedule.after(waits_s + lasts_s, self._sent, link, epoch, payload)
 
     def _sent(self, link: _Link, epoch: int, payload: bytes) -> None:
@@ -454,13 +462,14 @@ class Network:
             self._push(link, payload)
             self._send_next(link, epoch)
 
-    def _part_arrives(self, link: _Link, epoch: int) -> None:
+    def _part_arrives(self, link: _Link, epoch: int, size_bytes: int) -> None:
         host = self._hosts.get(link.receiver)
         if link.epoch == epoch and link.is_sending and host is not None and not self._is_deaf(link):
-            host.loop.deliver(self._receiving, host, link.sender, epoch)
+            host.loop.deliver(self._receiving, host, link.sender, epoch, size_bytes)
 
-    def _receiving(self, host: _Host, sender: str, epoch: int) -> None:
+    def _receiving(self, host: _Host, sender: str, epoch: int, size_bytes: int) -> None:
         if host.speakers.get(sender) == epoch:
+            host.partial_bytes[sender] += size_bytes
             host.events.receiving(sender)
 
     def _is_deaf(self, link: _Link) -> bool:
@@ -506,6 +515,9 @@ class Network:
             return
         self._trace.message(sender, host.name, payload)
         message = decode(payload)
+        host.received_bytes[sender] += len(payload)
+        if isinstance(message, AppendEntries | FileChunk):
+            host.partial_bytes[sender] = 0
         host.events.received(sender, message)
         if self.wires and isinstance(message, FileChunk):
             host.events.receiving(sender)
