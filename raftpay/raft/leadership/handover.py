@@ -188,7 +188,7 @@ class Handover:
         step_aside = self._health.step_aside
         # The slow round trip to a majority, or 0 if the links are not the problem.
         slow_s = self.view.survey.round_trip_s(self._engine.options.name) if slowness is Slowness.LINKS else 0.0
-        may_be_saturated = slow_s > 0 and self._health.own.sent_bytes_s >= BULK_BYTES_S
+        may_be_saturated = slow_s > 0 and self._is_sending_bulk()
 
         async def try_confirm(successor: str) -> bool:
             if may_be_saturated:
@@ -206,6 +206,18 @@ class Handover:
         has_handed_over = await self.to_one_of(successors, timeout_s, try_confirm)
         if may_be_saturated and not has_handed_over:
             step_aside.postpone(self._now())
+
+    def _is_sending_bulk(self) -> bool:
+        """Return whether this leader has sent much in the last second, or still has much under way to every majority.
+
+        A backlog or a large batch counts as sent when it is queued, but it fills the links for many seconds after that.
+        """
+        if self._health.own.sent_bytes_s >= BULK_BYTES_S:
+            return True
+        replication = self._engine.replication
+        connected = replication.connected_followers()
+        with_short_queue = [peer for peer in connected if replication.followers[peer].in_flight_bytes < BULK_BYTES_S]
+        return not self._engine.membership.is_majority_with_self(with_short_queue)
 
     async def _quiet_round_trip_s(self) -> float:
         """Measure the round trip to a majority once no entries are in flight. Return 0 if leadership was lost."""

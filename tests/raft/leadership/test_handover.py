@@ -6,9 +6,11 @@ import pytest
 
 from raftpay.errors import MembershipError
 from raftpay.raft.leadership.handover import Handover
+from raftpay.raft.leadership.node_health import BULK_BYTES_S
 from tests.raft.engine_group import Lab
-from tests.raft.group_steps import add, cluster
+from tests.raft.group_steps import add, cluster, nothing
 from tests.raft.leadership.busy_leader import BusyLeader
+from tests.tables import table
 
 
 @pytest.mark.medium
@@ -73,6 +75,22 @@ def test_an_operator_is_told_why_a_node_cannot_take_over(clock) -> None:
             leader.check_successor(name)
     for name in ("n1", "n2"):
         leader.check_successor(name)
+
+
+@table(
+    "answering, is_bulk",
+    {
+        "both followers have yet to get it": ([], True),
+        "a majority has it": (["n2"], False),
+    },
+)
+def test_a_batch_that_was_queued_earlier_counts_as_bulk_until_a_majority_has_it(busy, answering, is_bulk):
+    busy.engine.propose(bytes(BULK_BYTES_S), nothing)
+    for name in answering:
+        busy.lab.settle_pair("n1", name)
+
+    assert busy.health.own.sent_bytes_s == 0
+    assert busy.handover._is_sending_bulk() == is_bulk
 
 
 def test_a_peer_that_restarts_does_not_end_the_wait_after_it_has_stepped_aside(busy):

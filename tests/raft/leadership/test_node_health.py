@@ -32,6 +32,8 @@ CASES = {
     "lossy links": (survey({"12": LOSSY, "13": LOSSY}), Slowness.LINKS, ["n2", "n3"]),
     "slow disk": (survey(n1={"fsync_s": 0.02}), Slowness.DISK, ["n2", "n3"]),
     "a peer is sick in another way": (survey(n1=HUNGRY, n2={"fsync_s": 0.05}), Slowness.CPU, ["n3"]),
+    "slow links, and a peer rests": (survey({"12": SLOW, "13": SLOW}, n2={"is_resting": True}), Slowness.LINKS, ["n3"]),
+    "slow disk, and a peer rests": (survey(n1={"fsync_s": 0.02}, n2={"is_resting": True}), Slowness.DISK, ["n3"]),
     "two of three disks": (survey(n1={"fsync_s": 0.05}, n2={"fsync_s": 0.05}), None, []),
     "three of four links": (
         survey({"12": SLOW, "13": SLOW, "14": SLOW}, size=5),
