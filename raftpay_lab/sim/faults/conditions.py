@@ -155,13 +155,13 @@ class LastingConditions:
         self._add_to(self._network.black_holes, (one, other))
         self._add_to(self._network.black_holes, (other, one))
 
-    def thin(self, one: str, other: str, bytes_s: float) -> None:
-        """Limit the bandwidth. Heartbeats and pings overtake the entries."""
+    def thin(self, one: str, other: str, bytes_s: float, *, is_deep: bool = False) -> None:
+        """Limit the bandwidth. Heartbeats and pings overtake the entries, unless the link's buffers are deep."""
         network = self._network
         network.wires = network.wires or dict.fromkeys(permutations(self._world.names, 2), _WIDE_LINK)
         for way in ((one, other), (other, one)):
             self._endings.append(partial(network.wires.update, {way: network.wires[way]}))
-            network.wires[way] = replace(network.wires[way], bytes_s=bytes_s)
+            network.wires[way] = replace(network.wires[way], bytes_s=bytes_s, is_deep=is_deep)
 
     def _add_to(self, affected: set[_Place], place: _Place) -> None:
         affected.add(place)

@@ -1,10 +1,11 @@
-"""Lists every lasting fault, and every pair of them, that leaves a healthy majority, and judges a cluster under them.
+"""Lists the lasting faults, alone, in pairs and in triples, that leave a healthy majority, and judges a cluster.
 
 A case has a name such as `L~A:cut+L:hung`. L leads when the faults begin, and A to D follow. `L~A` is a link, and `L>A`
 one direction of it. The verdict looks only at the clients and at who leads.
 """
 
 import asyncio
+import gc
 import random
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -24,7 +25,7 @@ from raftpay_lab.sim.settings import JOURNAL_OPTIONS, UNSEALED, SimSettings, cli
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.world.node import leader_of
 
-# From GRACE_S after the last fault on, a payment may take PROMPT_S. The cluster is watched until WATCH_S.
+# From GRACE_S after the last fault on, a payment may take PROMPT_S, as guarantee 10 says. The watch ends at WATCH_S.
 GRACE_S = 30.0
 PROMPT_S = 2.0
 WATCH_S = 50.0
@@ -38,6 +39,9 @@ UNDISTURBED_PAYMENT_S = 0.5
 FREE_BYTES = 40
 THIN_BYTES_S = 8.0
 BULK_METADATA = {f"key{number}": "x" * 250 for number in range(16)}
+# The zones of three and of five nodes in the recommended placement, and the round trips between them.
+PLACEMENTS = {3: ("main", "near", "far"), 5: ("main", "main", "near", "far", "far")}
+ZONE_ROUND_TRIPS_S = {("main", "near"): 0.01, ("near", "far"): 0.07, ("main", "far"): 0.08}
 
 NODE_FAULTS = {
     "dead": LastingConditions.switch_off,
@@ -106,20 +110,43 @@ def _leaves_healthy_majority(faults, roles):
     return any(all(not set(fault.place) <= set(majority) for fault in faults) for majority in majorities)
 
 
+def _is_case(faults, roles):
+    is_one_hidden = any(_hides(one, other) for one, other in permutations(faults, 2))
+    return not is_one_hidden and _leaves_healthy_majority(faults, roles)
+
+
+def _all_faults(roles):
+    of_nodes = [Fault(role, kind) for role in roles for kind in NODE_FAULTS]
+    of_links = [Fault(one + other, kind) for one, other in permutations(roles, 2) for kind in LINK_FAULTS]
+    return of_nodes + of_links
+
+
+def _name(case):
+    return "+".join(map(str, case))
+
+
 @cache
 def all_cases(nodes):
+    """Return each single fault, each pair, and each single fault after each background."""
     roles = "LABCD"[:nodes]
-    faults = [Fault(role, kind) for role in roles for kind in NODE_FAULTS]
-    faults += [Fault(one + other, kind) for one, other in permutations(roles, 2) for kind in LINK_FAULTS]
+    faults = _all_faults(roles)
     singles = sorted({_canonical([fault], roles) for fault in faults})
-    pairs = {
-        _canonical([one, other], roles)
-        for (one,) in singles
-        for other in faults
-        if not (_hides(one, other) or _hides(other, one)) and _leaves_healthy_majority([one, other], roles)
-    }
+    pairs = {_canonical([one, other], roles) for (one,) in singles for other in faults if _is_case([one, other], roles)}
     with_background = [(background, *single) for background in BACKGROUNDS for single in singles]
-    return ["+".join(map(str, case)) for case in (*singles, *sorted(pairs), *with_background)]
+    return [_name(case) for case in (*singles, *sorted(pairs), *with_background)]
+
+
+def draw_triples(nodes, rng, size):
+    """Return different cases of three faults. At least two strike the leader or its links, as others seldom matter."""
+    roles = "LABCD"[:nodes]
+    faults = _all_faults(roles)
+    at_leader = [fault for fault in faults if "L" in fault.place]
+    triples = set()
+    while len(triples) < size:
+        triple = [*rng.sample(at_leader, 2), rng.choice(faults)]
+        if _is_case(triple, roles):
+            triples.add(_canonical(triple, roles))
+    return [_name(triple) for triple in sorted(triples)]
 
 
 def default_settings(seed):
@@ -148,6 +175,16 @@ class PayingCluster:
         self.paid = []
         self._waiting_s = {}
         self.elected_s = []
+        # A test sets this to make the clients of `keep_paying` begin no new payment.
+        self.is_idle = False
+
+    def place_in(self, zones):
+        """Give n1, n2 and so on these zones, before the start. The distances outlast `conditions.lift`."""
+        zone_of = dict(zip((member.name for member in self.members), zones, strict=True))
+        for one, other in permutations(zone_of, 2):
+            if round_trip_s := ZONE_ROUND_TRIPS_S.get((zone_of[one], zone_of[other])):
+                way_s = (round_trip_s / 2, round_trip_s / 2 * 1.05)
+                self.simulation.network.slow_ways |= {(one, other): way_s, (other, one): way_s}
 
     def start(self):
         simulation = self.simulation
@@ -191,7 +228,8 @@ class PayingCluster:
 
     async def keep_paying(self, client, pause_s, size=1, metadata=None):
         while True:
-            await self.pay(client, size, metadata)
+            if not self.is_idle:
+                await self.pay(client, size, metadata)
             await asyncio.sleep(pause_s)
 
     def begin_bulk(self):
@@ -200,12 +238,12 @@ class PayingCluster:
         self.wait(3)
         assert self.leader.process.raft.health.own.sent_bytes_s > 256 * 1024
 
-    def compact(self):
-        """Make all logs drop their first entries, so that an empty disk needs a snapshot."""
+    def compact(self, members=None):
+        """Make the logs of these members, or of all, drop their first entries. An empty disk then needs a snapshot."""
         for _ in range(2):
             self.begin_client(lambda client: self.pay(client, size=80))
             self.wait(0.3)
-        running = [member.process for member in self.members if member.process is not None]
+        running = [member.process for member in members or self.members if member.process is not None]
         for process in running:
             process.loop.deliver(process.raft.snapshots.request, "a test")
         self.wait(1)
@@ -229,6 +267,12 @@ class PayingCluster:
         while self.now_s < end_s and not is_over():
             self.simulation._wait(min(0.5, end_s - self.now_s))
             self.elected_s += [self.now_s] * (len(self.simulation.invariants.leaders) - len(self.elected_s))
+
+    def let_lead(self, name):
+        if self.leader.name != name:
+            self.leader.hand_over(name)
+            self.wait(2)
+        assert self.leader.name == name
 
     def slower(self):
         """Ten seconds ago, every round trip rose from 0.6 to 6 ms."""
@@ -276,8 +320,11 @@ class PayingCluster:
 
 
 @contextmanager
-def paying_cluster(nodes=3, seed=0, scenario=None, settings=None):
+def paying_cluster(nodes=3, seed=0, scenario=None, settings=None, zones=None):
+    gc.collect()  # A run collects no garbage, and the disks of the last cluster may be large.
     cluster = PayingCluster(nodes, seed, scenario, settings or default_settings(seed))
+    if zones is not None:
+        cluster.place_in(zones)
     try:
         with without_logs_and_gc():
             cluster.start()
@@ -286,11 +333,12 @@ def paying_cluster(nodes=3, seed=0, scenario=None, settings=None):
         cluster.simulation.close()
 
 
-def trouble_in(case, *, nodes=3, seed=0, gap_s=0.0, scenario=None, has_bulk=False):
-    """Run a case, and return what went wrong, or None. A negative gap between two faults reverses their order."""
+def trouble_in(case, *, nodes=3, seed=0, gap_s=0.0, scenario=None, has_bulk=False, has_zones=False):
+    """Run a case, and return what went wrong, or None. A negative gap between the faults reverses their order."""
     parts = case.split("+")
     faults = [Fault.parse(part) for part in parts if part not in BACKGROUNDS]
-    with paying_cluster(nodes, seed, scenario) as cluster:
+    zones = random.Random(seed).sample(PLACEMENTS[nodes], nodes) if has_zones else None
+    with paying_cluster(nodes, seed, scenario, zones=zones) as cluster:
         if has_bulk:
             cluster.begin_bulk()
         if any(fault.kind == "refill" for fault in faults):
@@ -300,6 +348,7 @@ def trouble_in(case, *, nodes=3, seed=0, gap_s=0.0, scenario=None, has_bulk=Fals
         roles = cluster.roles
         began_s = cluster.now_s
         for number, fault in enumerate(reversed(faults) if gap_s < 0 else faults):
-            cluster.wait(number * abs(gap_s))
+            if number > 0:
+                cluster.wait(abs(gap_s))
             cluster.impose(fault, roles)
         return cluster.judge(began_s)

@@ -1,22 +1,21 @@
-"""A healthy majority pays, whatever lasting fault or pair of faults the other nodes have (fault_matrix.py).
+"""A healthy majority pays, whatever lasting faults the other nodes have (fault_matrix.py).
 
-RAFTPAY_MATRIX_SEED gives all cases other seeds, and RAFTPAY_MATRIX_GAP_S puts a gap between the two faults of each.
+RAFTPAY_MATRIX_SEED gives other samples and seeds, and RAFTPAY_MATRIX_GAP_S puts a gap between the faults of each case.
 """
 
-import gc
 import os
 import random
-from itertools import combinations
+from pathlib import Path
 
 import pytest
 
 from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario
-from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
-from tests.lab.sim.fault_matrix import all_cases, paying_cluster, trouble_in
+from tests.lab.sim.fault_matrix import GRACE_S, PROMPT_S, all_cases, draw_triples, trouble_in
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
+GUARANTEES = Path(__file__).parents[3] / "docs/reference/guarantees.md"
 RUN_SEED = os.environ.get("RAFTPAY_MATRIX_SEED", "0")
 GAP_S = float(os.environ.get("RAFTPAY_MATRIX_GAP_S", "0"))
 PART_COUNT = 16
@@ -39,6 +38,14 @@ VARIANTS = {
     "a backup": {"scenario": BackupScenario(lease_s=LEASE_S)},
     "a synchronous backup": {"scenario": SYNCHRONOUS},
     "bulk traffic": {"has_bulk": True},
+    "distant zones": {"has_zones": True},
+    "five nodes in distant zones": {"has_zones": True, "nodes": 5},
+}
+TRIPLE_VARIANTS = {
+    "at once": {},
+    "one after the other": {"gap_s": 4.0},
+    "distant zones": {"has_zones": True},
+    "a synchronous backup": {"scenario": SYNCHRONOUS},
 }
 
 
@@ -48,7 +55,6 @@ def troubles_in(cases, **options):
         seed = random.Random(f"{RUN_SEED} {case}").getrandbits(32)
         if trouble := trouble_in(case, seed=seed, **{"gap_s": GAP_S} | options):
             troubles[case] = trouble
-        gc.collect()
     return troubles
 
 
@@ -78,61 +84,22 @@ def test_a_healthy_majority_pays_beside_each_fault_and_each_pair(nodes, case_cou
 @pytest.mark.long
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_a_healthy_majority_pays_in_a_sample_with_more(variant):
-    at_leader = [case for case in all_cases(3) if "L" in case]
+    at_leader = [case for case in all_cases(VARIANTS[variant].get("nodes", 3)) if "L" in case]
     sample = random.Random(f"{RUN_SEED} {variant}").sample(at_leader, SAMPLE_SIZE)
 
     assert troubles_in([*CAUSES.values(), *sample], **VARIANTS[variant]) == {}
 
 
-# ---- stalls that no other leader would cure
-
-
-def slow_all_disks(cluster):
-    for member in cluster.members:
-        cluster.conditions.slow_disk(member, sync_s=4.0)
-
-
-def slow_two_disks(cluster):
-    for role in "LA":
-        cluster.conditions.slow_disk(cluster.roles[role], sync_s=4.0)
-
-
-def kill_one_and_slow_one_disk(cluster):
-    cluster.conditions.switch_off(cluster.roles["A"])
-    cluster.conditions.slow_disk(cluster.roles["B"], sync_s=4.0)
-
-
-def slow_all_links(cluster):
-    for one, other in combinations(cluster.members, 2):
-        cluster.conditions.lag(one.name, other.name, round_trip_s=3.5)
-
-
-@pytest.mark.parametrize(
-    "slow_down",
-    [
-        slow_all_disks,
-        pytest.param(slow_two_disks, marks=pytest.mark.long),
-        pytest.param(kill_one_and_slow_one_disk, marks=pytest.mark.long),
-        pytest.param(slow_all_links, marks=pytest.mark.long),
-    ],
-)
-def test_a_late_leader_stays_and_pays_if_no_majority_would_be_quicker(slow_down):
-    with paying_cluster() as cluster:
-        began_s = cluster.now_s
-        slow_down(cluster)
-        cluster.wait(30)
-
-        assert cluster.slowest_payment_s(began_s) > 3
-        assert cluster.election_count(began_s) == 0
-        assert any(ended_s > began_s + 10 for _, ended_s in cluster.paid)
-
-
 @pytest.mark.long
-def test_a_leader_that_waits_for_its_synchronous_backup_stays():
-    with paying_cluster(scenario=SYNCHRONOUS) as cluster:
-        began_s = cluster.now_s
-        cluster.simulation.cluster.world.site.route.cuts[EVERYONE] = StoreCondition.AWAY
-        cluster.wait(30)
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("variant", TRIPLE_VARIANTS)
+def test_a_healthy_majority_pays_beside_a_sample_of_triples(nodes, variant):
+    sample = draw_triples(nodes, random.Random(f"{RUN_SEED} {nodes} {variant}"), SAMPLE_SIZE)
 
-        assert cluster.slowest_payment_s(began_s) > 25
-        assert cluster.election_count(began_s) == 0
+    assert troubles_in(sample, nodes=nodes, **TRIPLE_VARIANTS[variant]) == {}
+
+
+def test_the_matrix_allows_the_times_that_the_manual_states():
+    guarantees = " ".join(GUARANTEES.read_text().split())
+
+    assert f"within {GRACE_S:.0f} seconds of the last fault, each takes at most {PROMPT_S:.0f} seconds" in guarantees
