@@ -33,7 +33,8 @@ class ClientTraffic:
         """Return the peers that clients reach, if no client reaches this leader. Otherwise return an empty set."""
         counts = {name: health.redirect_count for name, health in peers.items()}
         previous = self._peer_counts
-        self._redirecting.append({name for name in counts if name in previous and counts[name] > previous[name]})
+        comparable = counts.keys() & previous.keys()
+        self._redirecting.append({name for name in comparable if counts[name] > previous[name]})
         self._peer_counts = counts
         if self.has_served or not is_leading:
             self._redirecting.clear()

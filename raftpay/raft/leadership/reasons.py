@@ -50,7 +50,8 @@ def backlog(view: LeaderView) -> list[str]:
         return []
     # Do not hand back to the previous leader. It had a reason to hand over, and may be about to stop.
     others = [name for name in view.health.peers if name != engine.elections.asked_by]
-    return [name for name in others if view.is_caught_up(name) and view.applied_index(name) > engine.applied_index]
+    caught_up = [name for name in others if view.is_caught_up(name)]
+    return [name for name in caught_up if view.applied_index(name) > engine.applied_index]
 
 
 def cut_off(view: LeaderView) -> list[str]:
@@ -82,7 +83,8 @@ def lacks_history(view: LeaderView) -> list[str]:
     # The more this leader can still do, the more it demands of a successor.
     can_still_apply = not history.is_holding_up_log
     if can_still_apply:
-        complete = [name for name in complete if name != handed_back and not view.has_backlog(name)]
+        untried = [name for name in complete if name != handed_back]
+        complete = [name for name in untried if not view.has_backlog(name)]
     if engine.may_answer:
         return view.ranked(complete, tolerated=Flaw.NONE)  # A successor with a flaw would hand back.
     return complete
