@@ -86,8 +86,10 @@ class CatchUpWatch:
             self._set_goal(commit_index, now_s)
         elif is_late and not self._is_catching_up:
             self._add_report(commit_index, now_s)  # The first report begins a catch-up.
-        if self._is_catching_up and now_s - self._began_s >= self._reports[-1].elapsed_s + _REPORT_EVERY_S:
-            self._add_report(commit_index, now_s)
+        if self._is_catching_up:
+            next_report_s = self._reports[-1].elapsed_s + _REPORT_EVERY_S
+            if now_s - self._began_s >= next_report_s:
+                self._add_report(commit_index, now_s)
 
     @property
     def _is_catching_up(self) -> bool:

@@ -156,7 +156,8 @@ class RaftNode:
 
     def _file_sources(self) -> list[str]:
         """Return the members that can be asked for a file. The files of a forked peer belong to another log."""
-        return [peer.name for peer in self.peers() if peer.is_connected and peer.name not in self._engine.forks.peers]
+        connected = [peer.name for peer in self.peers() if peer.is_connected]
+        return [name for name in connected if name not in self._engine.forks.peers]
 
     def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:
         return Snapshotter(
@@ -556,12 +557,9 @@ class RaftNode:
     async def take_snapshot(self, timeout_s: float) -> None:
         """Before a stop, take a snapshot for a faster start, unless little log is left to replay. Ignore errors."""
         snapshots = self.snapshots
-        if (
-            snapshots is None
-            or not self.members
-            or snapshots.is_recent
-            or self._engine.cross_checks.divergence.may_have_diverged
-        ):
+        if snapshots is None or not self.members:
+            return
+        if snapshots.is_recent or self._engine.cross_checks.divergence.may_have_diverged:
             return
         with contextlib.suppress(TimeoutError, LeadershipLostError):
             async with asyncio.timeout(timeout_s):
@@ -636,13 +634,15 @@ class RaftNode:
 
     def _on_members_changed(self) -> None:
         members = self.members
-        learning = [name for name, member in members.items() if not member.is_voter and not member.is_spare]
+        spares = [name for name, member in members.items() if member.is_spare]
+        without_vote = [name for name, member in members.items() if not member.is_voter]
+        learning = [name for name in without_vote if name not in spares]
         logger.info(
             "members=%s learning=%s index=%d spares=%s",
             ",".join(members),
             ",".join(learning) or "none",
             self._engine.membership.index,
-            ",".join(name for name, member in members.items() if member.is_spare) or "none",
+            ",".join(spares) or "none",
         )
         self._transport.set_peers(self.addresses())
 

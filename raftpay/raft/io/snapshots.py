@@ -286,8 +286,9 @@ class Snapshotter:
 
     def _adopt(self, info: SnapshotInfo) -> None:
         pinned = self.compaction.pinned
+        pinned_name = None if pinned is None else pinned.name
         obsolete_names = self.store.adopt(info)
-        self.store.forget(name for name in obsolete_names if pinned is None or name != pinned.name)
+        self.store.forget(name for name in obsolete_names if name != pinned_name)
         self.fetcher.remove_partial_files()  # The new snapshot makes abandoned downloads useless.
         logger.info("snapshot index=%d term=%d bytes=%d", info.index, info.term, info.size_bytes)
         self.compaction.compact()

@@ -64,7 +64,8 @@ class FullDisks:
     def has_majority_with_space(self) -> bool:
         """Return whether a majority of the voters is responsive and has free disk space."""
         responsive = self._state.heard_since(self._now() - 2 * self._membership.timeouts.election_timeout_max_s)
-        with_space = [peer for peer in responsive if peer in self._state.connected_peers and peer not in self.followers]
+        connected = [peer for peer in responsive if peer in self._state.connected_peers]
+        with_space = [peer for peer in connected if peer not in self.followers]
         if not self._journal.is_full:
             with_space.append(self._name)
         return self._membership.contains_majority(with_space)

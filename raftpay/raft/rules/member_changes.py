@@ -184,9 +184,8 @@ class MemberChanges:
         hellos = self._membership.connected_hellos()
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
-        recordable_hellos = {
-            name: hello for name, hello in hellos.items() if name in members and self._may_record_hello(name)
-        }
+        connected_members = [name for name in hellos if name in members]
+        recordable_hellos = {name: hellos[name] for name in connected_members if self._may_record_hello(name)}
         changed = updated_from_hellos(members, recordable_hellos)
         if changed is not None:
             # Propose a member's new disk or version only if that can commit. Even uncommitted, the change takes effect,
@@ -198,7 +197,8 @@ class MemberChanges:
             elif name in intended_voters(members) and self._is_fit_to_vote(name):
                 return with_voter(members, name)
         # A voter that is marked as a spare is being replaced.
-        if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
+        replaced = [name for name, member in members.items() if member.is_voter and member.is_spare]
+        if replaced:
             # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
             return self._demoted(members, replaced[0]) or self._plan_requested_replacement(members)
         return self._plan_requested_replacement(members) or self._plan_automatic_replacement()
@@ -253,12 +253,11 @@ class MemberChanges:
     def _is_fit_to_vote(self, name: str) -> bool:
         membership = self._membership
         is_too_old = membership.members[name].command_version < membership.command_version
-        return (
-            name in membership.incoming_peers
-            and not is_too_old
-            and not self._would_hide_last_copy(name)
-            and self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
-        )
+        if name not in membership.incoming_peers or is_too_old:
+            return False
+        if self._would_hide_last_copy(name):
+            return False
+        return self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
 
     def _would_hide_last_copy(self, name: str) -> bool:
         """Return whether promoting this learner would hide from the operator that only one voter has all history.

@@ -258,10 +258,10 @@ class Membership:
         self._has_own_vote = (
             self.name in voting and self.members[self.name].incarnation == self._log.hard_state.incarnation
         )
+        # A peer's vote counts only if its hello shows the data directory that the configuration lists.
+        greeted = [name for name in voting if name in self.hellos]
         self._counted_peers = frozenset(
-            name
-            for name in voting
-            if name in self.hellos and self.hellos[name].incarnation == self.members[name].incarnation
+            name for name in greeted if self.hellos[name].incarnation == self.members[name].incarnation
         )
         majority = len(voting) // 2 + 1
         self.needs_learners = self.copies_min > majority

@@ -169,11 +169,12 @@ class Replication:
     def unavailable_followers(self) -> list[str]:
         """Return the followers that cannot store a new entry now, because they are silent or need a snapshot first."""
         cutoff_s = self._now() - 2 * self._membership.timeouts.election_timeout_max_s
-        return [
-            peer
-            for peer, progress in self.followers.items()
-            if peer not in self._state.connected_peers or progress.heard_s < cutoff_s or self.needs_snapshot(peer)
-        ]
+        unavailable = []
+        for peer, progress in self.followers.items():
+            is_silent = peer not in self._state.connected_peers or progress.heard_s < cutoff_s
+            if is_silent or self.needs_snapshot(peer):
+                unavailable.append(peer)
+        return unavailable
 
     # ---- tracking the followers
 

@@ -114,18 +114,11 @@ class SparePolicy:
         self._commit_indexes.append(commit_index)
         due_index = self._commit_indexes[0]  # This entry was committed up to `_lag_s` ago.
         self._silent_s = {name: now_s - progress.heard_s for name, progress in followers.items()}
-        self._current_since_s = {
-            name: self._current_since_s.get(name, now_s)
-            for name, progress in followers.items()
-            if self._silent_s[name] < self._lag_s and progress.match_index >= due_index
-        }
-        self._unusable_since_s = {
-            name: self._unusable_since_s.get(name, now_s)
-            for name in self._spares()
-            if name not in self._current_since_s
-            or not self._host.has_peer_seen_target(name)
-            or self._membership.history.is_known_partial(name)
-        }
+        heard = [name for name in followers if self._silent_s[name] < self._lag_s]
+        current = [name for name in heard if followers[name].match_index >= due_index]
+        self._current_since_s = {name: self._current_since_s.get(name, now_s) for name in current}
+        unusable = [name for name in self._spares() if not self._is_usable(name)]
+        self._unusable_since_s = {name: self._unusable_since_s.get(name, now_s) for name in unusable}
         decision = self._decide(self._membership.members)
         if isinstance(decision, str):
             self.outlook = decision
@@ -133,13 +126,19 @@ class SparePolicy:
         self.outlook = ""
         return decision
 
+    def _is_usable(self, spare: str) -> bool:
+        """Return whether a spare keeps up with the log, has seen the backup target, and lacks no history."""
+        if spare not in self._current_since_s:
+            return False
+        return self._host.has_peer_seen_target(spare) and not self._membership.history.is_known_partial(spare)
+
     def _spares(self) -> list[str]:
         """Return the spares, except those that take part in a replacement which an operator has requested."""
         members = self._membership.members
         leaving = {member.replaces for member in members.values()}
-        return [
-            name for name, member in members.items() if member.is_spare and not member.replaces and name not in leaving
-        ]
+        joining = {name for name, member in members.items() if member.replaces}
+        spares = [name for name, member in members.items() if member.is_spare]
+        return [name for name in spares if name not in leaving | joining]
 
     def _decide(self, members: Members) -> Members | str:
         """Return the configuration that starts a replacement now, or else the text for `outlook`."""
