@@ -111,7 +111,8 @@ class DataDirectory:
 
 def contents(path: Path) -> list[str]:
     """List a data directory without its lock file, leftovers and set-aside old data. Raises StorageError."""
-    return [name for name in RealDisk(path).list() if name not in _HARMLESS_NAMES and not name.startswith(ASIDE_PREFIX)]
+    names = [name for name in RealDisk(path).list() if name not in _HARMLESS_NAMES]
+    return [name for name in names if not name.startswith(ASIDE_PREFIX)]
 
 
 def read_identity(path: Path) -> tuple[str, str]:

@@ -83,7 +83,9 @@ def decode_payload(data: bytes, position: int, salt: int, *, index: int, term: i
         return None
     record_crc, _, magic, length, stored_index, stored_term, _ = _RECORD.unpack_from(data, position)
     end = position + RECORD_HEADER_BYTES + length
-    if magic != RECORD_MAGIC or stored_index != index or stored_term != term or end > len(data):
+    if magic != RECORD_MAGIC or end > len(data):
+        return None
+    if stored_index != index or stored_term != term:
         return None
     if crc32c(memoryview(data)[position + _CRC_BYTES : end], salt) != record_crc:
         return None

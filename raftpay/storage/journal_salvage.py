@@ -142,8 +142,8 @@ class SalvagedJournal:
         self.last_synced = EntryId(log_index=slot.synced_index, term=slot.synced_term)
         if slot.truncate_segment or self._disk.exists(RESET_NAME):
             raise CorruptionError("a truncation could not be completed")
-        numbers = (segment_number(name) for name in self._disk.list("journal"))
-        for number in sorted(number for number in numbers if number and number >= slot.first_segment):
+        numbers = [number for name in self._disk.list("journal") if (number := segment_number(name))]
+        for number in sorted(number for number in numbers if number >= slot.first_segment):
             data = _read_readable(self._disk, segment_name(number))
             self._segments[number] = data
             with suppress(CorruptionError):
@@ -310,8 +310,9 @@ class SalvagedJournal:
         # It is unknown where the entry would be. So look after the last entry whose place is known.
         if index > self._index_max:
             return True
-        placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
-        return bool(placed) and not self._has_record_after(max(placed))
+        placed = [other for other, record in self._records.items() if record.span]
+        placed_before = [other for other in placed if other < index]
+        return bool(placed_before) and not self._has_record_after(max(placed_before))
 
     def _has_record_after(self, index: int) -> bool:
         """Return whether there is a sign of a lost record right after entry `index`, whose place must be known."""

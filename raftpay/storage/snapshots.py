@@ -123,7 +123,8 @@ def has_summaries(files: Iterable[StateFile]) -> bool:
 
 def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
     """Return the missing files to fetch next: the `.list` files if there are any, as they name further files."""
-    return [file for file in lacking if file.name.endswith(LIST_SUFFIX)] or lacking
+    lists = [file for file in lacking if file.name.endswith(LIST_SUFFIX)]
+    return lists or lacking
 
 
 FORMAT_VERSION: Final = 2
@@ -247,7 +248,8 @@ class SnapshotStore:
         # Sync the folder before relying on its files. A killed process may have renamed them and not synced it.
         disk.fsync_folder(FOLDER)
         store.tables.recover()
-        for name in sorted((name for name in names if name.endswith(".snap")), reverse=True):
+        newest_first = sorted((name for name in names if name.endswith(".snap")), reverse=True)
+        for name in newest_first:
             if store.previous is not None:
                 disk.remove(name)
                 continue
@@ -389,11 +391,10 @@ class SnapshotStore:
         kept = {newest, self.previous.name} if self.previous is not None else {newest}
         self.damaged = []
         self.is_sweep_due = True
-        return [
-            name
-            for name in (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER))
-            if name.endswith(".snap") and name < newest and name not in kept and not self._held[name]
-        ]
+        names = [f"{FOLDER}/{name}" for name in self.disk.list(FOLDER) if name.endswith(".snap")]
+        older = [name for name in names if name < newest]
+        superseded = [name for name in older if name not in kept]
+        return [name for name in superseded if not self._held[name]]
 
     @contextmanager
     def holding(self, info: SnapshotInfo | None) -> Iterator[None]:
@@ -410,19 +411,24 @@ class SnapshotStore:
 
         This must not run while a snapshot is being written or received.
         """
-        needed = {file.name for info in (self.newest, self.previous) if info for file in info.header.files}
+        registered = [info for info in (self.newest, self.previous) if info]
+        needed = {file.name for info in registered for file in info.header.files}
+        # The files on disk include older snapshots that are still held, and those that are being fetched.
         for name in (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER)):
             if name.endswith((".snap", _PART_SUFFIX)):
                 try:
                     with closing(self.disk.open(name)) as file:
-                        needed.update(named.name for named in _read_header(file, name, self.cluster)[0].files)
+                        header = _read_header(file, name, self.cluster)[0]
+                        needed.update(named.name for named in header.files)
                 except CorruptionError:
                     continue  # This is a part of some other file, or a snapshot that cannot be used.
                 except StorageError:
                     if self.disk.exists(name):
-                        return
+                        return  # The file cannot be read, so it may name any table file.
         yield
-        if obsolete := [name for name in self.tables.names() if name not in needed and name not in self.tables.in_use]:
+        unnamed = [name for name in self.tables.names() if name not in needed]
+        obsolete = [name for name in unnamed if name not in self.tables.in_use]
+        if obsolete:
             # A power loss must not bring back a removed snapshot without its files.
             self.disk.fsync_folder(FOLDER)
         for name in obsolete:

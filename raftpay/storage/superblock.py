@@ -167,7 +167,8 @@ def _read_slots(disk: Disk, cluster: int) -> dict[int, SuperblockSlot]:
     decoded = (try_read_superblock_slot(part, SUPERBLOCK_NAME, cluster) for part in parts)
     slots = {position: slot for position, slot in enumerate(decoded) if slot is not None}
     # A slot that is all zeros has never been written.
-    damaged = [position for position in _DURABLE_SLOTS if position not in slots and any(parts[position])]
+    written = [position for position in _DURABLE_SLOTS if any(parts[position])]
+    damaged = [position for position in written if position not in slots]
     if len(damaged) == len(_DURABLE_SLOTS):
         raise CorruptionError(
             f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged", advice=REBUILD_ADVICE
