@@ -69,6 +69,7 @@ class Epoch(Struct, frozen=True, array_like=True):
 
         `bootstrap_id` identifies the original cluster. A ledger that is restored from a test copy is a test copy too.
         """
+        is_test_copy = is_copy or self.is_copy
         return Epoch(
             self.number + 1,
             is_open=False,
@@ -77,8 +78,8 @@ class Epoch(Struct, frozen=True, array_like=True):
             index=index,
             time=time,
             origin_id=bootstrap_id,
-            is_copy=is_copy or self.is_copy,
-            fork=None if is_copy or self.is_copy else fork,
+            is_copy=is_test_copy,
+            fork=None if is_test_copy else fork,
         )
 
     @property
@@ -183,7 +184,10 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:
     """Apply entry `index` of the primary's log to a standby's epoch. Return the new epoch, and any command to run."""
-    if epoch.is_open or epoch.successor or epoch.origin is None or index != epoch.index + 1:
+    has_stopped_following = epoch.is_open or epoch.successor
+    if has_stopped_following or epoch.origin is None:
+        return epoch, None
+    if index != epoch.index + 1:
         return epoch, None
     if payload[:1] != REGULAR:
         return replace(epoch, index=index), None

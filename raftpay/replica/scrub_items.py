@@ -184,11 +184,12 @@ class JournalItem:
             if len(payloads) < len(run):
                 return self._compact_away(reading, "no peer has an intact copy")
             journal.rewrite(run[0], payloads)
+        # The journal appends to its last segment, so only the end of an earlier one may be erased.
         if reading.is_finished and self.number in journal.segment_numbers[:-1]:
             for start, stop in damage.dirty:
                 journal.erase_unused_end(self.number, start, stop)
-        last = reading.header.first_index + len(reading.terms) - 1
-        while journal.synced_index < min(last, journal.last_index) and self.is_current():
+        last_read_index = reading.header.first_index + len(reading.terms) - 1
+        while journal.synced_index < min(last_read_index, journal.last_index) and self.is_current():
             await pause(_SYNC_POLL_S)
         return None
 
@@ -226,11 +227,9 @@ class JournalItem:
         """Return whether the journal still has the entries at the indexes in `run`, with the terms that we read."""
         journal = self.parts.journal
         first = reading.header.first_index
-        return (
-            self.is_current()
-            and run[-1] <= journal.last_index
-            and all(journal.term_at(index) == reading.terms[index - first] for index in run)
-        )
+        if not self.is_current() or run[-1] > journal.last_index:
+            return False
+        return all(journal.term_at(index) == reading.terms[index - first] for index in run)
 
     def _compact_away(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
         """Get rid of a segment that cannot be repaired, by having the log compacted past it.

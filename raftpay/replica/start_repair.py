@@ -174,7 +174,8 @@ def _advice(plan: AskPeers, peers: FilePeer) -> str:
         steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]
     names = [file.name for file in plan.files]
     # Replaceable table files differ between nodes, so the advice to copy a file leaves them out.
-    shared = [name for name in names if not (is_table_file(name) and is_replaceable(name))]
+    replaceable = {name for name in filter(is_table_file, names) if is_replaceable(name)}
+    shared = [name for name in names if name not in replaceable]
     if shared:
         steps.append(f"If no node has {', '.join(shared)}: {COPY_ADVICE}, and start this node again")
     return ". ".join([*steps, _LAST_ADVICE])

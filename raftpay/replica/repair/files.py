@@ -117,7 +117,8 @@ class FileFetcher:
                 return True
             wanted = first_to_fetch(lacking)
             # If a file that was fetched is lacking again, the disk has not kept it, and another fetch would not help.
-            unavailable = [file for file in wanted if file in fetched] or await self.fetch(wanted)
+            lost_again = [file for file in wanted if file in fetched]
+            unavailable = lost_again or await self.fetch(wanted)
             if unavailable:
                 self._inventory.note_unavailable(unavailable[0])
                 return False

@@ -85,7 +85,8 @@ class Inventory:
         """Return the damaged files of history that no snapshot names, and the catalogs that list them."""
         disk = self.store.disk
         named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
-        unnamed = [name for name in self._files_in_error if is_segment_file(name) and name not in named]
+        damaged_segments = [name for name in self._files_in_error if is_segment_file(name)]
+        unnamed = [name for name in damaged_segments if name not in named]
         if not unnamed:
             return ()
         # A start trusts a catalog without looking for its segments, so the catalogs must go first.
@@ -113,7 +114,8 @@ def _damaged_files(store: SnapshotStore, files_in_error: tuple[str, ...]) -> dic
         return {}  # No peer has this node's marker, so nothing that is fetched would let it start.
     # Such a node can start without the segments in its marker, but needs all later ones.
     postponed_max = max((number_in(file.name) for file in marker_files), default=-1)  # Segments count from 0.
-    needed = [file for info in (store.newest, store.previous) if info for file in info.header.files]
+    snapshots = [info for info in (store.newest, store.previous) if info]
+    needed = [file for info in snapshots for file in info.header.files]
     needed += [file for file in marker_files if not is_segment_file(file.name)]
     damaged = dict[str, StateFile]()
     for file, is_here in expand_file_lists(disk, dict.fromkeys(needed)):
