@@ -120,7 +120,7 @@ test-pythons: .venv/dev ## Run the demo, the fast tier and the tests of TLS on t
 test-payment-stories: .venv .venv/test ## Test the paying of files with fresh random stories
 	$(BIN)/python -m tests.payment_files.pay_judge --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payment_files.clerk_story --for $(SOAK_SECONDS)
-	$(BIN)/python -m tests.payment_files.payroll_story --for $(SOAK_SECONDS)
+	$(BIN)/python -m tests.payment_files.payroll.sequences
 	$(BIN)/python -m tests.payment_files.iso20022.message_story --for $(SOAK_SECONDS)
 
 # The Promela model of a takeover: every interleaving, then a counterexample without each safeguard. It needs a C compiler.

@@ -100,6 +100,30 @@ def test_hosts_restore_lazily_and_pay_before_the_history_arrives(tmp_path: Path)
         new.kill_all()
 
 
+def test_new_wages_are_paid_with_a_key_or_a_name_before_the_history_arrives(tmp_path: Path, full_drill: None) -> None:
+    target = tmp_path / "target"
+    target.mkdir()
+    with with_a_sealed_segment(tmp_path, target.as_uri()) as old:
+        new = unstarted(tmp_path / "new", old.config.cluster_id, QUICK)
+    run(new, f"restore --from {target.as_uri()} --identity {tmp_path}/identity --copy --lazy")
+    target.rename(tmp_path / "away")
+
+    def pay(name: str, numbers: range, options: str) -> tuple[int, int]:
+        lines = "".join(f"{number},alice,bob,{number}.00,EUR,{name}\n" for number in numbers)
+        (tmp_path / name).write_text("Nr,debit_account,credit_account,amount,currency,reference\n" + lines)
+        summary = json.loads(run(new, f"pay {tmp_path / name} --json {options}"))
+        return summary["created"], summary["exists"]
+
+    with new:
+        run(new, "open --yes")
+        assert pay("wages", range(1, 51), "--key Nr --run 2027-01") == (50, 0)
+        assert pay("wages", range(1, 61), "--key Nr --run 2027-01") == (10, 50)
+        assert pay("fees", range(100, 150), "--run fees") == (50, 0)
+        assert pay("refunds", range(200, 250), "--run fees") == (50, 0)
+        assert "history_incomplete" in conditions(new)
+        new.kill_all()
+
+
 def test_a_lazy_standby_of_an_encrypted_bucket_is_promoted_and_outlasts_an_outage(tmp_path: Path, bucket: str) -> None:
     with ExitStack() as opened:
         old = opened.enter_context(with_a_sealed_segment(tmp_path, bucket))

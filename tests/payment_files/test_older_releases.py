@@ -81,3 +81,19 @@ def test_what_the_last_releases_paid_is_recognised_much_later(office, tmp_path, 
     assert pay(office, "later", lines.replace("open", "3") if is_correction else lines.replace(".00", " €"), SKIP) == 2
     assert "shares payments with june.csv" in office.said
     assert office.has("ann", "bob") == [32, 32]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", ["d9bd1bd", "7e2534e"])
+def test_a_row_that_an_earlier_release_has_paid_and_that_is_doubtful_now_does_not_stop_the_rest(
+    office, tmp_path, commit
+):
+    office.path.write_text(HEADER + "firm,ann,10,EUR,Wage\nfirm,ann,15,EUR,Lump sum\nfirm,bob,10,EUR,Wage\n")
+    office.node.script = lambda _: Fate.ANSWER if len(office.node.created) < 2 else Fate.INVALID
+    command = f"--address {office.node.address} pay {office.path.name} --batch 1"
+    unpack(Release(commit), tmp_path / "old").run(tmp_path, ["commands", [command]])
+    office.node.script = lambda _: Fate.ANSWER
+    assert office.has("ann", "bob") == [25, 0]
+
+    assert office.pay() == 0
+    assert office.has("ann", "bob") == [25, 10]

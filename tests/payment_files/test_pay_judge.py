@@ -5,7 +5,6 @@ import pytest
 from tests.payment_files.clerk_story import ClerkStory
 from tests.payment_files.iso20022.message_story import MessageStory
 from tests.payment_files.pay_judge import judge
-from tests.payment_files.payroll_story import EVENTS, PayrollStory
 
 pytestmark = pytest.mark.medium
 
@@ -33,11 +32,3 @@ def test_a_clerk_who_merges_splits_and_corrects_files_pays_every_invoice_once() 
     told = " ".join(text for seed in range(10) for text in judge(seed, ClerkStory).told)
 
     assert "shares payments with" in told
-
-
-@pytest.mark.long
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_each_months_wages_are_paid_once_whatever_happens_in_that_month() -> None:
-    told = {text for seed in range(4) for text in judge(seed, PayrollStory).told}
-
-    assert told >= set(EVENTS)

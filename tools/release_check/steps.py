@@ -71,7 +71,7 @@ STEPS = [
         140,
         totals(cases=r"^([\d,]+) cases, 0 failed$"),
     ),
-    Step("judge", "make test-payment-stories SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
+    Step("judge", "make test-payment-stories SOAK_SECONDS=30", 5, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",
