@@ -1,6 +1,9 @@
 """With --key COLUMN --run NAME, each key is paid at most once under that name."""
 
 import json
+import re
+import shlex
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,6 +12,7 @@ import xlsxwriter
 from raftpay.errors import ConfigError
 from raftpay.payment_files import Layout, Noun, PayOptions, check_file, pay_file
 from raftpay.payment_files.register import FileRegister
+from tests.manual import ROOT
 from tests.payment_files.back_office import DAY_NS, HEADER
 from tests.payment_files.file_reader import events, read, rejections
 
@@ -39,6 +43,23 @@ def test_a_sorted_split_or_longer_file_pays_only_its_new_keys(office, days, name
 
     assert [pay(office, name, lines, *KEYED) for lines in files] == [0] * len(files)
     assert office.has("ann", "bob", "cho") == [100, 200, 300]
+
+
+@pytest.mark.medium
+def test_the_example_of_the_manual_pays_everybody_once(office, monkeypatch, processes):
+    section = (ROOT / "docs/payment-files/pay.md").read_text().partition("## Pay by key")[2].partition("\n## ")[0]
+    table, script = re.findall(r"```\w*\n(.*?)```", section, re.DOTALL)
+    monkeypatch.chdir(office.path.parent)
+    office.path.with_name("wages.csv").write_text(table)
+
+    for line in script.splitlines():
+        if line.startswith("raftpay "):
+            assert office.run(shlex.split(line, comments=True)[1:]) == 0
+        else:
+            subprocess.run(line, shell=True, check=True)
+
+    assert "2 keys were paid before" in office.said
+    assert office.has("ann", "bob", "cho") == [2000, 1500, 900]
 
 
 def test_the_summary_counts_the_keys_that_were_paid_before(office):
