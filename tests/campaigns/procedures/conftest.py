@@ -3,6 +3,7 @@ from contextlib import closing
 import pytest
 
 from tests.campaigns.procedures.machines import Machines
+from tests.campaigns.runbook.deployment import Receiver
 
 
 @pytest.fixture
@@ -20,3 +21,11 @@ def make_target(tmp_path):
         return (tmp_path / name).as_uri()
 
     return make
+
+
+@pytest.fixture
+def receiver():
+    """A receiver of webhooks. Set its `secret` once `init` has made one."""
+    with Receiver() as made:
+        yield made
+        made.shutdown()

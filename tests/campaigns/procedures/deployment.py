@@ -15,6 +15,8 @@ from tests.campaigns.procedures.pages import code
 from tests.campaigns.procedures.systemd import DEADLINE_S, Unit
 from tests.campaigns.runbook.deployment import SETTINGS
 
+CHANGE_A_FILE = "operate/deploy.md#change-a-key-or-another-file-on-the-hosts"
+
 wait_until = partial(waiting.wait_until, deadline_s=DEADLINE_S, pause_s=0.5)
 
 
@@ -131,12 +133,34 @@ class Site:
         self.copy_cluster_file()
         self.restart()
 
+    def copy_node_file(self, name: str, *nodes: str):
+        """Bring a file of the operator's folder, such as backup.key, to these nodes or to all. It restarts none."""
+        script = code(CHANGE_A_FILE, "backup.key /var/lib/raftpay", ("backup.key", name))
+        self.run(for_hosts_of(nodes or self.nodes, script))
+
+    def install_service_file(self, folder: str, service: str, name: str):
+        """Install a file of a gateway or relay from a host's folder, such as n1, and restart that service."""
+        changes = ("host1", host_of(folder)), ("n1/", f"{folder}/"), ("gateway", service), ("options", name)
+        self.run(code(CHANGE_A_FILE, "gateway/options", *changes))
+
+    def check_copies(self):
+        """Each member's folder and host has the operator's cluster file."""
+        own = (self.folder / "cluster.toml").read_text()
+        for node in self.nodes:
+            assert (self.folder / node / "cluster.toml").read_text() == own
+            assert (self.installed(node) / "cluster.toml").read_text() == own
+
 
 def deploy(machines: Machines, options: str = "", *, node_count: int = 3, settings: str = "") -> Site:
     """Follow deploy.md, with further `options` for `init`. Then open bank and ann, and make one payment."""
     site = Site(machines, "pay", [f"n{number}" for number in range(1, node_count + 1)])
     nodes = " ".join(f"--node {node}={host_of(node)}" for node in site.nodes)
     site.run(f"raftpay init --cluster pay {nodes} --token shop=payer {options}", on=machines.operator)
+    return bootstrap(site, settings)
+
+
+def bootstrap(site: Site, settings: str = "") -> Site:
+    """Do all that `deploy` does after `raftpay init`."""
     for path in site.folder.rglob("cluster.toml"):
         path.write_text(path.read_text() + SETTINGS + settings)
     site.install(*site.nodes)

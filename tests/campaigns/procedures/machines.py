@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -69,8 +70,9 @@ class Machines:
     def unit(self, host: str, name: str) -> Unit:
         return self.systemd.unit(self.root(host), name)
 
-    def attempt(self, script: str, *, on: str | Path, deadline_s: float = DEADLINE_S / 2) -> Outcome:
-        """Run a script until a command fails. `on` is a host, or a folder on the operator's machine.
+    @contextmanager
+    def start(self, script: str, *, on: str | Path, deadline_s: float = DEADLINE_S / 2, output=subprocess.PIPE):
+        """Start a script, and end it on leaving the block. `on` is a host, or a folder on the operator's machine.
 
         `deadline_s` is for each raftpay command that has no `--deadline`.
         """
@@ -91,16 +93,21 @@ class Machines:
             cwd=on if is_local else self.operator,
             env=variables,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
             text=True,
             start_new_session=True,
         ) as shell:
             try:
-                stdout, stderr = shell.communicate(timeout=3 * DEADLINE_S)
-            except BaseException:
-                os.killpg(shell.pid, signal.SIGKILL)
-                raise
+                yield shell
+            finally:
+                if shell.poll() is None:
+                    os.killpg(shell.pid, signal.SIGKILL)
+
+    def attempt(self, script: str, *, on: str | Path, **options) -> Outcome:
+        """Run a script until a command fails. The arguments are those of `start`."""
+        with self.start(script, on=on, **options) as shell:
+            stdout, stderr = shell.communicate(timeout=3 * DEADLINE_S)
         with (self.folder / "commands.log").open("a") as log:
             log.write(f"--- on {on}, exit code {shell.returncode}\n{script.strip()}\n---\n{stdout}{stderr}\n")
         return Outcome(shell.returncode, stdout, stderr)

@@ -39,6 +39,8 @@ class Unit:
         template, at, instance = self.name.partition("@")
         text = (self.root / f"etc/systemd/system/{template}{at}.service").read_text().replace("%i", instance)
         text = re.sub(r"/(var/lib|etc)/raftpay", rf"{self.root}\g<0>", text)
+        # On a real host the unit has 0.0.0.0 here, and so listens at the address of whichever host it is moved to.
+        text = re.sub(r"(--listen|--metrics) [\d.]+:", rf"\1 {self.root.name}:", text)
         return dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
 
     def start(self):
@@ -47,6 +49,7 @@ class Unit:
         settings = self._settings()
         variables = self.environment | _read_variables(settings["EnvironmentFile"])
         variables["CREDENTIALS_DIRECTORY"] = str(self.root / "etc" / self.name)
+        variables["PYTHONPATH"] = f"{self.root}/opt/raftpay:{self.root}/opt/raftpay/cli"
         if self.name == "raftpay-relay":
             (self.root / "var/lib" / settings["StateDirectory"]).mkdir(parents=True, exist_ok=True)
         _, *words = shlex.split(Template(settings["ExecStart"]).substitute(variables))

@@ -12,11 +12,8 @@ def test_a_change_reaches_every_copy_at_both_sites(machines, make_target):
     for cluster in (site, standby):
         cluster.change_cluster_file("", "[limits]\naccounts_max = 2")
 
-    for cluster in (site, standby):
-        own = (cluster.folder / "cluster.toml").read_text()
-        for node in cluster.nodes:
-            assert (cluster.folder / node / "cluster.toml").read_text() == own
-            assert (cluster.installed(node) / "cluster.toml").read_text() == own
+    site.check_copies()
+    standby.check_copies()
     assert "at most 2 are allowed" in site.attempt("raftpay account create bob EUR").text
     site.wait_for_success(code("operate/deploy.md#bootstrap", "curl", ("s3://pay-backup/pay", target)))
     site.check_payments()

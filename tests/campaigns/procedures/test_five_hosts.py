@@ -1,0 +1,131 @@
+"""The five hosts of docs/operate/deploy.md get a bucket, Prometheus and a further gateway, and shrink to three."""
+
+import json
+import shutil
+import signal
+import subprocess
+from contextlib import closing, suppress
+from urllib.parse import urlencode
+
+import pytest
+
+from raftpay.local.ports import free_ports
+from tests.campaigns.procedures.applications import Shop, pay_through, wait_for_webhooks, webhook_options
+from tests.campaigns.procedures.deployment import Site, bootstrap, wait_until
+from tests.campaigns.procedures.member_steps import announce_members, node_section, remove_member
+from tests.campaigns.procedures.pages import code
+from tests.manual import ROOT
+from tests.scripted_s3 import error
+from tests.server.monitoring_port import get
+
+pytestmark = pytest.mark.usefixtures("outside_programs", "scripted_s3")
+
+ALERT = "operate/monitor.md#alert-with-prometheus"
+START_A_GATEWAY = "operate/gateways.md#start-a-gateway"
+
+
+class Prometheus:
+    """Runs with the configuration of the manual."""
+
+    def __init__(self, site):
+        self._folder = site.machines.folder / "prometheus"
+        self._folder.mkdir()
+        (self._port,) = free_ports(1)
+        site.run(code(ALERT, "access add prometheus"))
+        for path in (
+            site.folder / "prometheus.token",
+            site.folder / "tls/gateways-ca.crt",
+            ROOT / "deploy/alerts.yaml",
+        ):
+            shutil.copy(path, self._folder)
+        hosts = {"gateway1": "host1", "gateway2": "host3", "relay1": "host3", "relay2": "host4"}
+        self._config = self._folder / "prometheus.yml"
+        self._config.write_text(site.machines.translate(code(ALERT, "scrape_configs", *hosts.items())))
+        command = [ROOT / ".venv/programs/bin/prometheus", f"--web.listen-address=127.0.0.1:{self._port}"]
+        self._process = subprocess.Popen([*command, "--config.file=prometheus.yml"], cwd=self._folder)
+
+    def close(self):
+        self._process.kill()
+        self._process.wait()
+
+    def remove_targets(self, *addresses):
+        text = self._config.read_text()
+        for address in addresses:
+            text = text.replace(f', "{address}"', "")
+        self._config.write_text(text)
+        self._process.send_signal(signal.SIGHUP)
+
+    def ask(self, path):
+        with suppress(ConnectionError):
+            status, text = get(self._port, f"/api/v1/{path}")
+            if status == 200:
+                return json.loads(text)["data"]
+        return None
+
+    def count_healthy_targets(self):
+        targets = self.ask("targets")
+        health = [target["health"] for target in targets["activeTargets"]] if targets else []
+        return len(health) if set(health) == {"up"} else 0
+
+    def jobs_of(self, metric):
+        answer = self.ask(f"query?{urlencode({'query': metric})}")
+        return {series["metric"]["job"] for series in answer["result"]}
+
+
+def deploy_as_written(machines, bucket, receiver):
+    """The bucket accepts only the key of aws.env."""
+    refusal = error(403, "InvalidAccessKeyId")
+    bucket.script = lambda request: None if "=pay-key/" in request.headers["authorization"] else refusal
+    (machines.operator / "aws.env").write_text("AWS_ACCESS_KEY_ID=pay-key\nAWS_SECRET_ACCESS_KEY=x\nAWS_REGION=none\n")
+    site = Site(machines, "pay", ["n1", "n2", "n3", "n4", "n5"])
+    own_receiver = ("--webhook https://shop.example/raftpay", webhook_options(receiver))
+    site.run(code("operate/deploy.md#create-the-files", "raftpay init", own_receiver), on=machines.operator)
+    receiver.secret = (site.folder / "webhook.secret").read_text().strip()
+    bootstrap(site)
+    link = "operate/deploy.md#bootstrap"
+    site.wait_for_success(f"{code(link, 'set -a')}\n{code(link, 'curl')}")
+    return site
+
+
+def add_a_gateway(site):
+    site.run(code(START_A_GATEWAY, "cert gateway NAME HOST", ("NAME HOST", "edge host9")))
+    site.run(
+        "scp tls/gateway-edge.crt host9:gateway.crt; scp tls/gateway-edge.key host9:gateway.key\n"
+        "ssh host9 mkdir tls; scp tls/nodes-ca.crt host9:tls/"
+    )
+    serve = code(START_A_GATEWAY, "--listen", ("--address pay", "--address host"), ("0.0.0.0", "host9"))
+    with site.machines.start(serve, on="host9", output=None):
+        pay_through(site, "https://host9:7300/ledger")
+
+
+def shrink_to_three(site):
+    assert "Keep [nodes.n5] in the cluster file for now" in remove_member(site, "n5")
+    announce_members(site)
+    site.restart("n1")
+
+    assert "Remove [nodes.n4] and [nodes.n5] from the cluster file" in remove_member(site, "n4")
+    for node in ("n4", "n5"):
+        site.edit(node_section(site, node), "")
+    announce_members(site)
+    site.restart("n2")
+
+
+def test_five_hosts_are_deployed_monitored_and_shrunk_to_three(machines, scripted_s3, receiver):
+    site = deploy_as_written(machines, scripted_s3, receiver)
+
+    with closing(Prometheus(site)) as prometheus, Shop(site) as shop:
+        add_a_gateway(site)
+        wait_until(lambda: prometheus.count_healthy_targets() == 9, "five nodes, two gateways and two relays are up")
+        assert prometheus.jobs_of("raftpay_is_leader") == {"raftpay"}
+        assert prometheus.jobs_of("raftpay_gateway_reaches_ledger") == {"raftpay-gateway"}
+        assert prometheus.jobs_of('{__name__=~"raftpay_relay_.+"}') == {"raftpay-relay"}
+        assert "RaftpayNoLeader" in json.dumps(prometheus.ask("rules"))
+
+        shrink_to_three(site)
+        prometheus.remove_targets(machines.translate("host4:9701"), machines.translate("host5:9701"))
+        wait_until(lambda: prometheus.count_healthy_targets() == 7, "the removed nodes are no targets")
+        shop.check_paying()
+
+    assert list(site.members()) == ["n1", "n2", "n3"]
+    site.check_payments()
+    wait_for_webhooks(site, receiver)
