@@ -1,9 +1,9 @@
-"""Ways to stop the payments of three real nodes. Each function takes a `Stage`, and leaves its cluster stopped."""
+"""Ways to stop the payments of three real nodes, and the runbook's ways out. Each function takes a `Stage`."""
 
 import errno
 import shutil
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
@@ -34,6 +34,10 @@ class Stage:
     cluster: Cluster
     target: Path
     monkeypatch: pytest.MonkeyPatch
+    # By how much each node's clock is wrong.
+    clock_errors_ns: dict[str, int] = field(default_factory=dict)
+    # The content of each file that was deleted.
+    deleted: dict[Path, bytes] = field(default_factory=dict)
 
     async def start(self):
         await self.cluster.start()
@@ -70,7 +74,7 @@ class Stage:
 
     def roll_back_disks(self, *names):
         for name in names:
-            shutil.rmtree(self.data(name))
+            self.data(name).rename(f"{self.data(name)}.right")
             Path(f"{self.data(name)}.old").rename(self.data(name))
 
     def unmount_target(self):
@@ -171,14 +175,17 @@ async def set_the_clocks_apart(stage):
     await stage.start()
     await close_all(stage.cluster)
     for days, name in enumerate(stage.cluster.config.nodes):
-        await stage.cluster.start(name, clock_ns=lambda days=days: time.time_ns() + days * DAY_NS)
+        stage.clock_errors_ns[name] = days * DAY_NS
+        await stage.cluster.start(name, clock_ns=lambda name=name: time.time_ns() + stage.clock_errors_ns[name])
 
 
 async def delete_a_sealed_file_everywhere(stage):
     await rotting_files.begin(stage.cluster, watches_files=True)
     await until(sealed(stage.cluster, 4))
     for node in stage.cluster.nodes.values():
-        (node.node_config.data / node.replica.archive.files[0].name).unlink()
+        path = node.node_config.data / node.replica.archive.files[0].name
+        stage.deleted[path] = path.read_bytes()
+        path.unlink()
 
 
 async def roll_back_behind_the_backup(stage):
@@ -242,3 +249,46 @@ async def restore_and_open(stage):
     await restore_the_backup(stage)
     client = await stage.cluster.client(await stage.cluster.leader())
     await client.call("open_books")
+
+
+# ---- the ways out
+
+
+async def start_the_missing_nodes(stage):
+    await stage.cluster.start(*(stage.cluster.config.nodes.keys() - stage.cluster.nodes.keys()))
+
+
+async def repair_the_hosts(stage):
+    stage.monkeypatch.undo()
+
+
+async def mount_the_right_volumes(stage):
+    for node in list(stage.cluster.nodes.values()):
+        right = Path(f"{stage.data(node.name)}.right")
+        if right.exists():
+            await stage.cluster.close_node(node)
+            stage.data(node.name).rename(f"{stage.data(node.name)}.old")
+            right.rename(stage.data(node.name))
+    await start_the_missing_nodes(stage)
+
+
+async def mount_the_target(stage):
+    stage.target.with_name("unmounted").rename(stage.target)
+
+
+async def add_the_section_and_restart(stage):
+    backup = BackupConfig(stage.target.as_uri(), lease_s=120, synchronous=True)
+    stage.cluster.config = replace(stage.cluster.config, backup=backup)
+    for node in sorted(stage.cluster.nodes.values(), key=lambda node: not node.raft.is_ready):
+        await stage.cluster.close_node(node)
+        await stage.cluster.start(node.name)
+
+
+async def correct_the_clocks(stage):
+    stage.clock_errors_ns.update(dict.fromkeys(stage.clock_errors_ns, 0))
+
+
+async def put_the_file_back(stage):
+    """Only one node gets the file, from which the others can fetch it."""
+    path, content = stage.deleted.popitem()
+    path.write_bytes(content)
