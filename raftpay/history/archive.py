@@ -145,7 +145,8 @@ class Archive:
     def files(self) -> list[StateFile]:
         """The Parquet files of all sealed segments that are on this disk."""
         missing = self.sealed.missing
-        return [file for one in self.sealed.headers if one.manifest.number not in missing for file in one.files]
+        present = [header for header in self.sealed.headers if header.manifest.number not in missing]
+        return [file for header in present for file in header.files]
 
     def has(self, file: StateFile) -> bool:
         """Return whether `file`, with this size and digest, belongs to a sealed segment."""
@@ -362,12 +363,18 @@ class Archive:
         """Note at a start which segments have not arrived yet, and which copies of their files the others have."""
         # An index file does not prove enough, because `take_in` deletes rejected segments but not their derived files.
         here = set(self._names(chain.FOLDER))
-        absent = (number for number, one in enumerate(marked) if any(file.name not in here for file in one.files))
+        absent = []
+        for number, segment in enumerate(marked):
+            if any(file.name not in here for file in segment.files):
+                absent.append(number)
         numbers = (*absent, *self.index.gaps(len(marked)))
         self.sealed.missing = MissingSegments({number: marked[number].summary for number in numbers})
-        for manifest in (one.summary.manifest for one in marked):
-            name = lookup_name(manifest)
-            if manifest.number not in self.sealed.missing and (header := self._chain_reader.header(name)) is not None:
+        for segment in marked:
+            manifest = segment.summary.manifest
+            if manifest.number in self.sealed.missing:
+                continue
+            header = self._chain_reader.header(lookup_name(manifest))
+            if header is not None:
                 self.sealed.replace_files(manifest, header.files)
 
     def fill(self, number: int, contents: Mapping[str, bytes]) -> Steps:

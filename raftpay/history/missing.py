@@ -182,6 +182,13 @@ class MissingSegments:
         return [*islice(self._with_ids(sorted(map(sortable, ids))), ASKED_MAX)]
 
     def _with_ids(self, ids: Sequence[SortableId]) -> Iterator[int]:
-        for block in self._blocks if ids else ():
-            if self._flags.find(1, block.segments[-1][0], block.segments[0][0] + 1) >= 0 and block.union.has_any(ids):
-                yield from (one for one, ranges in block.segments if one in self and is_any_within(ids, ranges))
+        if not ids:
+            return
+        for block in self._blocks:
+            highest, lowest = block.segments[0][0], block.segments[-1][0]
+            has_missing = self._flags.find(1, lowest, highest + 1) >= 0
+            if not has_missing or not block.union.has_any(ids):
+                continue
+            for number, ranges in block.segments:
+                if number in self and is_any_within(ids, ranges):
+                    yield number

@@ -66,4 +66,4 @@ def _have_right_rows(disk: Disk, store: TableStore, copies: Mapping[str, str]) -
 def catalogs_from(disk: Disk, number: int) -> list[str]:
     """Return the catalogs of this segment's group and of the later groups."""
     derived = (f"{DERIVED_FOLDER}/{name}" for name in disk.list(DERIVED_FOLDER))
-    return [name for name in derived if is_catalog(name) and number_in(name) >= number]
+    return [name for name in filter(is_catalog, derived) if number_in(name) >= number]

@@ -88,26 +88,41 @@ class TargetSums:
         """
         sealed = self._archive.sealed
         found = dict[int, TargetTotals]()
-        if not rows or min(rows) >= (end := min(end, sealed.end)):
+        if not rows:
+            return found
+        end = min(end, sealed.end)
+        if min(rows) >= end:
             return found
         if sealed.missing:
             numbers = sealed.segments_of_rows(min(rows), end)
             yield from wait_for_segments(self._archive, lambda missing: missing.targeting(rows, numbers))
         among = range(sealed.ordinal_of(min(rows)), sealed.ordinal_of(end - 1) + 1)
-        unknown = [row for row in rows if row not in self._sums]
-        if len(unknown) == len(rows) <= _FEW_ROWS:
+        uncached = [row for row in rows if row not in self._sums]
+
+        # Usually a few rows are asked for and little refers to them, so one quick look into the index is enough.
+        if len(uncached) == len(rows) <= _FEW_ROWS:
             ordinals = yield from self._archive.read_cache.do(partial(self._try_few, rows, among.start))
             if ordinals is not None:
-                yield from self._add(found, rows, sorted({one for one in ordinals if one in among}))
+                yield from self._add(found, rows, sorted({ordinal for ordinal in ordinals if ordinal in among}))
                 return found
-        hits = yield from self._archive.index.find(KeyKind.TARGET, PackedKeys.of_rows(unknown), among, _MANY)
-        counts = Counter(at for at, _ in hits)
-        few = {row for at, row in enumerate(unknown) if counts[at] < _MANY}
-        yield from self._add(found, few, sorted({ordinal for at, ordinal in hits if counts[at] < _MANY}))
+
+        done = yield from self._add_where_few(found, uncached, among)
+        # The other rows have many refunds, and are totalled one by one with the cache.
         for row in dict.fromkeys(rows):
-            if row not in few and (total := (yield from self._sum_of(row, among))) != _NONE:
+            if row in done:
+                continue
+            total = yield from self._sum_of(row, among)
+            if total != _NONE:
                 found[row] = total
         return found
+
+    def _add_where_few(self, found: dict[int, TargetTotals], rows: Sequence[int], among: range) -> Slices[set[int]]:
+        """Add to `found` the totals of those `rows` to which fewer than _MANY rows refer, and return those rows."""
+        hits = yield from self._archive.index.find(KeyKind.TARGET, PackedKeys.of_rows(rows), among, _MANY)
+        counts = Counter(at for at, _ in hits)
+        few = {row for at, row in enumerate(rows) if counts[at] < _MANY}
+        yield from self._add(found, few, sorted({ordinal for at, ordinal in hits if counts[at] < _MANY}))
+        return few
 
     def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
         """Return the positions of the rows that may refer to `rows`. None means too many, or a corrupt index."""
@@ -397,24 +412,33 @@ class SealedFiles:
         return found
 
     def _search(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
+        """Return the rows of a query whose key is in the index. A query with the limit 0 only prefetches."""
         sealed = self._archive.sealed
-        found = list[LedgerRow]()
         first = max(query.first, sealed.firsts[0] if sealed else 0)
         last = min(query.last, sealed.end)
         if first >= last:
-            return found
+            return []
         if sealed.missing and query.limit:
             yield from wait_for_segments(self._archive, partial(_searched, query, sealed.segments_of_rows(first, last)))
+
+        # Most keys have few rows, which one quick look finds. The preceding query may have prefetched them.
         kind, key = key_of(query)
         asked = (kind, key, len(sealed), len(sealed.missing))
-        (known, few) = self._prefetched
-        if asked != known:
+        prefetched, few = self._prefetched
+        if asked != prefetched:
             few = yield from self._archive.read_cache.do(partial(self._try_few, kind, key, 0))
         self._prefetched = (None if query.limit else asked), few
+        direction = -1 if query.newest_first else 1
         if few is not None:
             found = [row for row in few if first <= row.row < last and query.is_met_by(row, currencies)]
-            return found[:: -1 if query.newest_first else 1][: query.limit]
-        among = range(sealed.ordinal_of(first), sealed.ordinal_of(last - 1) + 1)[:: -1 if query.newest_first else 1]
+            return found[::direction][: query.limit]
+        among = range(sealed.ordinal_of(first), sealed.ordinal_of(last - 1) + 1)[::direction]
+        return (yield from self._walk_index(query, currencies, among))
+
+    def _walk_index(self, query: RowQuery, currencies: Sequence[str], among: range) -> Slices[list[LedgerRow]]:
+        """Return the query's rows at the positions `among`, in that order, by reading the index in batches."""
+        kind, key = key_of(query)
+        found = list[LedgerRow]()
         while among and len(found) < query.limit:
             count = min(max(query.limit - len(found), _FEW), _ROWS_PER_SLICE)
             ordinals = yield from self._archive.index.walk(kind, key, among, count)

@@ -121,7 +121,7 @@ class SummaryFiles:
         Missing segments get their own files when they arrive.
         """
         numbers = {number_in(name) for name in names if name.endswith(SUMMARY_SUFFIX)}
-        unwritten = {number for number in range(segments) if number not in numbers and not is_missing(number)}
+        unwritten = {number for number in set(range(segments)) - numbers if not is_missing(number)}
         number = segments - 1
         while number >= 0:
             span = self._span(number)
@@ -196,9 +196,11 @@ class SummaryFiles:
         Raises DiskFullError, and CorruptionError for a corrupt segment. Then `has_work` is false for the time being.
         """
         self._is_deferred = True
-        if (number := min(self._unwritten, default=segments)) >= segments:
+        oldest = min(self._unwritten, default=segments)
+        if oldest >= segments:
             return
-        number = next(one for one in self._span(number) if one not in self.encoded or one == number)
+        # The file may cover a whole group, so first read any earlier segment of the group whose summary is unknown.
+        number = next(member for member in self._span(oldest) if member not in self.encoded or member == oldest)
         summary = self.encoded.get(number) or summary_of(*self._read(number))
         yield
         yield from self.add(number, summary)

@@ -96,9 +96,12 @@ class AccountSegmentIndex(RunSet):
         """Choose the next background task. Merges come before indexing new segments, so that few files stay open."""
         task = super()._next_task(fan_in)
         span = range(self.segments, self.segments + self.width)
-        if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
+        if task or self._tasks:
             return task
-        return None if self._sealed.missing.among(span) else RunTask(span, self._add(span))
+        is_sealed = span.stop <= len(self._sealed)
+        if not is_sealed or span in self._deferred or self._sealed.missing.among(span):
+            return None
+        return RunTask(span, self._add(span))
 
     def _add(self, span: range) -> Steps:
         head, entries = yield from self._content(span)

@@ -157,7 +157,9 @@ class KeyIndex(RunSet):
                 found.extend(run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0))
 
         self._read_cache.each(search, runs)
-        return None if len(found) > count_max or any(run.has_bad_filter for run in runs) else found
+        if len(found) > count_max or any(run.has_bad_filter for run in runs):
+            return None
+        return found
 
     def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
         """Call `ask` on each index file that begins within the first `segments` segments, and collect the results.
@@ -176,9 +178,8 @@ class KeyIndex(RunSet):
                     return ()
 
             found = [*chain.from_iterable(self._read_cache.each(ask_one, self.runs))]
-            newly_damaged = [
-                run for run in self.runs if run.name not in self.damaged and (run.has_bad_filter or run in unread)
-            ]
+            damaged = [run for run in self.runs if run.has_bad_filter or run in unread]
+            newly_damaged = [run for run in damaged if run.name not in self.damaged]
             for run in newly_damaged:
                 self.damaged.add(run.name)
                 self._found_in_use.add(run.name)

@@ -35,10 +35,12 @@ _GAP_BYTES: Final = 16 * 1024
 _FEW: Final = 16
 # Up to this many rows, decoding all columns of each is faster than decoding some columns of all.
 _FEW_WHOLE: Final = 3
+_TEXT_COLUMNS: Final = [column for column in COLUMNS if column.name in TRANSFERS.texts]
 # These sections of the file are stored in row order, so a row's position in them can be estimated.
 _BY_ROW: Final = {
     "rows",
-    *(name for one in COLUMNS if one.name in TRANSFERS.texts for name in (one.plural, f"{one.name}_ends")),
+    *(column.plural for column in _TEXT_COLUMNS),
+    *(f"{column.name}_ends" for column in _TEXT_COLUMNS),
 }
 # A section with at least this many bytes per row is assumed to be evenly filled, so a row's offset can be estimated.
 _DENSE_BYTES: Final = 4
@@ -51,9 +53,7 @@ _NO_FIELDS: Final = dict.fromkeys((*TRANSFERS.numbers, *TRANSFERS.texts, LONG_TE
 _COLUMNS: Final = {column.name: column for column in COLUMNS}
 # For each text column stored row by row: its name, the section of its strings, and the section of their end offsets.
 _TEXTS: Final = [
-    (one.name, one.plural, f"{one.name}_ends")
-    for one in COLUMNS
-    if one.name in TRANSFERS.texts and one.name != "caller"
+    (column.name, column.plural, f"{column.name}_ends") for column in _TEXT_COLUMNS if column.name != "caller"
 ]
 _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
@@ -110,11 +110,11 @@ class LookupFile(ABC):
         rows = len(self)
         sections = self.header.sections
         # Prefetch only file sections where a row's offset can be guessed: those with hints, or evenly filled.
-        names = [
-            name
-            for name, found in sections.items()
-            if name in self.header.marks or (name in _BY_ROW and found.size and found.size >= _DENSE_BYTES * rows)
-        ]
+        names = []
+        for name, section in sections.items():
+            is_evenly_filled = section.size > 0 and section.size >= _DENSE_BYTES * rows
+            if name in self.header.marks or (name in _BY_ROW and is_evenly_filled):
+                names.append(name)
         self._pages.hint_reads(self._guess(name, place) for name in names for place in places)
 
     def read_ahead(self, place: int, step: int) -> None:
@@ -297,21 +297,26 @@ class ColumnarLookup(LookupFile):
         ]
 
     def row(self, place: int) -> dict[str, Any]:
-        # The row's pages are usually all fetched in one batch of disk reads.
         header = self.header
         start = self._start
         sections = header.sections
+        has_callers = header.manifest.version >= CALLERS_VERSION
+        # Without caller numbers, all rows have the same caller. Its name is read once.
+        needs_sole_caller = has_callers and not self._caller_names and not sections["caller_numbers"].size
+
+        # First read all that has a known offset, in one batch. `pieces` returns it in the order of `spans`.
         width = header.row_bytes
         spans = [(width, start + sections["rows"].start + place * width)]
         if header.has_uuids:
             spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
         # For each string, read the previous row's end offset (its start) and its own. Row 0 starts at 0.
         spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
-        has_callers = header.manifest.version >= CALLERS_VERSION
-        if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
+        if needs_sole_caller:
             spans.append((sections["callers"].size, start + sections["callers"].start))
+        # Also touch the pages that probably have the strings, so that the second read needs no disk.
         spans += [(1, self._guess(name, place)) for name in header.marks]
         pieces = iter(self._pages.pieces(spans))
+
         row = int.from_bytes(next(pieces), "little")
         cells = _NO_TEXTS.copy()
         for name in TRANSFERS.numbers:
@@ -320,13 +325,15 @@ class ColumnarLookup(LookupFile):
         if header.has_uuids:
             digits = next(pieces).hex()
             cells["id"] = "" if digits == _NO_UUID and self._has_no_id(place) else _uuid_of(digits)
-        spans = []
+        text_spans = []
         for _, plural, _ in self._varying:
             first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
-            spans.append((last - first, start + sections[plural].start + first))
-        if is_named:
+            text_spans.append((last - first, start + sections[plural].start + first))
+        if needs_sole_caller:
             self._caller_names[0] = next(pieces).decode()
-        for at, text in enumerate(self._pages.pieces(spans)):
+
+        # Then read the strings, whose offsets are known now.
+        for at, text in enumerate(self._pages.pieces(text_spans)):
             cells[self._varying[at][0]] = text.decode()
         if has_callers:
             cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
@@ -441,13 +448,18 @@ class RowMajorLookup(LookupFile):
         numbers = {name: (row >> shift & mask) + least for name, (shift, mask, least) in self._bits.items()}
         cells = numbers | _NO_TEXTS
         start = self._layout.texts_offset
-        if (size := sum(map(numbers.__getitem__, self._stored))) > self._layout.texts_bytes:
+        size = sum(map(numbers.__getitem__, self._stored))
+        if size > self._layout.texts_bytes:
+            # The strings do not fit into the row, which has their offset in another section instead.
             data = self._read(LONG_TEXTS, numbers[LONG_TEXTS], size)
             start = 0
         for name in self._stored:
             text = data[start : start + numbers[name]]
             start = start + numbers[name]
-            cells[name] = _uuid_of(text.hex()) if name == "id" and text and self.header.has_uuids else text.decode()
+            if name == "id" and text and self.header.has_uuids:
+                cells[name] = _uuid_of(text.hex())
+            else:
+                cells[name] = text.decode()
         if "caller" in self._layout.fields:
             cells["caller"] = self._callers_numbered((numbers["caller"],))[0]
         return cells
@@ -460,6 +472,7 @@ class RowMajorLookup(LookupFile):
         found = {name: [""] * len(places) for name in names}
         numbers = {name: cells.tolist() for name, cells in self._columns_in(packed, [*self._layout.fields]).items()}
         data, starts = self._with_long_texts(packed, numbers)
+        # A row's strings follow one another in the order of `_stored`, and `numbers` has their lengths.
         for name in self._stored:
             ends = [*map(add, starts, numbers[name])]
             if name == "id" and name in found and self.header.has_uuids:
