@@ -556,9 +556,14 @@ class BackupHistory:
 
 def unreplaced_histories(histories: Sequence[BackupHistory]) -> list[BackupHistory]:
     """Return the backups of the ledgers that none of the others continues. Each may be a ledger's last copy."""
-    opened = [history for history in histories if history.is_opened] or histories
-    opened_ids = {history.bootstrap_id for history in opened}
-    return [history for history in opened if not history.successor or history.successor not in opened_ids]
+    opened = [history for history in histories if history.is_opened]
+    candidates = opened or histories
+    candidate_ids = {history.bootstrap_id for history in candidates}
+
+    def is_continued(history: BackupHistory) -> bool:
+        return history.successor != 0 and history.successor in candidate_ids
+
+    return [history for history in candidates if not is_continued(history)]
 
 
 def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:

@@ -52,6 +52,7 @@ def inspect(
             if not is_damage or not history.states:
                 return BackupFinding(history, str(error), "its backup could not be read")
             finding = BackupFinding(history, str(error))
+        # Look at the backup again, to tell real damage from an expiry during the check.
         present = {other.bootstrap_id: other for other in backups.histories(history.cluster_id, is_whole=False)}
         current = present.get(history.bootstrap_id)
         if current is None:
@@ -60,7 +61,7 @@ def inspect(
             # If the backup had several states a moment ago, an expiry is under way. Otherwise it may be damaged.
             return None if len(history.states) > 1 else finding._replace(unchecked=_MAY_BE_EXPIRING)
         if backups.oldest_start(current) <= min(state.start for state in history.states):
-            return finding
+            return finding  # Nothing has expired, so the damage is real.
         history = backups.with_all_states(current)
     return None
 

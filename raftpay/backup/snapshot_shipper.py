@@ -227,7 +227,9 @@ class _Expiry:
         days = target.config.keep_days
         # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it. A new ledger has none yet.
         now_ns = self._replica.ledger.time
-        if days is None or not now_ns or not self._is_proven() or self._now_s() < self._due_s:
+        if days is None or not now_ns:
+            return
+        if not self._is_proven() or self._now_s() < self._due_s:
             return
         unreconciled = unreconciled_ids(losses_of(self._replica.machine.epoch, self._replica.ledger.settings))
         await self.worker.run(

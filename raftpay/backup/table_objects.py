@@ -96,7 +96,8 @@ class TableObjects:
         old = {name: size for name, size in sizes.items() if snapshot_index(name) < base}
         if not old:
             return {}
-        kept = [name for name in sizes if _USES in _base_name(name) and name not in old]
+        records = [name for name in sizes if _USES in _base_name(name)]
+        kept = [name for name in records if name not in old]
         needed = set[str]()
         for first in range(0, len(kept), PAGE_NAMES):
             for named in parallel_map(self._try_named_in, kept[first : first + PAGE_NAMES]):

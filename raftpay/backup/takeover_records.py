@@ -127,11 +127,9 @@ class SuccessorRecord:
 
     def promises(self) -> Promises:
         names = self._store.list(self.folder)
-        return Promises(
-            leases_s=[float(match[1]) for match in map(_LEASE.fullmatch, names) if match],
-            markers=[name for name in names if name.startswith(_MARKER)],
-            has_successor=_SUCCESSOR in names,
-        )
+        leases_s = [float(match[1]) for match in map(_LEASE.fullmatch, names) if match]
+        markers = [name for name in names if name.startswith(_MARKER)]
+        return Promises(leases_s=leases_s, markers=markers, has_successor=_SUCCESSOR in names)
 
     def leader_place(self, url: str) -> str:
         """Return the location whose marker a leader needs to release entries. It is the same on every machine."""

@@ -89,7 +89,8 @@ def _take_once(path: Path, backups: BackupRepository, applied: AppliedState) -> 
     disk = OverlayDisk(path)
     with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
         snapshots = SnapshotStore.open(disk, cluster_id)
-        usable = [info for info in (snapshots.newest, snapshots.previous) if info and info.index <= applied.index]
+        stored = filter(None, (snapshots.newest, snapshots.previous))
+        usable = [info for info in stored if info.index <= applied.index]
         start = usable[0].index if usable else 0
         if journal.first_index > start + 1 or journal.last_index < applied.index:
             raise CorruptionError(
@@ -204,8 +205,9 @@ def incomplete_files(
     piece. Only `is_thorough` downloads the lists that `objects` does not know yet, and may raise CorruptionError.
     """
     if is_thorough:
-        large = [name for name, file in files.items() if name in pieces and piece_count(file.size_bytes) > 1]
-        parallel_map(objects.read_piece_list, [name for name in large if name not in objects.known_pieces])
+        large = [name for name, file in files.items() if piece_count(file.size_bytes) > 1]
+        stored = [name for name in large if name in pieces]
+        parallel_map(objects.read_piece_list, [name for name in stored if name not in objects.known_pieces])
     counts = Counter(PIECE.sub("", name) for name in pieces)
 
     def is_complete(name: str) -> bool:
@@ -225,11 +227,13 @@ def put_files(
     `incomplete_files`.
     """
     names = incomplete_files(backups.objects, files, stored_pieces(backups, files), is_thorough=is_thorough)
-    may_lack_segments = is_partial(disk)
-    segments = [name for name in names if may_lack_segments and is_segment_file(files[name].name)]
-    absent = {name: files[name].name for name in segments if not disk.exists(files[name].name)}
-    if absent:
-        names = [name for name in segments if name not in absent]
+    # The path of each segment file that the backup needs and this node has not fetched, by its object's name.
+    absent: dict[str, str] = {}
+    if is_partial(disk):
+        segments = [name for name in names if is_segment_file(files[name].name)]
+        absent = {name: files[name].name for name in segments if not disk.exists(files[name].name)}
+        if absent:
+            names = [name for name in segments if name not in absent]
     for name in names:
         path = files[name].name
         try:
@@ -248,9 +252,13 @@ def _has_own_encoding(disk: Disk, named: StateFile) -> bool:
     if named.name.endswith(LIST_SUFFIX):
         _, is_sound = next(expand_file_lists(disk, [named]))
         return is_sound and not is_intact(disk, named)
-    header = try_read_lookup_header(disk, lookup_of(named.name)) if is_segment_file(named.name) else None
-    own_files = [] if header is None else header.files
-    return any(own.name == named.name and own != named and is_intact(disk, own) for own in own_files)
+    if not is_segment_file(named.name):
+        return False
+    header = try_read_lookup_header(disk, lookup_of(named.name))
+    if header is None:
+        return False
+    namesakes = [own for own in header.files if own.name == named.name]
+    return any(own != named and is_intact(disk, own) for own in namesakes)
 
 
 def put_snapshot(

@@ -9,7 +9,7 @@
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Final, Protocol
@@ -214,14 +214,19 @@ class BucketStore:
             sizes = sizes | more
             if is_whole:
                 return sizes
-            # The last name may have been removed since it was listed.
-            if has_marker or (names and not more and self.has(f"{folder}/{names[-1]}")):
+            if has_marker or self._omits_last(folder, names, more):
                 raise StorageError(
                     f"listing {folder} in {self._url}: the reply leaves out objects that exist. The store, or a proxy "
                     "in front of it, may be sending errors with the status 200. Try again"
                 )
             if len(more) < PAGE_NAMES:
                 return sizes
+
+    def _omits_last(self, folder: str, names: Sequence[str], listed: dict[str, int]) -> bool:
+        """Return whether a listing that should show the last of `names` is empty, although that object still exists."""
+        if listed or not names:
+            return False
+        return self.has(f"{folder}/{names[-1]}")
 
     def mark_ends(self, folders: Iterable[str]) -> None:
         parallel_map(self._mark_end, [folder for folder in folders if folder not in self._marked])

@@ -209,7 +209,8 @@ def endpoint_host() -> str:
     If several variables name different hosts, all are returned with spaces between them. The result is never dialled:
     it goes into the hash that names a target's location (takeover_records.py).
     """
-    hosts = {urlsplit(os.environ[name]).hostname or "" for name in _ENDPOINT_VARIABLES if name in os.environ}
+    urls = [os.environ[name] for name in _ENDPOINT_VARIABLES if name in os.environ]
+    hosts = {urlsplit(url).hostname or "" for url in urls}
     return " ".join(sorted(hosts)) or "amazonaws.com"
 
 
