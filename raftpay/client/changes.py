@@ -85,7 +85,8 @@ class ChangeStreamReader:
         # The address of the node that answered last. The reader keeps asking it, because other nodes may be behind it.
         self._source = ""
         # The last cursor that was at the end of the stream, and the earliest time to poll it again.
-        self._end = "", 0.0
+        self._end_cursor = ""
+        self._next_poll_s = 0.0
         # The long polls in progress, keyed by their parameters, so that identical polls share one request.
         self._waiting: dict[object, asyncio.Task[ChangePage | ClientError]] = {}
 
@@ -127,12 +128,14 @@ class ChangeStreamReader:
     async def _ask(
         self, request: PackedChangesRequest, deadline_s: float, address: str | None
     ) -> ChangePage | ClientError:
-        if request.wait_s and request.after == self._end[0]:
-            await asyncio.sleep(min(request.wait_s, self._end[1] - self._loop.time()))
+        """Fetch one page, from `address` if that is given. An error is returned, because several callers may wait."""
+        if request.wait_s and request.after == self._end_cursor:
+            await asyncio.sleep(min(request.wait_s, self._next_poll_s - self._loop.time()))
         destination = Destination.ANY_CLUSTER if request.read == "local" else Destination.ANY_NODE
         retry_state = RetryState(Operations.changes.name, RetryKind.QUERY, self._router, destination, pinned=address)
         retry_state.faster_method = Operations.packed_changes.name
-        retry_state.address = first = address or self._choose() or retry_state.address
+        first_address = address or self._choose() or retry_state.address
+        retry_state.address = first_address
         end_s = self._loop.time() + request.wait_s
 
         def params() -> ChangesRequest:
@@ -154,14 +157,23 @@ class ChangeStreamReader:
         except ClientError as error:
             return error
         finally:
-            if retry_state.address != first:
-                self._discovery.followers.avoid(first)
-        self._source = self._source if address else retry_state.address
+            if retry_state.address != first_address:
+                self._discovery.followers.avoid(first_address)
+        if not address:
+            self._source = retry_state.address
         if page.is_end and page.cursor != request.after:
-            self._end = page.cursor, self._loop.time() + (PAUSE_S if page.items else EMPTY_PAUSE_S)
+            self._pause_at_end(page)
         return page
 
+    def _pause_at_end(self, page: ChangePage) -> None:
+        """Delay the next poll of the page's cursor, so that more events can gather for it."""
+        self._end_cursor = page.cursor
+        self._next_poll_s = self._loop.time() + (PAUSE_S if page.items else EMPTY_PAUSE_S)
+
     def _choose(self) -> str:
+        """Return the node that answered last if that is a follower, or if there is none. Otherwise pick a follower."""
         self._discovery.refresh(for_followers=True)
         followers = self._discovery.followers.addresses
-        return self._router.rng.choice(followers) if followers and self._source not in followers else self._source
+        if followers and self._source not in followers:
+            return self._router.rng.choice(followers)
+        return self._source

@@ -172,9 +172,12 @@ class Router:
     def _best_untried(self, tried: Container[str], *, wants_leader: bool) -> list[str]:
         """Return the best group of addresses that has one left."""
         untried = [address for address in self.addresses if address not in tried]
-        near = [] if wants_leader else [address for address in untried if address in self.near]
+        near = []
+        if not wants_leader:
+            near = [address for address in untried if address in self.near]
         regular = [address for address in untried if address not in self._last_resort]
         serving = [address for address in regular if address in self._serving]
+        # The groups are in order of preference.
         return near or serving or regular or untried
 
     def is_pinned_follower(self, address: str) -> bool:

@@ -25,7 +25,7 @@ from raftpay.client.retries import RetryState, is_final
 from raftpay.client.routing import Destination, Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.futures import cancel_and_wait, resolve
-from raftpay.protocol import LookupRequest, Operations, Request, RetryKind, Scan
+from raftpay.protocol import LookupRequest, MemberList, Operations, Request, RetryKind, Scan
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
 # Probe a follower that has answered no pending query for this long. That is sooner than the connection's watchdog
@@ -247,15 +247,21 @@ class NodeDiscovery:
         with contextlib.suppress(ClientError, ProtocolError, TimeoutError):
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
                 response = await send_with_retries(self._connections, retry_state, make_params=Request)
-            member_list = decode_value(Operations.members.reply_decoder, response.result)
-            # Skip members that the cluster itself cannot reach, because asking them would fail or hang.
-            members = [member for member in member_list.members if member.connected]
-            near = [member for member in members if self._zone and member.zone == self._zone]
-            self._router.prefer([member.client for member in near])
-            if self._wants_followers:
-                followers = [member for member in near or members if member.name != member_list.leader]
-                healthy = {follower.client for follower in followers if not follower.sickness}
-                await self.followers.renew([address for address in self._router.addresses if address in healthy])
+            await self._adopt(decode_value(Operations.members.reply_decoder, response.result))
+
+    async def _adopt(self, member_list: MemberList) -> None:
+        """Prefer the members in the client's zone, and choose the followers that may answer queries."""
+        # Skip members that the cluster itself cannot reach, because asking them would fail or hang.
+        members = [member for member in member_list.members if member.connected]
+        near = []
+        if self._zone:
+            near = [member for member in members if member.zone == self._zone]
+        self._router.prefer([member.client for member in near])
+        if self._wants_followers:
+            candidates = near or members
+            followers = [member for member in candidates if member.name != member_list.leader]
+            healthy = {follower.client for follower in followers if not follower.sickness}
+            await self.followers.renew([address for address in self._router.addresses if address in healthy])
 
     async def close(self) -> None:
         await cancel_and_wait(self._asking)

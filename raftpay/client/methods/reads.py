@@ -181,7 +181,9 @@ class ReadMethods(ClientCore):
         if isinstance(after, datetime):
             after = f"@{time_bound(after, 'after', is_end=False)}"
         # By default a long poll accepts data that is one second old, because it waits for newer events anyway.
-        read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
+        is_long_poll = wait_s and after != "end"
+        default_read = 1.0 if is_long_poll and self._read == "linearizable" else self._read
+        read = how.get("read", default_read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
         request = rows.PackedChangesRequest(after, limit, rewinds=rewinds, read=read)
         address = check_address(how.get("address"))
