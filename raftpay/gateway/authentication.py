@@ -108,8 +108,14 @@ def source_of(request: HttpRequest, trusted: Sequence[Network]) -> str:
     """Return the caller's IP address: the last hop that is not a trusted proxy. Earlier hops may be forged."""
     source = _try_address(request.remote)
     hops = ",".join(request.headers.getall("X-Forwarded-For", ())).rsplit(",", _HOPS_MAX)
-    while source and hops and any(source in network for network in trusted) and (hop := _try_address(hops.pop())):
-        source = hop
+    # Each proxy appends the address that called it, so walk back from the last.
+    for hop in reversed(hops):
+        if source is None or not any(source in network for network in trusted):
+            break
+        address = _try_address(hop)
+        if address is None:
+            break
+        source = address
     # Treat a whole IPv6 /64 as one caller, because a single host commonly owns one.
     return str(IPv6Network((int(source), 64), strict=False) if isinstance(source, IPv6Address) else source)
 

@@ -201,8 +201,10 @@ class HttpConnection(asyncio.Protocol):
         return piece
 
     async def _serve(self) -> None:
+        """Answer the connection's requests one after another, until it ends."""
         reader = self._reader
         while True:
+            # Wait for a request. This is inline, because a call here would cost each request a coroutine.
             while not reader.requests:
                 if reader.error is not None:
                     self.write(_encoded(reply_of(reader.error), "", "1.0", keep_alive=False))
@@ -218,7 +220,8 @@ class HttpConnection(asyncio.Protocol):
                 return
             self._idle_since_s = None
             request = reader.requests.popleft()
-            if (reply := await self._answer(request)) is not None:
+            reply = await self._answer(request)
+            if reply is not None:
                 if not request.is_complete and (request.awaits_continue or reader.error is not None):
                     # Nobody can tell where the next request would begin (RFC 9110, section 10.1.1).
                     request.keep_alive = False
@@ -227,12 +230,14 @@ class HttpConnection(asyncio.Protocol):
                 encoded = _encoded(reply, request.method, request.version, keep_alive=request.keep_alive)
                 self._loop.call_soon(self.write, encoded)
             # Usually the next step is to wait for a request, and the reply is written meanwhile.
-            must_finish = self._has_more(request) or self.has_ended or self._is_writing_paused or not request.keep_alive
+            is_ending = self.has_ended or not request.keep_alive
+            must_finish = self._has_more(request) or is_ending or self._is_writing_paused
             if must_finish and not await self._try_finish(request):
                 return
             self._idle_since_s = self._loop.time()
 
     def _has_more(self, request: HttpRequest) -> bool:
+        """Return whether there is input to deal with after this request, or the rest of its own body."""
         return bool(self._reader.requests or self._unparsed or self._reader.error or not request.is_complete)
 
     async def _try_finish(self, request: HttpRequest) -> bool:

@@ -69,10 +69,12 @@ class RequestLog:
         source = source_of(request, self._trusted_proxies)
         traceparent = _TRACEPARENT.match(request.headers.get("traceparent", ""))
         given_id = request.headers.get(REQUEST_ID, "")
+        if not request_id and _VALID_ID.fullmatch(given_id):
+            request_id = given_id
         optional = {
             "code": "" if problem is None else problem.code,
             "caller": caller,
-            "request_id": request_id or (given_id if _VALID_ID.fullmatch(given_id) else ""),
+            "request_id": request_id,
             "traceparent": traceparent[0] if traceparent else "",
         }
         fields: dict[str, object] = {

@@ -221,10 +221,14 @@ def _too_large(bytes_max: int) -> ProblemError:
 
 
 def _check_unique_keys(pairs: list[tuple[str, Any]]) -> None:
-    if len(dict(pairs)) < len(pairs):
-        seen: set[str] = set()
-        twice = next(name for name, _ in pairs if name in seen or seen.add(name))[:80]  # type: ignore[func-returns-value]
-        raise problem("malformed", f"the key {twice!r} stands twice in one object, expected once", field=twice)
+    if len(dict(pairs)) == len(pairs):
+        return
+    seen: set[str] = set()
+    for name, _ in pairs:
+        if name in seen:
+            shown = name[:80]
+            raise problem("malformed", f"the key {shown!r} stands twice in one object, expected once", field=shown)
+        seen.add(name)
 
 
 _check_keys: Final = json.JSONDecoder(object_pairs_hook=_check_unique_keys).decode

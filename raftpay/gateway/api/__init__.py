@@ -17,21 +17,17 @@ from raftpay.gateway.api import (
 )
 from raftpay.gateway.routes import Route
 
-ROUTES: Final = tuple(
-    route
-    for module in (
-        accounts,
-        transfers,
-        transactions,
-        batches,
-        statements,
-        balances,
-        stories,
-        units,
-        changes,
-        iso20022,
-        cluster,
-    )
-    for route in vars(module).values()
-    if isinstance(route, Route)
+_MODULES: Final = (
+    accounts,
+    transfers,
+    transactions,
+    batches,
+    statements,
+    balances,
+    stories,
+    units,
+    changes,
+    iso20022,
+    cluster,
 )
+ROUTES: Final = tuple(route for module in _MODULES for route in vars(module).values() if isinstance(route, Route))

@@ -88,7 +88,8 @@ async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) 
         page = await call.client.changes_page(
             after, wait_s=wait_s, limit=query.limit, internal=query.internal, rewinds=query.rewinds
         )
-        if page.items or clock() >= ends_s or call.feeds.is_ended or call.request.connection.has_ended:
+        has_ended = call.feeds.is_ended or call.request.connection.has_ended
+        if page.items or clock() >= ends_s or has_ended:
             break
         after = page.cursor
     bodies = await call.feeds.encoder.encode(call.client, page.items)

@@ -15,7 +15,7 @@ from raftpay.health.observations import ObservedNode
 from raftpay.health.status_checks import takes_payments
 from raftpay.indicators import SAMPLES_MAX, CatchUpInfo
 from raftpay.money.units import decimals_of
-from raftpay.protocol import EpochInfo
+from raftpay.protocol import EpochInfo, NodeStatus
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import timestamp_of
 
@@ -118,29 +118,44 @@ async def get_cluster(call: ApiCall) -> ClusterView:
     """Get the nodes, the leader, and the age of the backup."""
     nodes, diagnosis = await call.doctor_cache.examine(call.client)
     statuses = [node.status for node in nodes if node.status is not None]
-    best = max(statuses, key=lambda status: (status.term, status.commit_index), default=None)
+    time = timestamp_of(int(diagnosis.time_s * 10**9))
+    if not statuses:
+        return ClusterView(
+            id=None,
+            leader=diagnosis.leader,
+            takes_payments=False,
+            lineage=None,
+            accounts=None,
+            transfers=None,
+            holds=None,
+            backup_age_s=None,
+            time=time,
+            nodes=[_node_view(node, 0) for node in nodes],
+            relays=[],
+            open_losses=[],
+        )
+    newest = max(statuses, key=lambda status: (status.term, status.commit_index))
     leader = next((status for status in statuses if status.name == diagnosis.leader), None)
-    shipper = best_shipper(leader or best, statuses) if best else None
+    is_leader_ready = leader is not None and takes_payments(leader) and _is_admitted(leader.epoch, call)
+    shipper = best_shipper(leader or newest, statuses)
     return ClusterView(
-        id=best.cluster_id if best else None,
+        id=newest.cluster_id,
         leader=diagnosis.leader,
-        takes_payments=bool(
-            leader and takes_payments(leader) and _is_admitted(leader.epoch, call) and not awaited_voters(statuses)
-        ),
-        lineage=str(best.epoch.lineage) if best else None,
-        accounts=best.accounts if best else None,
-        transfers=best.transfers if best else None,
-        holds=best.pendings if best else None,
+        takes_payments=is_leader_ready and not awaited_voters(statuses),
+        lineage=str(newest.epoch.lineage),
+        accounts=newest.accounts,
+        transfers=newest.transfers,
+        holds=newest.pendings,
         backup_age_s=shipper[1].behind_s if shipper else None,
-        time=timestamp_of(int(diagnosis.time_s * 10**9)),
-        nodes=[_node_view(node, best.commit_index if best else 0) for node in nodes],
-        relays=best.relays if best else [],
-        open_losses=[
-            LossView(f"{loss.bootstrap_id:x}", timestamp_of(loss.time))
-            for loss in (best.losses if best else [])
-            if loss.is_open
-        ],
+        time=time,
+        nodes=[_node_view(node, newest.commit_index) for node in nodes],
+        relays=newest.relays,
+        open_losses=_open_losses(newest),
     )
+
+
+def _open_losses(status: NodeStatus) -> list[LossView]:
+    return [LossView(f"{loss.bootstrap_id:x}", timestamp_of(loss.time)) for loss in status.losses if loss.is_open]
 
 
 @route("GET", "/v1/findings")
@@ -154,12 +169,14 @@ async def get_activity(call: ApiCall, query: ActivityParams) -> Activity:
     """Get the rate and latency of writes, second by second."""
     nodes, diagnosis = await call.doctor_cache.examine(call.client)
     now_s = diagnosis.time_s
-    items = [
-        Second(node.name, node.time_of(one), one.span_s, one.events, one.commit_s, one.commit_max_s)
-        for node in nodes
-        for one in node.between(now_s - query.seconds, now_s)
-        if one.is_leader or one.events
-    ]
+    items = []
+    for node in nodes:
+        for sample in node.between(now_s - query.seconds, now_s):
+            if sample.is_leader or sample.events:
+                time_s = node.time_of(sample)
+                items.append(
+                    Second(node.name, time_s, sample.span_s, sample.events, sample.commit_s, sample.commit_max_s)
+                )
     return Activity(now_s, sorted(items, key=lambda second: second.time_s))
 
 
