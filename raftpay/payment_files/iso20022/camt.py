@@ -93,30 +93,54 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
     time = period.local(transfer.timestamp)
     day = period.value_date(transfer) or time[:10]
     amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
-    is_reversal = transfer.flags & TransferFlag.REVERSAL
+    is_reversal = bool(transfer.flags & TransferFlag.REVERSAL)
     metadata = transfer.metadata
-    # A reversal is shown with the debtor and creditor of the original payment, so its two accounts are swapped.
-    debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
-    family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
-    own = optional("AcctSvcrRef", short_id(transfer.id))
-    uetr = metadata.get(values.UETR, "")
-    text = optional("Ustrd", transfer.reference, REFERENCE_LENGTH_MAX)
-    text += optional("Ustrd", metadata.get(values.REFERENCE_CONTINUED, ""), REFERENCE_LENGTH_MAX)
-    reason = metadata.get(values.RETURN_REASON, "") if is_reversal else ""
+    debtor, creditor = transfer.debit_account, transfer.credit_account
+    if is_reversal:
+        # A reversal is shown with the debtor and creditor of the original payment.
+        debtor, creditor = creditor, debtor
+    reversal_indicator = "<RvslInd>true</RvslInd>" if is_reversal else ""
+    family = "ICDT" if is_debit != is_reversal else "RCDT"
+    subfamily = "RRTN" if is_reversal else "BOOK"
+    own_reference = optional("AcctSvcrRef", short_id(transfer.id))
+    return_information = _return_information(metadata) if is_reversal else ""
     return (
-        f"<Ntry>{amount}{'<RvslInd>true</RvslInd>' if is_reversal else ''}<Sts><Cd>BOOK</Cd></Sts>"
-        f"<BookgDt><DtTm>{time}</DtTm></BookgDt><ValDt><Dt>{day}</Dt></ValDt>{own}\n"
+        f"<Ntry>{amount}{reversal_indicator}<Sts><Cd>BOOK</Cd></Sts>"
+        f"<BookgDt><DtTm>{time}</DtTm></BookgDt><ValDt><Dt>{day}</Dt></ValDt>{own_reference}\n"
         f"  <BkTxCd><Domn><Cd>PMNT</Cd><Fmly><Cd>{family}</Cd>"
-        f"<SubFmlyCd>{'RRTN' if is_reversal else 'BOOK'}</SubFmlyCd></Fmly></Domn></BkTxCd>\n"
-        f"  <NtryDtls><TxDtls><Refs>{own}"
-        f"{optional('EndToEndId', metadata.get(values.END_TO_END_ID) or values.NOT_PROVIDED)}"
-        f"{f'<UETR>{uetr}</UETR>' if values.UUID4.fullmatch(uetr) else ''}</Refs>{amount}\n"
+        f"<SubFmlyCd>{subfamily}</SubFmlyCd></Fmly></Domn></BkTxCd>\n"
+        f"  <NtryDtls><TxDtls><Refs>{own_reference}{_payers_references(metadata)}</Refs>{amount}\n"
         f"    <RltdPties><DbtrAcct>{_account(debtor)}</DbtrAcct><CdtrAcct>{_account(creditor)}</CdtrAcct></RltdPties>\n"
-        f"    {text and f'<RmtInf>{text}</RmtInf>'}"
-        f"{reason and '<RtrInf><Rsn>' + optional('Cd', reason, 4) + '</Rsn></RtrInf>'}"
+        f"    {_remittance_information(transfer)}{return_information}"
         f"{optional('AddtlTxInf', _further_metadata(metadata), _INFORMATION_LENGTH_MAX)}</TxDtls></NtryDtls>"
         f"{optional('AddtlNtryInf', transfer.id, _INFORMATION_LENGTH_MAX)}</Ntry>\n"
     )
+
+
+def _payers_references(metadata: dict[str, str]) -> str:
+    references = optional("EndToEndId", metadata.get(values.END_TO_END_ID) or values.NOT_PROVIDED)
+    uetr = metadata.get(values.UETR, "")
+    if values.UUID4.fullmatch(uetr):
+        references += f"<UETR>{uetr}</UETR>"
+    return references
+
+
+def _remittance_information(transfer: TransferRecord) -> str:
+    lines = optional("Ustrd", transfer.reference, REFERENCE_LENGTH_MAX)
+    lines += optional("Ustrd", transfer.metadata.get(values.REFERENCE_CONTINUED, ""), REFERENCE_LENGTH_MAX)
+    return f"<RmtInf>{lines}</RmtInf>" if lines else ""
+
+
+def _return_information(metadata: dict[str, str]) -> str:
+    reason = metadata.get(values.RETURN_REASON, "")
+    return f"<RtrInf><Rsn>{optional('Cd', reason, 4)}</Rsn></RtrInf>" if reason else ""
+
+
+def _has_own_element(key: str, value: str) -> bool:
+    """Return whether a pair of metadata is shown whole in an XML element of its own."""
+    if key == values.END_TO_END_ID:
+        return len(value) <= values.ID_LENGTH_MAX
+    return key == values.UETR and values.UUID4.fullmatch(value) is not None
 
 
 def _further_metadata(metadata: dict[str, str]) -> str:
@@ -124,9 +148,7 @@ def _further_metadata(metadata: dict[str, str]) -> str:
     shown = dict[str, str]()
     text = ""
     for key, value in metadata.items():
-        if (key == values.END_TO_END_ID and len(value) <= values.ID_LENGTH_MAX) or (
-            key == values.UETR and values.UUID4.fullmatch(value)
-        ):
+        if _has_own_element(key, value):
             continue
         longer = json.dumps(shown | {key: value}, ensure_ascii=False, separators=(",", ":"))
         if len(longer) <= _INFORMATION_LENGTH_MAX:

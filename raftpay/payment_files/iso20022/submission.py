@@ -200,16 +200,16 @@ async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | Non
     It is searched for by UETR, and then by MsgId and EndToEndId.
     """
     given = wanted.metadata or {}
+    # Each search has a key of metadata, and a text that the id of a matching payment contains.
     searches = [(values.UETR, "")] if values.UETR in given else []
     if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:
         searches.append((values.END_TO_END_ID, f":{message_digest(ORDER, given[values.ORIGINAL_MESSAGE_ID])}:"))
-    for key, mark in searches:
+    for key, id_part in searches:
         query = TransferQuery(metadata={key: given[key]})
-        found = [
-            each
-            async for each in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s)
-            if each.id.startswith(ID_PREFIX) and mark in each.id
-        ]
+        found = []
+        async for transfer in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s):
+            if transfer.id.startswith(ID_PREFIX) and id_part in transfer.id:
+                found.append(transfer)
         if len(found) == 1:
             return found[0]
     return None
