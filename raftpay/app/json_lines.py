@@ -111,8 +111,9 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:
         return transfer_of(fields)
     if kind is Transaction:
         return transaction_of(fields)
-    if missing := [key for key, field in known.items() if field.required and field.name not in fields]:
-        raise ValueError(f"{_name_of(kind)} lacks {missing[0]}")
+    for key, field in known.items():
+        if field.required and field.name not in fields:
+            raise ValueError(f"{_name_of(kind)} lacks {key}")
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)
 
 

@@ -44,7 +44,9 @@ class Period:
             return cls()
         first = 0 if begin is None else in_range(_read(begin, "from").start)
         last = TIME_MAX if end is None else in_range(_read(end, "to").end - 1)
-        return cls(first, last, (zone_of(begin or end or ""), zone_of(end or begin or "")))
+        # If only one bound is given, both take its zone.
+        given = [text for text in (begin, end) if text]
+        return cls(first, last, (zone_of(given[0]), zone_of(given[-1])))
 
     @classmethod
     def by_value(cls, begin: str | None, end: str | None, offset_minutes: int) -> Self:

@@ -28,7 +28,9 @@ class TransactionSettlement(Struct, frozen=True):
     forced: bool = False
 
     def __post_init__(self) -> None:
-        if bool(self.posts) == bool(self.voids) or (self.voids and (self.value_date or self.forced)):
+        has_one_target = bool(self.posts) != bool(self.voids)
+        has_options_of_post = self.value_date or self.forced
+        if not has_one_target or (self.voids and has_options_of_post):
             raise Rejected("expected the id of one transaction to post or to void; only a post can be dated or forced")
 
 
@@ -44,7 +46,8 @@ def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
     get = fields.get
     limit = _number(fields.get("overdraft_limit"))
     flags = _bits(AccountFlag, get("flags", ()))
-    if limit or (limit == 0 and not (is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)):
+    is_filler = limit == 0 and is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+    if limit is not None and not is_filler:
         flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
     code = int(get("code") or 0)
     reference = get("reference") or ""
@@ -59,13 +62,16 @@ def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
     """
     # Each field is read explicitly, because a loop over the fields would slow the gateway's batches by a tenth.
     get = fields.get
+    flags = int(kind)
+    if flag_names := get("flags"):
+        flags |= _bits(TransferFlag, flag_names)
     return Transfer(
         get("id") or "",
         get("debit_account") or "",
         get("credit_account") or "",
         _number(get("amount")),
         int(get("code") or 0),
-        int(kind) | _bits(TransferFlag, names) if (names := get("flags")) else int(kind),
+        flags,
         get("reference") or "",
         get("currency") or "",
         get("target_id") or "",
@@ -83,11 +89,18 @@ def transaction_of(fields: Fields) -> Transaction:
     """
     get = fields.get
     day = fields.get("value_date")
-    legs = [replace(leg, value_date=day) if day and not leg.value_date else leg for leg in get("legs", ())]
-    if day and {leg.value_date for leg in legs} != {day}:
+    legs = list(get("legs", ()))
+    if day:
+        legs = _with_value_date(legs, day)
+    return Transaction(fields["id"], legs, get("conditions", []), get("metadata") or None, get("reverses", ""))
+
+
+def _with_value_date(legs: list[Transfer], day: date) -> list[Transfer]:
+    dated = [leg if leg.value_date else replace(leg, value_date=day) for leg in legs]
+    if {leg.value_date for leg in dated} != {day}:
         found = "a leg with another one" if legs else "no legs"
         raise Rejected(f"value_date: found {found}, expected legs that all have this date or none", field="value_date")
-    return Transaction(fields["id"], legs, get("conditions", []), get("metadata") or None, get("reverses", ""))
+    return dated
 
 
 def _number(value: Any) -> int | None:

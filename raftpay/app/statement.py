@@ -73,7 +73,9 @@ def lines_of(
 
     `balance` is the balance before the page's first transfer, or after it if the page is sorted newest first.
     """
-    for transfer in (one for one in page.items if one.amount and not one.flags & _HOLD_OR_VOID):
+    for transfer in page.items:
+        if not transfer.amount or transfer.flags & _HOLD_OR_VOID:
+            continue
         is_debit = transfer.debit_account == account_id
         change = -transfer.amount if is_debit else transfer.amount
         yield StatementLine(transfer, is_debit, balance if newest_first else balance + change)

@@ -28,7 +28,7 @@ _known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDict
 
 async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
     """Return the decimal places of these currencies, asking the cluster only on a cache miss. Raises ClientError."""
-    own = {currency for currency in currencies if currency and currency not in FIXED}
+    own = set(filter(None, currencies)) - FIXED
     if not own:
         return NO_UNITS
     now = time.monotonic()
@@ -50,17 +50,22 @@ async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], r
 
 
 def _currencies(records: Sequence[AnyRecord]) -> set[str]:
-    found: set[str] = set()
-    for one in records:
-        if type(one) is TransferRecord or type(one) is AccountRecord:
-            found.add(one.currency)
+    currencies: set[str] = set()
+    for record in records:
+        if type(record) is TransferRecord or type(record) is AccountRecord:  # These are by far the most common.
+            currencies.add(record.currency)
             continue
-        record = (one.transfer or one.account or one.transaction or one) if isinstance(one, Change) else one
-        if isinstance(record, TransactionRecord):
-            found.update(leg.currency for leg in record.legs)
+        subject = _subject_of(record) if isinstance(record, Change) else record
+        if isinstance(subject, TransactionRecord):
+            currencies.update(leg.currency for leg in subject.legs)
         else:
-            found.add(record.currency)
-    return found
+            currencies.add(subject.currency)
+    return currencies
+
+
+def _subject_of(change: Change) -> AnyRecord:
+    """Return the record that an event carries. An event without one, such as a freeze, has the currency itself."""
+    return change.transfer or change.account or change.transaction or change
 
 
 # The cache has two generations of up to this many bytes each. When the newer is full, the older is dropped.

@@ -146,6 +146,7 @@ class TransferView(Struct, gc=False):
     def of(cls, record: TransferRecord, units: Units = NO_UNITS) -> Self:
         flags = record.flags
         is_of_hold = flags & _OF_HOLDS
+        has_hold_total = is_of_hold and (flags & ADJUST or is_successor(flags))
         return cls(
             record.id,
             record.debit_account,
@@ -165,7 +166,7 @@ class TransferView(Struct, gc=False):
             _timestamp_of(record.timestamp),
             record.value_date or UNSET,
             record.hold_id if is_of_hold else UNSET,
-            str(record.hold_total) if is_of_hold and (flags & ADJUST or is_successor(flags)) else UNSET,
+            str(record.hold_total) if has_hold_total else UNSET,
             UNSET if record.captured is None else str(record.captured),
             UNSET if record.remaining is None else str(record.remaining),
             _timestamp_of(record.expires_at) if record.expires_at else UNSET,
