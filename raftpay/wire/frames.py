@@ -141,7 +141,8 @@ class FrameDecoder:
     def _continued(self, flags: int, length: int) -> list[bytes]:
         """Validate a frame's header, and return the earlier parts of its payload. Raises FrameError if invalid."""
         priority = flags & _PRIORITY
-        if flags > _MORE | _PRIORITY or priority >= len(self._begun) or (flags & _MORE and length == 0):
+        is_empty_part = length == 0 and flags & _MORE
+        if flags > _MORE | _PRIORITY or priority >= len(self._begun) or is_empty_part:
             raise FrameError(
                 f"a frame begins with {flags << _FLAGS_SHIFT | length:#010x}, which no frame does: "
                 "the other side is not a raftpay node"

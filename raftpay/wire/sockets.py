@@ -114,7 +114,9 @@ async def dial(
     (TlsError). There is no timeout, so the caller must set one.
     """
     host, port = split_address(address)
-    own_end = (from_host, 0) if from_host is not None and _is_ipv4(from_host) and _is_ipv4(host) else None
+    own_end = None
+    if from_host is not None and _is_ipv4(from_host) and _is_ipv4(host):
+        own_end = (from_host, 0)
     # The simulator's network knows its hosts by name.
     if not is_name(host) or getattr(asyncio.get_running_loop(), "knows_names", False):
         return await _dial_one(make_protocol(), host, port, tls, own_end=own_end)
