@@ -139,7 +139,10 @@ def printable(text: str, *, kept: str = "") -> str:
     """Return the text with terminal control characters and invisible characters escaped, except those in `kept`."""
     if text.isprintable():
         return text
-    return "".join(
-        ascii(c)[1:-1] if unicodedata.category(c) in _ESCAPED_CATEGORIES and c not in kept and c not in _JOINERS else c
-        for c in text
-    )
+    return "".join(character if character in kept else _escaped(character) for character in text)
+
+
+def _escaped(character: str) -> str:
+    if character in _JOINERS or unicodedata.category(character) not in _ESCAPED_CATEGORIES:
+        return character
+    return ascii(character)[1:-1]

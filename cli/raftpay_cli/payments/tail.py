@@ -78,12 +78,7 @@ def tail(
     may be printed again: skip them by their cursor. A second run with the same file waits up to --deadline for the
     first to end, and then exits with 4. A run whose pipe has lost its reader ends by itself.
     """
-    if after is not None and begin is not None:
-        raise click.UsageError("--after and --from cannot be combined")
-    if begin is not None:
-        after = f"@{parse_time_ns(begin)}"
-    elif after is None:
-        after = "start" if no_follow else "end"
+    after = _starting_point(after, begin, follow=not no_follow)
     cursor = after
     if cursor_file is not None:
         settings.lock(cursor_file)
@@ -107,6 +102,17 @@ def tail(
             if cursor_file is None and cursor not in (after, "start", "end"):
                 say(f"To continue: --after {cursor}")
     return ExitCode.OK
+
+
+def _starting_point(after: str | None, begin: str | None, *, follow: bool) -> str:
+    """Return the cursor that --after or --from gives, or else the default."""
+    if after is not None and begin is not None:
+        raise click.UsageError("--after and --from cannot be combined")
+    if begin is not None:
+        return f"@{parse_time_ns(begin)}"
+    if after is not None:
+        return after
+    return "end" if follow else "start"
 
 
 def _print_page(page: ChangePage, cursor: str, *, is_json: bool) -> None:
@@ -211,29 +217,31 @@ def _line(change: Change) -> str:
 
 
 def _describe(change: Change) -> list[str]:
-    if (one := change.transfer) is not None:
-        moved = f"{one.debit_account} -> {one.credit_account}  {format_money(one.amount, one.currency)}"
-        target = one.target_id and f"of {one.target_id}"
-        return [one.id, moved, target, *_remarks(one), one.reference, format_metadata(one.metadata)]
-    if (whole := change.transaction) is not None:
+    if (transfer := change.transfer) is not None:
+        moved = (
+            f"{transfer.debit_account} -> {transfer.credit_account}  {format_money(transfer.amount, transfer.currency)}"
+        )
+        target = transfer.target_id and f"of {transfer.target_id}"
+        return [transfer.id, moved, target, *_remarks(transfer), transfer.reference, format_metadata(transfer.metadata)]
+    if (transaction := change.transaction) is not None:
         return [
-            whole.id,
-            f"legs: {len(whole.legs)}",
-            whole.reverses and f"of {whole.reverses}",
-            format_metadata(whole.metadata),
+            transaction.id,
+            f"legs: {len(transaction.legs)}",
+            transaction.reverses and f"of {transaction.reverses}",
+            format_metadata(transaction.metadata),
         ]
-    if (opened := change.account) is not None:
-        return [opened.id, opened.currency, opened.reference, format_metadata(opened.metadata)]
+    if (account := change.account) is not None:
+        return [account.id, account.currency, account.reference, format_metadata(account.metadata)]
     limit = "" if change.overdraft_limit is None else format_money(change.overdraft_limit, change.currency)
     return [change.account_id, limit, format_metadata(change.metadata or {}), change.act]
 
 
-def _remarks(one: TransferRecord) -> Iterator[str]:
-    if one.flags & TransferFlag.FORCED.value:
+def _remarks(transfer: TransferRecord) -> Iterator[str]:
+    if transfer.flags & TransferFlag.FORCED.value:
         yield "forced"
-    if one.flags & TransferFlag.ADJUST.value:
-        yield f"adjusted to {format_money(one.hold_total, one.currency)}"
-    if one.is_successor:
-        yield f"the rest of {one.hold_id}"
-    if one.value_date:
-        yield f"value date {one.value_date}"
+    if transfer.flags & TransferFlag.ADJUST.value:
+        yield f"adjusted to {format_money(transfer.hold_total, transfer.currency)}"
+    if transfer.is_successor:
+        yield f"the rest of {transfer.hold_id}"
+    if transfer.value_date:
+        yield f"value date {transfer.value_date}"
