@@ -360,6 +360,7 @@ def _say_host_steps(
         say("Give all clients the addresses of both clusters. For the primary's gateways and relays, add this to the")
         say("line in /etc/raftpay-gateway/options and /etc/raftpay-relay/options, and restart them:")
         say(f"  {address_options(config.client_addresses)}")
+        say("Change their other copies too: docs/operate/deploy.md#change-a-key-or-another-file-on-the-hosts")
     if is_hidden_from_unit(folder := backup_folder(config)):
         warn(f"the systemd unit hides {folder} from a node. With install.sh, use a folder below /mnt.")
 
