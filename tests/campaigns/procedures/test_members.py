@@ -88,6 +88,8 @@ def move_the_gateway_and_relay_of_a_lost_host(site):
 def test_machines_are_replaced_moved_and_added_and_no_payment_or_webhook_is_lost(machines, make_target, receiver):
     site = deploy(machines, f"--backup {make_target()} --gateway n2 --relay n2 {webhook_options(receiver)}")
     receiver.secret = (site.folder / "webhook.secret").read_text().strip()
+    wait_for_webhooks(site, receiver)
+    first_event = next(iter(receiver.stored))
 
     with Shop(site) as shop:
         for procedure in (replace_a_live_machine, replace_a_dead_machine_at_its_address, add_zones, change_an_address):
@@ -102,3 +104,4 @@ def test_machines_are_replaced_moved_and_added_and_no_payment_or_webhook_is_lost
     site.check_payments()
     wait_for_webhooks(site, receiver)
     assert receiver.ids == sorted(site.paid)
+    assert receiver.arrivals[first_event] == 1, "a moved relay has begun anew"
