@@ -14,7 +14,7 @@ from raftpay import money
 from raftpay.money import notation
 from raftpay.payment_files.formats.cell_display import NumberCell, check_amount, without_noise
 from raftpay.payment_files.formats.columns import MINOR, ColumnMapping
-from raftpay.payment_files.formats.csv_reader import TableRow
+from raftpay.payment_files.formats.csv_reader import TableRow, cell_at
 from raftpay.payment_files.formats.row_looks import Look, RowLooks
 from raftpay.payment_files.options import PayOptions
 
@@ -40,50 +40,64 @@ class TableSurvey:
         self.has_whole_amounts = False
         # The set of all row lengths, in fields.
         self.widths = set[int]()
+        # The table's last row, whatever it contains.
         self.last = TableRow(0, [])
-        # `has_thousandths`: some unambiguous amount has three decimals. `has_fractions`: some amount has decimals.
-        # `has_numbers_beside`: the next column has a number that cannot be the tail of an amount split at a comma.
-        self.has_thousandths = self.has_numbers_beside = self.has_fractions = False
+        # Whether any amount has decimals, and whether any unambiguous amount has three.
+        self.has_fractions = False
+        self.has_thousandths = False
+        # Whether the column after the amounts has a number that cannot be the tail of an amount split at a comma.
+        self.has_numbers_beside = False
         # Whether any amount has a currency sign, and whether any line has an id.
-        self.has_units = self.has_ids = False
+        self.has_units = False
+        self.has_ids = False
         self._read(rows)
 
     def _read(self, rows: Iterable[TableRow]) -> None:
         places = self._columns.places
-        cents = 0
-        amount = places.get(self._columns.amount)
-        given_id = places.get("id")
+        amount_at = places.get(self._columns.amount)
+        id_at = places.get("id")
+        cents_count = 0
+        # The looks of the first and the last row that may be paid. An ordinary row has None.
         first_look = last_look = None
-        for record, look in RowLooks(self._columns).describe(rows):
-            self.last = record
-            line, fields, problem, _ = record
+        for row, look in RowLooks(self._columns).describe(rows):
+            self.last = row
+            line, fields, problem, _ = row
             if look is not None:
                 self.has_odd_rows = True
                 if not isinstance(look, Look):
-                    continue
+                    continue  # The row is a note.
                 self.last_amount_line = line
-            if problem or (look and not look.may_be_paid):
+                if not look.may_be_paid:
+                    continue
+            if problem:
                 continue
+
             if not self.last_payable_line:
                 first_look = look
             self.last_payable_line = line
-            cell = fields[amount] if amount is not None and amount < len(fields) else ""
+            self.widths.add(len(fields))
+            if id_at is not None and not self.has_ids:
+                self.has_ids = bool(cell_at(fields, id_at).strip())
+            if amount_at is None or amount_at >= len(fields):
+                continue
+
+            cell = fields[amount_at]
             # For speed, the usual amount like 12.34 is only counted.
             is_cents = type(cell) is str and _CENTS(cell) is not None
-            cents += is_cents
+            cents_count += is_cents
             if is_cents or self._try_count_amount(cell):
                 self.last_amount_line = line
                 last_look = look
-            self.widths.add(len(fields))
-            if given_id is not None and not self.has_ids:
-                self.has_ids = given_id < len(fields) and bool(fields[given_id].strip())
-            if amount is not None and amount + 1 < len(fields) and fields[amount + 1].isdigit():
-                self.has_numbers_beside |= not (fields[amount].isdigit() and REST_OF_AMOUNT(fields[amount + 1]))
+            if amount_at + 1 < len(fields) and fields[amount_at + 1].isdigit():
+                may_be_split = cell.isdigit() and REST_OF_AMOUNT(fields[amount_at + 1])
+                self.has_numbers_beside |= not may_be_split
         self.is_framed = any(look and look.is_total_or_firm for look in (first_look, last_look))
-        self.marks += Counter({".": cents})
-        self.has_fractions |= cents > 0
+        if cents_count:
+            self.marks["."] += cents_count
+            self.has_fractions = True
 
     def _try_count_amount(self, cell: str) -> bool:
+        """Note how the cell writes its amount. Return False if it has none."""
         found = notation.split_amount(cell)
         if found is None:
             return False
@@ -100,6 +114,7 @@ class TableSurvey:
 # An amount with more digits than this was probably printed from a float, and may have rounding noise.
 _FLOAT_DIGITS: Final = 15
 _DECIMAL_EFFECTS: Final = "(which accepts every amount that has an unclear mark or may be cut in two at a comma)"
+# Matches an amount that may have no decimals, such as "1", "€ 1" or "1.234".
 _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
 
 
@@ -121,9 +136,11 @@ class AmountReader:
         if marks and not self.mark:
             self.mark = "," if marks[","] > marks["."] else "."
         # Whether an amount like 12.34 can be used as it is, without conversion.
-        self.is_plain = self.mark != "," and not (columns.unit or columns.is_negated or columns.amount == MINOR)
+        needs_conversion = columns.unit or columns.is_negated or columns.amount == MINOR
+        self.is_plain = self.mark != "," and not needs_conversion
 
     def places(self, currency: str) -> int:
+        """Return the currency's number of decimals."""
         return self._exponents.get(currency, money.exponent_of(currency))
 
     def plain(self, cell: str, currency: str) -> str:
@@ -138,27 +155,33 @@ class AmountReader:
             return cell
         if columns.unit and currency not in notation.currencies_of(columns.unit):
             raise money.AmountError(f"its column is in {columns.unit}, but the currency is {currency}")
-        if columns.is_negated:
-            if not found.is_negative:
-                raise money.AmountError(f"{cell!r} is money coming in: with this --map only negative amounts are paid")
-            found = found._replace(is_negative=False)
-        elif found.is_negative and columns.amount != "overdraft_limit":
-            raise money.AmountError(
-                f"{cell!r} is negative, and amounts are never negative: to send money back swap the accounts. If this "
-                "list writes what is to be paid with a minus: --map amount=-COLUMN then pays every negative line"
-            )
-        mark = self.mark_of(cell, found, currency)
-        kept = 0 if columns.amount == MINOR else places
-        amount = notation.plain_number(found, mark, currency, kept)
-        if isinstance(cell, NumberCell) or len(amount) > _FLOAT_DIGITS:
-            amount = without_noise(amount, kept)
+        found = self._with_paid_sign(cell, found)
+        is_minor = columns.amount == MINOR
+        decimals = 0 if is_minor else places
+        amount = notation.plain_number(found, self.mark_of(cell, found, currency), currency, decimals)
         if isinstance(cell, NumberCell):
+            amount = without_noise(amount, decimals)
             check_amount(cell, amount.removeprefix("-"), currency)
-        if columns.amount != MINOR:
+        elif len(amount) > _FLOAT_DIGITS:
+            amount = without_noise(amount, decimals)
+        if not is_minor:
             return amount
         if not amount.isdigit() or found.unit:
             raise money.AmountError(f"{cell!r} is not a whole number of minor units")
         return money.format(int(amount), currency, exponent=places)
+
+    def _with_paid_sign(self, cell: str, found: notation.WrittenAmount) -> notation.WrittenAmount:
+        """Drop the minus of an amount in a negated column. Raises AmountError if the amount has the wrong sign."""
+        if self._columns.is_negated:
+            if not found.is_negative:
+                raise money.AmountError(f"{cell!r} is money coming in: with this --map only negative amounts are paid")
+            return found._replace(is_negative=False)
+        if found.is_negative and self._columns.amount != "overdraft_limit":
+            raise money.AmountError(
+                f"{cell!r} is negative, and amounts are never negative: to send money back swap the accounts. If this "
+                "list writes what is to be paid with a minus: --map amount=-COLUMN then pays every negative line"
+            )
+        return found
 
     def try_value(self, cell: str, currency: str) -> Decimal | None:
         """Return the amount with its sign, or None if it is malformed."""
@@ -191,46 +214,71 @@ class AmountReader:
                     f"{cell!r} does not fit the decimal {notation.MARKS[self.mark]} of this file: write all alike"
                 )
             return next(iter(found.readings))
-        if self._is_mark_given:
+        if self._is_mark_given or self._is_table_mark_plausible(found, currency):
             return self.mark
-        has_thousandths = self.places(currency) >= 3
-        marks = self._survey.marks
-        if len(marks) == 1:
-            # Use the file's separator only if the result is plausible for the currency. Even in a file that has 12.34,
-            # 1.000 may mean a thousand euros, and 1,234 may mean 1.234 in a currency with three decimals.
-            is_fraction = "." in found.readings[self.mark]
-            if (has_thousandths or self._survey.has_thousandths) if is_fraction else not has_thousandths:
-                return self.mark
-            if is_fraction and not found.readings[self.mark].endswith("0"):
-                # The amount has too many decimals for its currency, which `money.parse` will report.
-                return self.mark
-        is_documented = self._columns.is_documented and self._separator == "," and "." in cell and has_thousandths
-        if "," not in marks and (is_documented or (self._separator != ";" and notation.is_grouped(cell, currency))):
+        if self._is_point_evident(cell, currency):
             return "."
         raise money.AmountError(
             f"{notation.describe_ambiguity(cell, found)} {currency}, and the other amounts do not settle it. "
             f"Say which mark comes before decimals: --decimal . or --decimal , {_DECIMAL_EFFECTS}"
         )
 
+    def _is_table_mark_plausible(self, found: notation.WrittenAmount, currency: str) -> bool:
+        """Return whether the other amounts agree on a separator, and that suits this ambiguous amount's currency."""
+        if len(self._survey.marks) != 1:
+            return False
+        has_thousandths = self.places(currency) >= 3
+        reading = found.readings[self.mark]
+        if "." not in reading:
+            # Even in a file that has 12.34, the amount 1,234 may mean 1.234 if its currency has three decimals.
+            return not has_thousandths
+        if has_thousandths or self._survey.has_thousandths:
+            return True
+        # In that file, 1.000 may mean a thousand euros. But 1.234 passes, so that `money.parse` refuses its decimals.
+        return not reading.endswith("0")
+
+    def _is_point_evident(self, cell: str, currency: str) -> bool:
+        """Return whether an ambiguous amount has "." as its decimal separator, even if no other amount shows that."""
+        if "," in self._survey.marks:
+            return False
+        is_raftpays_format = self._columns.is_documented and self._separator == ","
+        if is_raftpays_format and "." in cell and self.places(currency) >= 3:
+            return True
+        return self._separator != ";" and notation.is_grouped(cell, currency)
+
     def check_whole(self, cell: str, beside: str, column: str, currency: str) -> None:
-        """Raise AmountError if the amount `cell` and the next cell, `beside`, may be one amount split at its comma."""
+        """Raise AmountError if the amount `cell` and the next cell, `beside`, may be one amount split at its comma.
+
+        `column` is raftpay's name for the column of `beside`.
+        """
+        if self._separator != "," or column in ("id", "debit_account", "credit_account"):
+            return
         rest = REST_OF_AMOUNT(beside.rstrip(" €$£"))
-        if not (rest and _WHOLE(cell)) or self._separator != "," or column in ("id", "debit_account", "credit_account"):
+        if not rest or not _WHOLE(cell) or not self._would_fit_together(cell, rest[0], currency):
             return
-        digits = sum(map(str.isdigit, cell))
-        is_even = self._survey.widths == {len(self._columns.names)}
-        if len(rest[0]) >= 3 and (digits > 3 or "." in cell):
+        has_decimals = bool(rest[1])  # As in 1,234.50. No option makes that two cells.
+        if not has_decimals and self._is_number_expected(column):
             return
-        if len(rest[0]) < 3 and (self.places(currency) == 0 or ("." in cell and self.places(currency) >= 3)):
-            return
-        # The next cell is a number of its own if the user gave the decimal separator, or if the row lengths are regular
-        # and that cell's column is numeric anyway.
-        is_number = self._is_mark_given or (
-            is_even and (column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside)
+        option = "" if has_decimals else f", or give --decimal . {_DECIMAL_EFFECTS}"
+        raise money.AmountError(
+            f"{cell},{beside} may be one amount, cut in two at its comma. If it is, put it in double quotes; if "
+            f"{beside} belongs to the next column, write {cell} with its decimals{option}"
         )
-        if rest[1] or not is_number:
-            raise money.AmountError(
-                f"{cell},{beside} may be one amount, cut in two at its comma. If it is, put it in double quotes; if "
-                f"{beside} belongs to the next column, write {cell} with its decimals"
-                + ("" if rest[1] else f", or give --decimal . {_DECIMAL_EFFECTS}")
-            )
+
+    def _would_fit_together(self, cell: str, rest: str, currency: str) -> bool:
+        """Return whether `cell`, a comma and `rest` would make a well-formed amount of the currency."""
+        if len(rest) >= 3:
+            # The comma would group thousands, as in 1,234.
+            return sum(map(str.isdigit, cell)) <= 3 and "." not in cell
+        # The comma would come before decimals, as in 1.234,50. With three decimals, 1.234 is a complete amount.
+        places = self.places(currency)
+        is_complete = places == 0 or (places >= 3 and "." in cell)
+        return not is_complete
+
+    def _is_number_expected(self, column: str) -> bool:
+        """Return whether a number in the column after the amounts is taken for a cell of its own."""
+        if self._is_mark_given:
+            return True
+        are_rows_regular = self._survey.widths == {len(self._columns.names)}
+        is_numeric = column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside
+        return are_rows_regular and is_numeric

@@ -53,8 +53,13 @@ def styles_of(
     `used` lists each style as (number format id, font index). `codes` has the workbook's custom number formats by id.
     `struck` says for each font whether it is struck through.
     """
-    styles = (CellStyle(codes.get(code, _BUILT_IN.get(code, "")), any(struck[font : font + 1])) for code, font in used)
-    return {at: style for at, style in enumerate(styles) if style.is_struck or style.code not in ("", "General", "@")}
+    styles = {}
+    for at, (format_id, font) in enumerate(used):
+        code = codes.get(format_id, _BUILT_IN.get(format_id, ""))
+        is_struck = any(struck[font : font + 1])  # A slice allows for a font that the workbook lacks.
+        if is_struck or code not in ("", "General", "@"):
+            styles[at] = CellStyle(code, is_struck)
+    return styles
 
 
 @dataclass(slots=True)
@@ -92,34 +97,47 @@ def formatted(digits: str, code: str) -> str:
     """
     number = Decimal(digits)
     tokens = _section(code, number)
-    places = [at for at, token in enumerate(tokens) if token in _DIGITS]
-    if any(token.upper() in ("E+", "E-") for token in tokens) or {"?", "/"} <= set(tokens):
+    is_scientific = any(token.upper() in ("E+", "E-") for token in tokens)
+    is_fraction = "?" in tokens and "/" in tokens
+    if is_scientific or is_fraction:
         return digits
-    sign = "-" * (number < 0 and len(_sections(code)) == 1)
-    number = abs(number)
-    digits = digits.removeprefix("-")
-    text = [digits if token.lower() in ("general", "@") else _literal(token) for token in tokens]
+    # A format with a section for negative numbers writes its own sign.
+    sign = "-" if number < 0 and len(_sections(code)) == 1 else ""
+    unsigned = digits.removeprefix("-")
+    texts = [unsigned if token.lower() in ("general", "@") else _literal(token) for token in tokens]
+    _fill_in_digits(texts, tokens, abs(number))
+    return sign + "".join(texts).strip()
+
+
+def _fill_in_digits(texts: list[str], tokens: list[str], number: Decimal) -> None:
+    """Write the number into the digit placeholders of a format. `texts` has what each token shows without a digit."""
+    places = [at for at, token in enumerate(tokens) if token in _DIGITS]
     if not places:
-        return sign + "".join(text).strip()
+        return
     point = tokens.index(".") if "." in tokens else len(tokens)
-    before = [at for at in places if at < point]
-    after = [at for at in places if at > point]
-    number = number.scaleb(2 * tokens.count("%") - 3 * tokens[(before or places)[-1] :].count(","))
-    whole, _, decimals = f"{_ROUNDING.quantize(number, Decimal(1).scaleb(-len(after))):f}".partition(".")
+    whole_places = [at for at in places if at < point]
+    decimal_places = [at for at in places if at > point]
+
+    # Each % multiplies by 100, and each comma after the last whole digit divides by 1000.
+    comma_count = tokens[(whole_places or places)[-1] :].count(",")
+    number = number.scaleb(2 * tokens.count("%") - 3 * comma_count)
+    rounded = _ROUNDING.quantize(number, Decimal(1).scaleb(-len(decimal_places)))
+    whole, _, decimals = f"{rounded:f}".partition(".")
     whole = whole.lstrip("0")
-    decimals = decimals.rstrip("0")
-    for at in reversed(before):
-        text[at] = whole[-1:] or text[at]
+
+    for at in reversed(whole_places):
+        texts[at] = whole[-1:] or texts[at]
         whole = whole[:-1]
-    for at, digit in zip(after, decimals, strict=False):
-        text[at] = digit
-    text.insert(min(places[0], point), whole)
-    return sign + "".join(text).strip()
+    for at, digit in zip(decimal_places, decimals.rstrip("0"), strict=False):
+        texts[at] = digit
+    texts.insert(min(places[0], point), whole)  # These are the leading digits for which the format has no place.
 
 
 def _section(code: str, number: Decimal) -> list[str]:
+    """Return the tokens of the format's section that applies to this number."""
     sections = _sections(code)
     if not any(condition for condition, _ in sections):
+        # The sections are for positive numbers, negative numbers and zero. The first stands in for a missing one.
         if number > 0:
             wanted = 0
         elif number < 0:
@@ -127,12 +145,18 @@ def _section(code: str, number: Decimal) -> list[str]:
         else:
             wanted = 2
         return sections[wanted if wanted < len(sections) else 0][1]
-    fitting = (tokens for test, tokens in sections if not test or _TESTS[test[1]](number, Decimal(test[2])))
-    return next(fitting, ["General"])
+    for condition, tokens in sections:
+        if condition is None:
+            return tokens
+        comparison, limit = condition.groups()
+        if _TESTS[comparison](number, Decimal(limit)):
+            return tokens
+    return ["General"]
 
 
 @cache
 def _sections(code: str) -> list[tuple[re.Match[str] | None, list[str]]]:
+    """Split a format at its semicolons, and return each section's condition, such as [>100], and its tokens."""
     sections: list[list[str]] = [[]]
     for part in _TOKEN.findall(code):
         if part == ";":
@@ -143,6 +167,7 @@ def _sections(code: str) -> list[tuple[re.Match[str] | None, list[str]]]:
 
 
 def _literal(token: str) -> str:
+    """Return what a token of a format shows by itself. For example, [$€-407] shows €, and [Red] shows nothing."""
     if token.startswith("[$"):
         return token[2:-1].partition("-")[0]
     return "" if token[0] in "[_*#?," else token.removeprefix("\\").strip('"')
@@ -207,14 +232,20 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
         return cell.shown
     if name.startswith(KEY):
         return _text_of_key(cell)
-    is_padded = cell.shown.startswith("0") and not cell.startswith("0")
-    found = notation.split_amount(cell.shown)
-    if cell.shown != cell and name.endswith(("id", "account")) and (is_padded or not _means(found, cell)):
+    if name.endswith(("id", "account")) and not _shows_its_id(cell):
         raise malformed(
             f"{name} is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Enter the right one as text. If this "
             f"line was paid before, that was with {cell}"
         )
     return str(cell)
+
+
+def _shows_its_id(cell: WorkbookCell) -> bool:
+    """Return whether the cell shows the id that it holds. A format may group its digits, but not pad or round them."""
+    if cell.shown == cell:
+        return True
+    is_padded = cell.shown.startswith("0") and not cell.startswith("0")
+    return not is_padded and _means(notation.split_amount(cell.shown), cell)
 
 
 def _text_of_key(cell: WorkbookCell) -> str:

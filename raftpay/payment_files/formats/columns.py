@@ -133,6 +133,7 @@ class ColumnMapping:
     # The rows above the header.
     titles: Sequence[TableRow] = ()
     problem: str = ""
+    # Why the row is unusable, or "".
     # Maps raftpay's name for a column, such as "amount", to the column's index in a row.
     places: dict[str, int] = field(default_factory=dict)
     # Maps a column to the value that --set gives it on every line.
@@ -141,6 +142,7 @@ class ColumnMapping:
     amount_candidates: list[str] = field(default_factory=list)
     # The currency that the amount column's name states, as in "Amount (EUR)".
     unit: str = ""
+    # Whether --map amount=-COLUMN says that the amounts to pay are written with a minus.
     is_negated: bool = False
     # Whether the header has all required columns under raftpay's own names.
     is_documented: bool = False
@@ -168,30 +170,52 @@ class ColumnMapping:
 
     @property
     def unused(self) -> list[str]:
+        """The names of the columns that are not read."""
+        names = [self.names[place].strip() for place in self._unused_places]
+        return list(filter(None, names))
+
+    @property
+    def nameless(self) -> list[int]:
+        """The indexes of the columns that are not read and have no name."""
+        return [place for place in self._unused_places if not self.names[place].strip()]
+
+    @property
+    def _unused_places(self) -> list[int]:
         used = set(self.places.values())
-        return [name.strip() for place, name in enumerate(self.names) if place not in used and name.strip()]
+        return [place for place in range(len(self.names)) if place not in used]
 
 
 def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> ColumnMapping:
     """Return the best header found in any of `tables`, which are the same file split with different separators."""
     form: Form = AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
     _check_options(form, options)
-    found = []
+    incomplete = []
     for rows in tables:
-        first = list(islice(rows, TITLE_ROWS_MAX + 1))
-        for place, record in enumerate(first):
-            names = record.fields if len(record.fields) <= COLUMNS_MAX else []
-            problem = record.problem or ("" if names else f"it has more than {COLUMNS_MAX:,} columns")
-            columns = ColumnMapping(rows, form, record.line, names, first[:place], problem)
-            if place == 0 and (implied := _implied_header(names, options)):
-                columns.line = 0
-                columns.names = implied
-            _match(columns, options)
+        first_rows = list(islice(rows, TITLE_ROWS_MAX + 1))
+        for place, row in enumerate(first_rows):
+            columns = _as_header(row, rows, first_rows[:place], form, options)
             if not columns.missing and (columns.line == 0 or not _has_number(columns)):
                 return columns
-            found.append(columns)
-    empty = ColumnMapping((), form)
-    return max(found, key=lambda each: (not _has_number(each), len(each.places), not each.titles), default=empty)
+            incomplete.append(columns)
+    return max(incomplete, key=_likeness_to_header, default=ColumnMapping((), form))
+
+
+def _as_header(
+    row: TableRow, rows: Iterable[TableRow], titles: Sequence[TableRow], form: Form, options: PayOptions
+) -> ColumnMapping:
+    """Match raftpay's columns on the assumption that `row` is the header of `rows`, and has the `titles` above it."""
+    names = row.fields if len(row.fields) <= COLUMNS_MAX else []
+    problem = row.problem or ("" if names else f"it has more than {COLUMNS_MAX:,} columns")
+    columns = ColumnMapping(rows, form, row.line, names, titles, problem)
+    if not titles and (implied := _implied_header(names, options)):
+        columns.line = 0
+        columns.names = implied
+    _match(columns, options)
+    return columns
+
+
+def _likeness_to_header(columns: ColumnMapping) -> tuple[bool, int, bool]:
+    return not _has_number(columns), len(columns.places), not columns.titles
 
 
 def _has_number(columns: ColumnMapping) -> bool:
@@ -205,22 +229,42 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
 
     A table can do without a header only if --map gives column numbers, or if it is in PayPal's format.
     """
-    numbers = [f"column {number}" for number in range(1, len(cells) + 1)]
     given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
     if given and all(place.isdecimal() for place in given.values()):
-        found = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
-        cell = found.get("amount") or found.get(MINOR) or found.get("currency", "")
-        # Accept even a mistyped amount or an error like #REF! as data, or that payment would be skipped as a header.
-        is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or notation.currencies_of(cell)
-        is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
-        return numbers if is_amount or is_account or notation.currencies_of(found.get("currency", "")) else []
-    if len(cells) > 2 and "@" in cells[0] and notation.split_amount(cells[1]) and notation.currencies_of(cells[2]):
+        fields = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
+        if _is_data(fields):
+            return [f"column {number}" for number in range(1, len(cells) + 1)]
+    elif _is_paypal_line(cells):
         return [*PAYPAL_COLUMNS, "Social feed privacy", "Holler URL", "Logo URL"]
     return []
 
 
+def _is_data(fields: dict[str, str]) -> bool:
+    """Return whether these cells, by raftpay's names for their columns, are values rather than headings."""
+    currency = fields.get("currency", "")
+    amount = fields.get("amount") or fields.get(MINOR) or currency
+    # Accept even a mistyped amount or an error like #REF! as data, or that payment would be skipped as a header.
+    if any(map(str.isdigit, amount)) or amount.startswith("#"):
+        return True
+    if notation.currencies_of(amount) or notation.currencies_of(currency):
+        return True
+    return _LIKE_ACCOUNT.search(fields.get("credit_account", "").replace(" ", "")) is not None
+
+
+def _is_paypal_line(cells: Sequence[str]) -> bool:
+    if len(cells) < 3:
+        return False
+    email, amount, currency = cells[:3]
+    return "@" in email and notation.split_amount(amount) is not None and bool(notation.currencies_of(currency))
+
+
 def _known(form: Form) -> tuple[str, ...]:
+    """Return raftpay's names for the columns that a file of this form may have."""
     return (*form.required, *form.optional, *([MINOR] if "amount" in form.required else []))
+
+
+def _aliases(options: PayOptions) -> dict[str, tuple[str, ...]]:
+    return ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
 
 
 def _check_options(form: Form, options: PayOptions) -> None:
@@ -247,67 +291,96 @@ def find_column(given: str, names: Sequence[str]) -> int | None:
 
 def _match(columns: ColumnMapping, options: PayOptions) -> None:
     """Find each of raftpay's columns in the header: first by --map, then by its own name, then by its aliases."""
-    layout = options.layout
-    places = columns.places
-    form = columns.form
-    keys = [column_key(_OPTIONAL.sub("", name)) for name in columns.names]
-    exact = [name.strip().lower() for name in columns.names]
-    columns.is_documented = set(form.required) <= set(exact)
-    columns.values = {name: str(value) for name, value in layout.set.items()}
-    for name, given in layout.map.items():
-        theirs = str(given).removeprefix("-")
-        columns.is_negated |= name in ("amount", MINOR) and theirs != str(given)
-        if (mapped := find_column(theirs, columns.names)) is not None:
-            places[name] = mapped
+    lower_names = [name.strip().lower() for name in columns.names]
+    columns.is_documented = set(columns.form.required) <= set(lower_names)
+    columns.values = {name: str(value) for name, value in options.layout.set.items()}
+    _match_mapped(columns, options)
+    _match_own_names(columns, options, lower_names)
+    _match_similar_names(columns, options)
+    if columns.amount in columns.places:
+        _, columns.unit = _name_and_unit(columns.names[columns.places[columns.amount]])
 
-    def take(name: str, found: Iterable[int]) -> None:
-        free = [place for place in found if place not in places.values()]
-        is_settled = name in places or name in layout.map or (name in ("amount", MINOR) and columns.amount in places)
-        if free and not is_settled:
-            places[name] = free[0]
-            if name == "amount" and len(free) > 1:
-                columns.amount_candidates = [columns.names[place] for place in free]
 
-    for name in _known(form):
-        take(name, [place for place, each in enumerate(exact) if each == name])
-    for place, name in enumerate(columns.names):
-        if is_metadata_column(exact[place]):
-            take(exact[place].partition(".")[0] + "." + name.strip().partition(".")[2], [place])
-    aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
-    units = _strip_units(columns.names, keys, aliases)
-    for name in dict.fromkeys([*_known(form), *aliases]):
+def _match_mapped(columns: ColumnMapping, options: PayOptions) -> None:
+    for name, given in options.layout.map.items():
+        if name in ("amount", MINOR) and str(given).startswith("-"):
+            columns.is_negated = True
+        place = find_column(str(given).removeprefix("-"), columns.names)
+        if place is not None:
+            columns.places[name] = place
+
+
+def _match_own_names(columns: ColumnMapping, options: PayOptions, lower_names: list[str]) -> None:
+    for name in _known(columns.form):
+        _take_first_free(columns, options, name, _places_of(name, lower_names))
+    for place, lower_name in enumerate(lower_names):
+        if is_metadata_column(lower_name):
+            # The key after the dot keeps its case.
+            prefix = lower_name.partition(".")[0]
+            key = columns.names[place].strip().partition(".")[2]
+            _take_first_free(columns, options, f"{prefix}.{key}", [place])
+
+
+def _match_similar_names(columns: ColumnMapping, options: PayOptions) -> None:
+    """Match other spellings of raftpay's own names, such as "Debit Account", and then other programs' names."""
+    aliases = _aliases(options)
+    known = _known(columns.form)
+    keys = [_key_without_unit(name, aliases) for name in columns.names]
+    for name in dict.fromkeys([*known, *aliases]):
         # Try aliases unless --set supplies the value (currency excepted), or the header has all of raftpay's own names.
         # Earlier releases ignored such a header's other columns, and the same command must still pay the same.
-        is_open = not columns.is_documented and (name not in layout.set or name == "currency")
-        wanted = dict.fromkeys((column_key(name), *(aliases.get(name, ()) if is_open else ())))
-        if name in _known(form) or is_open:
-            take(name, [place for each in wanted if each in keys for place, its in enumerate(keys) if its == each])
-    if (amount := places.get(columns.amount)) is not None:
-        columns.unit = units.get(amount) or _name_and_unit(columns.names[amount])[1]
+        is_set = name in options.layout.set and name != "currency"
+        if not is_set and not columns.is_documented:
+            wanted_keys = [column_key(name), *aliases.get(name, ())]
+        elif name in known:
+            wanted_keys = [column_key(name)]
+        else:
+            continue
+        places = [place for key in dict.fromkeys(wanted_keys) for place in _places_of(key, keys)]
+        _take_first_free(columns, options, name, places)
+
+
+def _places_of(wanted: str, names: list[str]) -> list[int]:
+    if wanted not in names:
+        return []  # This is the usual case, and much faster than the loop.
+    return [place for place, name in enumerate(names) if name == wanted]
+
+
+def _take_first_free(columns: ColumnMapping, options: PayOptions, name: str, candidates: list[int]) -> None:
+    """Give the column `name` the first of the candidate indexes that no other column has, unless it is settled."""
+    places = columns.places
+    if name in places or name in options.layout.map:
+        return
+    if name in ("amount", MINOR) and columns.amount in places:
+        return  # A table has only one of the two.
+    free = [place for place in candidates if place not in places.values()]
+    if not free:
+        return
+    places[name] = free[0]
+    if name == "amount" and len(free) > 1:
+        columns.amount_candidates = [columns.names[place] for place in free]
 
 
 def _name_and_unit(name: str) -> tuple[str, str]:
     """Split "Amount (EUR)" into ("Amount", "EUR"). A name without a currency, like "Amount (cents)", is kept whole."""
     found = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
-    unit = found and (found[2] or found[3])
-    return (found[1], unit) if found and unit and notation.currencies_of(unit) else (name, "")
+    if found is None:
+        return name, ""
+    unit = found[2] or found[3]
+    return (found[1], unit) if notation.currencies_of(unit) else (name, "")
 
 
-def _strip_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
-    """Remove the currency from amount columns like "Amount (EUR)" in `keys`, and return the currencies by index."""
-    units = {}
-    for place, name in enumerate(names):
-        bare, unit = _name_and_unit(name)
-        if unit and column_key(bare) in ("amount", "overdraftlimit", *aliases.get("amount", ())):
-            keys[place] = column_key(bare)
-            units[place] = unit
-    return units
+def _key_without_unit(name: str, aliases: dict[str, tuple[str, ...]]) -> str:
+    """Normalise a column's name, and leave out "(optional)", or the currency of an amount as in "Amount (EUR)"."""
+    bare, unit = _name_and_unit(name)
+    if unit and column_key(bare) in ("amount", "overdraftlimit", *aliases.get("amount", ())):
+        return column_key(bare)
+    return column_key(_OPTIONAL.sub("", name))
 
 
 def check_header(columns: ColumnMapping, options: PayOptions) -> None:
     """Raise ConfigError if the header is unusable. It may lack a currency, since amounts like €5 can give one."""
     form = columns.form
-    layout = options.layout
     where = f"{options.path}, line {columns.line or 1}"
     if columns.problem:
         raise ConfigError(f"{where}, the header: {columns.problem}")
@@ -316,23 +389,36 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
         raise ConfigError(
             f"{options.path} is empty: expected a header line like {example}, and a line for each of the {form.noun}"
         )
-    for name, theirs in layout.map.items():
+    for name, theirs in options.layout.map.items():
         if name not in columns.places:
             raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {listed_names(columns)}")
-    statement_columns = [name for name in _not_ignored(columns, options) if is_statement_column(name)]
-    is_confirmed = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
-    if statement_columns and not is_confirmed:
-        others = f" The same goes for {quoted(statement_columns[1:])}." if statement_columns[1:] else ""
-        raise ConfigError(
-            f"{where}: the column {statement_columns[0][:40]!r} belongs to a statement of payments that were "
-            f"already made, and paying it would make them again.{others} If every line is still to be paid, say "
-            f"which column has the amount: --map amount=COLUMN{map_effects(columns, options, 'amount')}"
-        )
+    _check_not_statement(columns, options, where)
     if set(columns.missing) - {"currency"} or _has_number(columns):
         raise missing_columns_error(columns, options)
+    _check_unambiguous(columns, options, where)
+
+
+def _check_not_statement(columns: ColumnMapping, options: PayOptions, where: str) -> None:
+    is_confirmed = columns.is_documented or columns.amount in options.layout.map
+    if is_confirmed or options.noun is Noun.ACCOUNTS:
+        return
+    statement_columns = [name for name in _not_ignored(columns, options) if is_statement_column(name)]
+    if not statement_columns:
+        return
+    first, *others = statement_columns
+    also = f" The same goes for {quoted(others)}." if others else ""
+    raise ConfigError(
+        f"{where}: the column {first[:40]!r} belongs to a statement of payments that were "
+        f"already made, and paying it would make them again.{also} If every line is still to be paid, say "
+        f"which column has the amount: --map amount=COLUMN{map_effects(columns, options, 'amount')}"
+    )
+
+
+def _check_unambiguous(columns: ColumnMapping, options: PayOptions, where: str) -> None:
     names = [name.strip().lower() for name in columns.names]
     for name, place in columns.places.items():
-        if names.count(names[place]) > 1 and not str(layout.map.get(name, "")).removeprefix("-").isdecimal():
+        is_chosen_by_number = str(options.layout.map.get(name, "")).removeprefix("-").isdecimal()
+        if names.count(names[place]) > 1 and not is_chosen_by_number:
             raise ConfigError(
                 f"{where}: the header has {names[place]} more than once. Choose by number: --map {name}=N"
                 f"{map_effects(columns, options, name)}"
@@ -392,17 +478,27 @@ def unknown_columns(columns: ColumnMapping, options: PayOptions) -> list[Unknown
         return []
     known = _known(columns.form)
     absent = [name for name in known if name not in columns.places]
-    aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
-    found = []
+    unknown = []
     for name in _not_ignored(columns, options):
         key = column_key(_OPTIONAL.sub("", name))
-        alias_of = next((ours for ours, theirs in aliases.items() if key in theirs and ours in known), None)
-        similar = next(iter(difflib.get_close_matches(name.lower(), absent, 1, 0.75)), None)
-        is_spare = alias_of is not None and not columns.is_documented
+        if key in HARMLESS_COLUMNS:
+            continue
+        alias_of = _column_with_alias(key, known, options)
+        if alias_of is not None and not columns.is_documented:
+            continue  # Another column or --set has taken its role, as "memo" is spare beside "purpose".
+        similar = next(iter(difflib.get_close_matches(name.lower(), absent, n=1, cutoff=0.75)), None)
         is_waived_by_map = not (layout.ignore or similar or SCHEDULE_COLUMN.search(key))
-        if not (key in HARMLESS_COLUMNS or is_spare or (layout.map and is_waived_by_map)):
-            found.append(UnknownColumn(name, alias_of, similar, is_waived_by_map))
-    return found
+        if layout.map and is_waived_by_map:
+            continue
+        unknown.append(UnknownColumn(name, alias_of, similar, is_waived_by_map))
+    return unknown
+
+
+def _column_with_alias(key: str, known: Sequence[str], options: PayOptions) -> str | None:
+    for name, aliases in _aliases(options).items():
+        if key in aliases and name in known:
+            return name
+    return None
 
 
 def map_effects(columns: ColumnMapping, options: PayOptions, name: str) -> str:

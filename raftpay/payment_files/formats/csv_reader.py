@@ -42,25 +42,36 @@ _INSIDE_WORD: Final = re.compile(r"[a-zA-Z][^\0-\x7f](?![^\0-\x7f])|(?<![^\0-\x7
 
 def _is_latin(text: str, alphabets: tuple[str, ...]) -> bool:
     """Return whether the text looks like real words, each in one of the `alphabets` and with ordinary case."""
-    for word in _WORD.findall(text):
-        own = set("".join(_NON_ASCII.findall(word.lower())))
-        if own and not any(own <= set(alphabet) for alphabet in alphabets):
+    if not all(_is_latin_word(word, alphabets) for word in _WORD.findall(text)):
+        return False
+    symbols = set("".join(_NON_ASCII.findall(_WORD.sub("", text))))
+    return symbols <= set(_SYMBOLS) and not _SYMBOL_IN_WORD.search(text)
+
+
+def _is_latin_word(word: str, alphabets: tuple[str, ...]) -> bool:
+    if accented := set("".join(_NON_ASCII.findall(word.lower()))):
+        if not any(accented <= set(alphabet) for alphabet in alphabets):
             return False
-        if own and len(word) > 1 and not re.search("[a-zA-Z]", word) and not word.islower():
+        has_only_accented = len(word) > 1 and not re.search("[a-zA-Z]", word)
+        if has_only_accented and not word.islower():
             return False
-        # An accented capital inside a word means the encoding is wrong, as when "März" is decoded as "MŠrz".
-        if any(each.isupper() and not each.isascii() for each in word[1:]) and not word.replace("ß", "").isupper():
-            return False
-    others = set("".join(_NON_ASCII.findall(_WORD.sub("", text))))
-    return others <= set(_SYMBOLS) and not _SYMBOL_IN_WORD.search(text)
+    # An accented capital inside a word means the encoding is wrong, as when "März" is decoded as "MŠrz".
+    has_inner_capital = any(letter.isupper() and not letter.isascii() for letter in word[1:])
+    return not has_inner_capital or word.replace("ß", "").isupper()
 
 
 def _is_cyrillic(text: str) -> bool:
+    """Return whether the text has Cyrillic words with ordinary case, which consist mostly of the commonest letters."""
     words = [word for word in _WORD.findall(text) if not word.isascii()]
+    if not all(map(_has_ordinary_case, words)):
+        return False
     letters = "".join(words).lower()
-    is_cased = all(word.islower() or word.istitle() or word.isupper() for word in words)
     common = sum(map(letters.count, "оеаинтсрл"))
-    return is_cased and re.fullmatch("[\u0430-\u0491]{6,}", letters) is not None and 2 * common > len(letters)
+    return re.fullmatch("[\u0430-\u0491]{6,}", letters) is not None and 2 * common > len(letters)
+
+
+def _has_ordinary_case(word: str) -> bool:
+    return word.islower() or word.istitle() or word.isupper()
 
 
 def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
@@ -123,12 +134,15 @@ def _readings(sample: bytes, head: bytes) -> dict[str, str]:
     readings = dict[str, str]()
     favoured = dict[str, str]()
     for encoding, test, currencies in _CANDIDATES:
+        is_rare = not currencies
+        if is_rare and favoured:
+            continue  # The file's currency already speaks for a common encoding.
         text = _try_decode(sample, encoding)
-        # Keep each plausible encoding, but skip the rare ones (no currencies) once a currency favours another.
-        if text is not None and (currencies or not favoured) and test(text):
-            readings[encoding] = text
-            if currencies and re.search(rb"\b(?:%b)\b" % currencies, head, re.IGNORECASE):
-                favoured[encoding] = text
+        if text is None or not test(text):
+            continue
+        readings[encoding] = text
+        if currencies and re.search(rb"\b(?:%b)\b" % currencies, head, re.IGNORECASE):
+            favoured[encoding] = text
     return favoured or readings
 
 
@@ -158,12 +172,14 @@ def _is_utf8(file: BinaryIO) -> bool:
 
 
 def _sample(file: BinaryIO) -> list[bytes]:
+    """Return some distinct short cells of the file that are not ASCII."""
     cells: dict[bytes, None] = {}
     for piece in _pieces(file):
-        if not piece.isascii():
-            cells.update(
-                (cell, None) for cell in _CELL_SEPARATORS.split(piece) if not cell.isascii() and len(cell) < 1000
-            )
+        if piece.isascii():
+            continue
+        for cell in _CELL_SEPARATORS.split(piece):
+            if not cell.isascii() and len(cell) < 1000:
+                cells[cell] = None
         if len(cells) >= _SAMPLE_MAX:
             break
     return list(cells)[:_SAMPLE_MAX]
@@ -176,7 +192,9 @@ LINE_MAX: Final = 256 * 1024
 _PIECE_BYTES: Final = 64 * 1024
 
 _BAD_CHARACTER: Final = re.compile("[\0\udc80-\udcff]")
+# Finds a character that is neither blank nor a separator.
 _FILLED: Final = re.compile(r"[^\s,;|]")
+# The pattern of what stands between a field's quotes.
 _INSIDE: Final = r'[^"]*(?:""[^"]*)*'
 
 
@@ -226,65 +244,89 @@ class CsvReader:
                 yield record
 
     def _parse_record(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
-        """Parse a record that has quotes or bad bytes, reading lines until its quotes close."""
+        """Parse a record that has quotes or bad bytes, reading lines until its quotes close.
+
+        `first`, `text` and `end` are the number, the text and the line break of its first line.
+        """
         last = first
         size = len(text)
         is_open = '"' in text and not quotes.closed.fullmatch(text)
         while is_open and (following := next(lines, None)):
+            number, line, line_end, _ = following
             # `_lines` can omit empty lines. Count them here, because they are part of the quoted field.
-            skipped = following[0] - last - 1
-            size += len(end) * (1 + skipped) + len(following[1])
+            break_count = number - last
+            size += len(end) * break_count + len(line)
             if size <= RECORD_MAX:
-                text += end * (1 + skipped) + following[1]
-            last, piece, end, _ = following
-            is_open = '"' not in piece or not quotes.closed.fullmatch('"' + piece)
+                text += end * break_count + line
+            last = number
+            end = line_end
+            is_open = '"' not in line or not quotes.closed.fullmatch('"' + line)
+
         span = f"lines {first}-{last} are" if last > first else "it is"
         if is_open:
             return TableRow(first, [], f'a quote (") opens here and never closes: {span} not read; close or remove it')
         if size > RECORD_MAX:
             return TableRow(first, [], f"{span} one record of {size} characters, at most {RECORD_MAX} are accepted")
-        tail = "" if end else text[-1:]
         if bad := _BAD_CHARACTER.search(text):
-            found = f"byte 0x{ord(bad[0]) & 0xFF:02x} at position {bad.start() + 1} is not {self.encoding}"
-            return TableRow(first, [], f"{'it contains a NUL byte' if bad[0] == chr(0) else found}: save it as UTF-8")
+            return TableRow(first, [], f"{self._describe_bad_character(bad)}: save it as UTF-8")
         try:
-            if not self.is_plain and quotes.padded.search(text):
-                self.has_padded_quotes = True
-                return TableRow(first, quotes.split_padded(text), "", tail)
-            return TableRow(first, next(csv.reader([text], delimiter=self.separator, strict=True)), "", tail)
+            fields = self._split(quotes, text)
         except csv.Error as error:
             if "new-line" in str(error):
                 return TableRow(first, [], "it has a line break of another kind inside: end all lines alike")
             return TableRow(first, [], f"{span} not valid CSV ({error}): double a quote inside a quoted field")
+        return TableRow(first, fields, "", "" if end else text[-1:])
+
+    def _describe_bad_character(self, bad: re.Match[str]) -> str:
+        if bad[0] == "\0":
+            return "it contains a NUL byte"
+        return f"byte 0x{ord(bad[0]) & 0xFF:02x} at position {bad.start() + 1} is not {self.encoding}"
+
+    def _split(self, quotes: "_Quotes", text: str) -> list[str]:
+        """Split a whole record into its fields. Raises csv.Error."""
+        if not self.is_plain and quotes.padded.search(text):
+            self.has_padded_quotes = True
+            return quotes.split_padded(text)
+        return next(csv.reader([text], delimiter=self.separator, strict=True))
 
     def _lines(self) -> Iterator["_Line"]:
-        number = 0
+        """Yield the file's lines. Empty lines may be left out."""
+        line_count = 0
+        # The start of a line that the next piece continues.
         rest = ""
+        # The character that ends the file's lines, once one has been seen.
         end = ""
         for piece in self._pieces():
             text = rest + piece
-            if not end and (found := re.search(r"\r*\n|\r(?=[^\r])", text[:LINE_MAX].replace("\r\r", "\r"))):
-                end = found[0][-1]
-            *whole, rest = text.split(end or "\n")
-            if len(rest) > LINE_MAX or (whole and len(whole[0]) > LINE_MAX):
-                number += 1 + (len(whole) if len(rest) > LINE_MAX else 0)
-                raise ConfigError(f"{self.name}, line {number} has more than {LINE_MAX:,} characters: this is no table")
-            if whole and not _FILLED.search(text):
-                number += len(whole)
-                continue
-            is_clean = not _BAD_CHARACTER.search(text) if not text.isascii() else "\0" not in text
-            if is_clean and end == "\n" and '"' not in text and "\r" not in text:
-                yield from zip(count(number + 1), whole, repeat(end), repeat(True))  # noqa: FBT003
-                number += len(whole)
-                continue
-            for line in whole:
-                number += 1
-                bare = line.removesuffix("\r") if self.is_plain else line.rstrip("\r")
-                is_simple = is_clean and '"' not in bare and "\r" not in bare and "\n" not in bare
-                yield number, bare, end if bare is line else line[len(bare) :] + end, is_simple
+            end = end or _line_end_of(text)
+            *lines, rest = text.split(end or "\n")
+            # A piece is shorter than LINE_MAX, so only a line that began in an earlier piece can be too long.
+            if len(rest) > LINE_MAX:
+                raise self._too_long(line_count + len(lines) + 1)
+            if lines and len(lines[0]) > LINE_MAX:
+                raise self._too_long(line_count + 1)
+            if _FILLED.search(text):
+                is_clean = "\0" not in text if text.isascii() else not _BAD_CHARACTER.search(text)
+                needs_care = not is_clean or '"' in text or "\r" in text
+                if end == "\n" and not needs_care:
+                    yield from zip(count(line_count + 1), lines, repeat(end), repeat(True))  # noqa: FBT003
+                else:
+                    yield from self._examined(lines, line_count + 1, end, is_clean=is_clean)
+            line_count += len(lines)
         # Some DOS-era programs end a file with Ctrl-Z, which is dropped.
         if rest := rest.removesuffix("\x1a"):
-            yield number + 1, rest.rstrip("\r"), "\r" if rest.endswith("\r") else "", False
+            yield line_count + 1, rest.rstrip("\r"), "\r" if rest.endswith("\r") else "", False
+
+    def _examined(self, lines: list[str], first: int, end: str, *, is_clean: bool) -> Iterator["_Line"]:
+        """Yield lines, numbered from `first`, that may have quotes, carriage returns or, unless clean, bad bytes."""
+        for number, line in enumerate(lines, first):
+            bare = line.removesuffix("\r") if self.is_plain else line.rstrip("\r")
+            line_break = end if bare is line else line[len(bare) :] + end
+            is_simple = is_clean and '"' not in bare and "\r" not in bare and "\n" not in bare
+            yield number, bare, line_break, is_simple
+
+    def _too_long(self, line: int) -> ConfigError:
+        return ConfigError(f"{self.name}, line {line} has more than {LINE_MAX:,} characters: this is no table")
 
     def _pieces(self) -> Iterator[str]:
         decoder = codecs.getincrementaldecoder(self.encoding)("surrogateescape")
@@ -300,6 +342,12 @@ class CsvReader:
             if not data:
                 return
             position += len(data)
+
+
+def _line_end_of(text: str) -> str:
+    """Return the last character of the text's first line break, which is LF or CR, or "" if it has none yet."""
+    found = re.search(r"\r*\n|\r(?=[^\r])", text[:LINE_MAX].replace("\r\r", "\r"))
+    return found[0][-1] if found else ""
 
 
 # One line of the file as (number, text, line break, is simple). A simple line can be parsed by `str.split`.

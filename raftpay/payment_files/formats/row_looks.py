@@ -1,4 +1,12 @@
-"""Describes the rows of a table that do not look like ordinary payments, in the terms of row_rule.py."""
+"""Describes the rows of a table that do not look like ordinary payments, in the terms of row_rule.py.
+
+A *word* is one that may mean "total", and a *label* is a cell that has such a word. A *name* is an id or an account.
+The methods of `RowLooks` see a row's cells in up to three forms:
+
+- `cells` lists all of them.
+- `filled` has those that are not empty, stripped and by index.
+- `texts` is like `filled`, but without the amount and without currencies.
+"""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -112,7 +120,8 @@ class RowLooks:
             is_paired = has_both and len(cells) >= width and cells[payer_at].strip()
             payee = cells[payee_at].strip() if is_paired else ""
             # For speed: most rows have both accounts, and either a new payee or no word for "total".
-            if payee not in not_payees and (payee != payee_above or not _PART_OF_WORD("".join(cells).lower())):
+            has_payee = payee not in not_payees
+            if has_payee and (payee != payee_above or not _PART_OF_WORD("".join(cells).lower())):
                 self._above = cells
                 self._has_texts = True
                 yield row, None
@@ -131,15 +140,25 @@ class RowLooks:
         return _stem_of(" ".join(labels)) if labels else None
 
     def _see(self, cells: list[str]) -> Look | Note | None:
+        """Describe a row that is not plainly ordinary, and remember what the next rows are compared with."""
         header = self._columns.names
         if cells[1:] == header[1:] and cells[0].strip().lstrip("\ufeff") == header[0].strip():
             return Note.MARKED
         filled = {at: text for at, cell in enumerate(cells) if (text := cell.strip())}
-        if len(filled) == 1 and (single := self._single_cell(cells, *next(iter(filled.items())))):
-            return single
-        texts = {at: text for at, text in filled.items() if at != self._amount_at and not self._is_unit(at, text)}
-        stands_out = _PART_OF_WORD("".join(cells).lower()) or (self._has_texts and not texts)
-        look = self._look(cells, filled, texts) if stands_out else None
+        if len(filled) == 1:
+            ((at, text),) = filled.items()
+            if description := self._single_cell(cells, at, text):
+                return description
+
+        texts = {}
+        for at, text in filled.items():
+            if at != self._amount_at and not self._is_unit(at, text):
+                texts[at] = text
+        is_unusually_bare = self._has_texts and not texts
+        look = None
+        if is_unusually_bare or _PART_OF_WORD("".join(cells).lower()):
+            look = self._look(cells, filled, texts)
+
         if look is None or look.may_be_paid:
             self._above = cells
             self._has_texts |= bool(texts)
@@ -148,15 +167,18 @@ class RowLooks:
         return look
 
     def _single_cell(self, cells: list[str], at: int, text: str) -> Look | Note | None:
+        """Describe a row whose only filled cell, at the index `at`, may be a total or a remark."""
         word, _, rest = text.partition(" ")
-        if _LEADING(word.lower()) and notation.split_amount(rest):
+        if _LEADING(word.lower()) and notation.split_amount(rest):  # As in "Total 12.50".
             return Look(Names.MISSING, Label.EXACT, word, rest)
         words, _, last = text.rpartition(" ")
-        if _has_word(words) and notation.split_amount(last) and _LIKE_DATA(last):
+        if _has_word(words) and notation.split_amount(last) and _LIKE_DATA(last):  # As in "Sales total 12.50".
             return Look(Names.ONE_MISSING, _label([words], has_other_text=False), words, last)
+        if not rest or _LIKE_DATA(text) or notation.split_amount(text):
+            return None
         # A remark must lack more than an amount, or it could be the reference of an unfinished payment.
         lacks_more = len(cells) == 1 or _PAYEE in self._name_places or self._currency_at not in (None, at)
-        if not (rest and lacks_more) or _LIKE_DATA(text) or notation.split_amount(text):
+        if not lacks_more:
             return None
         return Note.MARKED if text.startswith("#") else Note.FOOTNOTE
 
@@ -172,30 +194,35 @@ class RowLooks:
         return text.upper() in map(notation.currency_code, known)
 
     def _look(self, cells: list[str], filled: dict[int, str], texts: dict[int, str]) -> Look | None:
-        """`filled` has the cells that are not empty, by index. `texts` has those that are no amount or currency."""
+        """Describe a row that has an amount, and either a label or no text. Return None for any other row."""
         labels = {at: text for at, text in filled.items() if _has_word(text)}
         amount = self._amount(cells)
         if amount is None or (texts and not labels):
             return None
-        own = {name: at for name, at in self._name_places.items() if at in texts and self._is_name(name, texts)}
-        apart = [text for at, text in labels.items() if at not in own.values()]
-        names = self._names(own, filled, texts)
-        if "amount" not in self._columns.form.required:
-            # In a file of accounts, a row with an id or a currency is an account, even one named "total".
-            if own or self._currency_at is None or self._currency_at in filled:
-                return None
-            names = Names.MISSING
-        if labels and not apart:
-            # The only such word is in an id or account, such as total:fr.
-            text = " ".join(labels.values())
-            is_person = text == _GIVEN_NAME and len(texts) > 1
-            names = Names.SAME_ACCOUNT if _EXACT(text.lower()) and not is_person else Names.NEW_ACCOUNT
-            label = Label.LEADING if text == _GIVEN_NAME else _label([text], has_other_text=False)
-            return Look(names, label, text, amount)
-        look = Look(names, _label(apart, has_other_text=len(texts) > 1), " ".join(apart), amount)
+        own = self._own_names(texts)
+        is_file_of_accounts = "amount" not in self._columns.form.required
+        if is_file_of_accounts and self._is_account_row(own, filled):
+            return None
+
+        plain_labels = [text for at, text in labels.items() if at not in own.values()]
+        if labels and not plain_labels:
+            return _look_with_word_in_name(" ".join(labels.values()), amount, has_other_text=len(texts) > 1)
+        names = Names.MISSING if is_file_of_accounts else self._names(own, filled, texts)
+        look = Look(names, _label(plain_labels, has_other_text=len(texts) > 1), " ".join(plain_labels), amount)
         # Some words also begin ordinary names, as in "Suma Foods". Beside an id or account they count only alone.
-        is_name = own and look.may_be_paid and look.label is Label.LEADING and not _LOOSE(look.text.lower())
-        return None if is_name else look
+        is_like_a_firm = look.label is Label.LEADING and not _LOOSE(look.text.lower())
+        if is_like_a_firm and own and look.may_be_paid:
+            return None
+        return look
+
+    def _is_account_row(self, own: dict[str, int], filled: dict[int, str]) -> bool:
+        """In a file of accounts, a row with an id or a currency is an account, even one named "total"."""
+        return bool(own) or self._currency_at is None or self._currency_at in filled
+
+    def _own_names(self, texts: dict[int, str]) -> dict[str, int]:
+        """Return the index of each id and account that the row names, by raftpay's name for its column."""
+        written = {column: at for column, at in self._name_places.items() if at in texts}
+        return {column: at for column, at in written.items() if self._is_name(column, texts)}
 
     def _amount(self, cells: list[str]) -> str | None:
         """Return the cell in the amount's column. A total may stand in another column, if it is the only number."""
@@ -213,6 +240,7 @@ class RowLooks:
             return not _has_word(text)
         if text == self._columns.values.get(column) or not _EXACT(text.lower()):
             return True
+        # The text is just a word such as "total". It is an account only if the rest of the row looks like a payment.
         if column == "id" or column in self._columns.values:
             return False
         if column == _PAYER and _PAYEE in self._name_places:
@@ -223,24 +251,37 @@ class RowLooks:
         return may_be_account and (text.islower() or len(texts) > 1)
 
     def _names(self, own: dict[str, int], filled: dict[int, str], texts: dict[int, str]) -> Names:
-        """`own` has the index of each id and account that the row names."""
-        missing = {name for name in self._name_places if name not in own and self._is_missing(name, filled)}
-        if self._currency_at not in (None, *filled) and "currency" not in self._columns.values:
-            missing.add("currency")
-        if missing & {_PAYER, _PAYEE} or (missing and not own):
-            has_label_as_id = "id" in missing and self._name_places["id"] in texts
-            gaps = sum(at not in filled for at, cell in enumerate(self._above) if cell.strip())
-            is_sparse = len(texts) == 1 and gaps > 1
-            return Names.MISSING if len(missing) > 1 or has_label_as_id or is_sparse else Names.ONE_MISSING
-        if own.keys() - {"id"}:
-            account = _PAYEE if _PAYEE in own else _PAYER
-            is_same = (
-                account in self._columns.values or texts[own[account]] == cell_at(self._above, own[account]).strip()
-            )
-            return Names.SAME_ACCOUNT if is_same else Names.NEW_ACCOUNT
+        """Classify what the row has in the columns for names. `own` is the result of `_own_names`."""
+        missing = self._missing_columns(own, filled)
+        lacks_account = _PAYER in missing or _PAYEE in missing
+        if lacks_account or (missing and not own):
+            return Names.ONE_MISSING if self._may_lack_one_cell(missing, filled, texts) else Names.MISSING
+        for column in (_PAYEE, _PAYER):
+            if column in own:
+                at = own[column]
+                is_same = column in self._columns.values or texts[at] == cell_at(self._above, at).strip()
+                return Names.SAME_ACCOUNT if is_same else Names.NEW_ACCOUNT
         if own:
             return Names.ID
         return Names.SET_PAYEE if _PAYEE in self._name_places and not self._has_set_payee else Names.UNNEEDED
+
+    def _missing_columns(self, own: dict[str, int], filled: dict[int, str]) -> set[str]:
+        """Return the columns in which the row lacks a name or a currency that a payment needs."""
+        unnamed = self._name_places.keys() - own.keys()
+        missing = {column for column in unnamed if self._is_missing(column, filled)}
+        if self._currency_at not in (None, *filled) and "currency" not in self._columns.values:
+            missing.add("currency")
+        return missing
+
+    def _may_lack_one_cell(self, missing: set[str], filled: dict[int, str], texts: dict[int, str]) -> bool:
+        """Return whether a row that cannot be sent may be a payment in which a single cell was forgotten."""
+        if len(missing) > 1:
+            return False
+        has_label_as_id = "id" in missing and self._name_places["id"] in texts
+        # Count the cells that are empty in this row, but not in the payment above.
+        gap_count = sum(at not in filled for at, cell in enumerate(self._above) if cell.strip())
+        is_sparse = len(texts) == 1 and gap_count > 1
+        return not has_label_as_id and not is_sparse
 
     def _is_missing(self, column: str, filled: dict[int, str]) -> bool:
         """Return whether a row that has no name in this column cannot be sent."""
@@ -249,6 +290,15 @@ class RowLooks:
             return True
         # A column of ids may be empty throughout.
         return bool(cell_at(self._above, at).strip()) if column == "id" else column not in self._columns.values
+
+
+def _look_with_word_in_name(text: str, amount: str, *, has_other_text: bool) -> Look:
+    """Describe a row whose only word for a total is in an id or an account, such as total:fr."""
+    if text == _GIVEN_NAME:
+        names = Names.NEW_ACCOUNT if has_other_text else Names.SAME_ACCOUNT
+        return Look(names, Label.LEADING, text, amount)
+    names = Names.SAME_ACCOUNT if _EXACT(text.lower()) else Names.NEW_ACCOUNT
+    return Look(names, _label([text], has_other_text=False), text, amount)
 
 
 def _has_word(text: str) -> bool:

@@ -113,11 +113,11 @@ _RULE: Final = (
 
 @cache
 def verdict_of(facts: Facts) -> Verdict:
-    return next(
-        verdict
-        for names, labels, sums, places, verdict in _RULE
-        if facts.names in names and facts.label in labels and facts.sum in sums and facts.place in places
-    )
+    for names, labels, sums, places, verdict in _RULE:
+        fits_row = facts.names in names and facts.label in labels
+        if fits_row and facts.sum in sums and facts.place in places:
+            return verdict
+    raise AssertionError("the rule's last line fits all facts")
 
 
 def may_prove_a_total(facts: Facts) -> bool:

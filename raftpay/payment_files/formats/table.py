@@ -25,10 +25,12 @@ from raftpay.payment_files.formats.columns import (
     column_key,
     find_header,
     missing_columns_error,
+    quoted,
 )
-from raftpay.payment_files.formats.csv_reader import CsvReader, TableRow, cell_at, encoding_of
+from raftpay.payment_files.formats.csv_reader import CsvReader, TableRow, encoding_of
 from raftpay.payment_files.formats.key_columns import KeyColumns
 from raftpay.payment_files.formats.source import LineSource
+from raftpay.payment_files.formats.table_checks import IBAN, ID_COLUMNS, TableChecks
 from raftpay.payment_files.formats.totals import RowJudge, RowVerdicts
 from raftpay.payment_files.formats.unused_columns import check_unused_cells, check_unused_names
 from raftpay.payment_files.forms import KEY, Form, LineError, PaymentForm, is_metadata_column, malformed
@@ -38,17 +40,11 @@ from raftpay.payment_files.options import Noun, PayOptions
 from raftpay.payment_files.spool import FileCopy
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
-_IDS: Final = ("id", "debit_account", "credit_account")
 _SETTINGS: Final = frozenset(("code", "pending", "timeout_s", "flags", "overdraft_limit"))
-_IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}( [A-Z0-9]{4}){2,7}( [A-Z0-9]{1,3})?|[0-9]{4}( [0-9]{4}){3}( [0-9]{1,3})?")
 _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
 # Only a row that contains one of these characters needs its cells checked for spreadsheet escapes and damage.
 _SUSPECT: Final = re.compile("['\"\r\n+]").search
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
-_LIKE_A_LINE: Final = "looks like a line of the table: move it below. If it is a title, end its text with a colon"
-# As in "Created:" and "Batch no".
-_CAPTION_ENDS: Final = (":", " no", " no.", " number")
-_YEAR: Final = re.compile("20[1-4][0-9]").fullmatch
 
 
 def open_text(copy: FileCopy, options: PayOptions) -> "TableSource":
@@ -68,40 +64,55 @@ class TableSource(LineSource):
         columns = self._columns = find_header(tables, options)
         check_header(columns, options)
         self._key = KeyColumns(columns, options) if options.layout.key_columns else None
+        # The reader of a text file, or None for a workbook.
         self._text = columns.rows if isinstance(columns.rows, CsvReader) else None
-        self._is_plain = False
+        # Whether cells are taken as they are, without any conversion. Only `legacy_reading` does that.
+        self._is_legacy = False
+        # The line that `read` has reached.
         self._line = 0
+
         survey = self._survey = TableSurvey(columns, self._rows())
         self._amounts = AmountReader(columns, survey, options, self._text.separator if self._text else "")
         verdicts = self._verdicts = RowJudge(columns, survey, self._amounts).judge(self._rows())
         self.disputed = list(verdicts.disputed.values())
         check_unused_names(columns, self._data_rows(), options)
-        if columns.missing and not (
-            survey.has_units or len(notation.currencies_of(columns.unit)) == 1 or self._is_yuan
-        ):
+        # Only the column for the currency can still be missing.
+        if columns.missing and not self._is_currency_implied:
             raise missing_columns_error(columns, options)
-        place = columns.places.get("id")
-        if place is not None and not survey.has_ids and column_key(columns.names[place]) != "id":
-            del columns.places["id"]
-        self.has_ids = "id" in columns.places
-        self.shift = int(columns.line == 0)
-        self.lines = max(copy.lines if self._text else 0, survey.last.line) + self.shift
-        if options.layout.meaning:
-            self.content = digest(copy.content + options.layout.meaning)
-        if self._key:
-            self._use_key(self._key)
-        self.is_read_differently = bool(options.layout.meaning) or any(map(is_metadata_column, columns.places))
-        if copy.is_pipe:
-            # A pipe has no file name, so derive one from its first data row. A later, longer copy gets the same name.
-            self.name = "pipe-" + digest(ascii(next(self._rows(), survey.last).fields))[:8]
-        self._check_titles()
-        self._check_end()
-        self._check_units()
+        self._identify()
+
+        checks = TableChecks(columns, survey, self._amounts, options)
+        checks.check_titles()
+        if survey.last.line not in verdicts.totals:
+            checks.check_end()
+        checks.check_units()
         check_unused_cells(columns, self._data_rows(), options)
         if verdicts.wrong_total:
             raise ConfigError(f"{options.path}, {verdicts.wrong_total}")
-        self.understood += self._described()
+        self.understood += self._describe_format()
+        self.understood += self._describe_columns()
         self._publish_verdicts()
+
+    def _identify(self) -> None:
+        """Set the attributes from which the ids of the file and of its payments are made."""
+        columns = self._columns
+        meaning = self.options.layout.meaning
+        id_at = columns.places.get("id")
+        # Drop an empty column of ids if it has another program's name, such as PayPal's optional "Reference ID".
+        if id_at is not None and not self._survey.has_ids and column_key(columns.names[id_at]) != "id":
+            del columns.places["id"]
+        self.has_ids = "id" in columns.places
+        self.shift = int(columns.line == 0)
+        self.lines = max(self.copy.lines if self._text else 0, self._survey.last.line) + self.shift
+        if meaning:
+            self.content = digest(self.copy.content + meaning)
+        if self._key:
+            self._use_key(self._key)
+        self.is_read_differently = bool(meaning) or any(map(is_metadata_column, columns.places))
+        if self.copy.is_pipe:
+            # A pipe has no file name, so derive one from its first data row. A later, longer copy gets the same name.
+            first_row = next(self._rows(), self._survey.last)
+            self.name = "pipe-" + digest(ascii(first_row.fields))[:8]
 
     def _use_key(self, key: KeyColumns) -> None:
         if self.has_ids:
@@ -128,20 +139,31 @@ class TableSource(LineSource):
         self._publish_verdicts()
 
     @property
+    def _is_currency_implied(self) -> bool:
+        """Whether the amounts or the name of their column say which currency they are in."""
+        return self._survey.has_units or len(notation.currencies_of(self._columns.unit)) == 1 or self._is_yuan
+
+    @property
     def _is_yuan(self) -> bool:
+        """Whether the amounts are in 元 and the header is in simplified Chinese. Other countries use that sign too."""
         return self._columns.unit == "元" and any("额" in name or "资" in name for name in self._columns.names)
 
     def legacy_reading(self) -> LineSource | None:
         columns = self._columns
         text = self._text
-        if self._key or not (text and text.separator == "," and columns.is_documented and not columns.titles):
+        if self._key or text is None:
+            return None
+        if text.separator != "," or text.encoding.upper().startswith(("UTF-16", "UTF-32")):
+            return None
+        if not columns.is_documented or columns.titles:
             return None
         known = (*columns.form.required, *columns.form.optional)
-        places = {name: place for place, each in enumerate(columns.names) if (name := each.strip().lower()) in known}
-        if ("id" in places) != self.has_ids or text.encoding.upper().startswith(("UTF-16", "UTF-32")):
+        names = [name.strip().lower() for name in columns.names]
+        places = {name: place for place, name in enumerate(names) if name in known}
+        if ("id" in places) != self.has_ids:
             return None
         before = copying.copy(self)
-        before._is_plain = True
+        before._is_legacy = True
         before._text = CsvReader(text.file, text.name, is_plain=True)
         before._columns = ColumnMapping(before._text, columns.form, columns.line, columns.names, places=places)
         before._verdicts = RowVerdicts()
@@ -170,15 +192,14 @@ class TableSource(LineSource):
     def read(self, form: Form) -> Iterator[ParsedLine]:
         skipped_rows = self._verdicts.skipped
         doubtful = self._verdicts.doubtful
+        # A doubtful row is validated by a form of its own, which leaves the state of `form` alone.
         trial_form = PaymentForm("", None, self.options.exponents) if form.noun == Noun.PAYMENTS else form
         columns = self._columns
         places = list(columns.places.items())
         width = len(columns.names)
         amount = columns.amount
-        nameless = [place for place, name in enumerate(columns.names) if not name.strip()]
-        nameless = [place for place in nameless if place not in columns.places.values()]
-        is_plain = self._amounts.is_plain and not (columns.values or "source_currency" in columns.places)
-        is_plain &= self._text is not None
+        nameless = columns.nameless
+        may_skip_conversion = self._may_skip_conversion
         for line, cells, problem, _ in self._rows():
             if line in skipped_rows:
                 continue
@@ -193,14 +214,14 @@ class TableSource(LineSource):
                 if _SUSPECT("".join(cells)):
                     self._unescape(fields, cells)
                 # For speed, skip the conversion if the row is already in raftpay's format, as most rows are.
-                if not (is_plain and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
+                if not (may_skip_conversion and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
                     self._normalise(fields, cells)
                 if self._key:
                     fields["id"] = self._key.take_id(fields)
                 if line in doubtful:
                     # A row that could not be sent anyway keeps the result that says what it lacks.
                     trial_form.event(fields, line)
-                    raise malformed("")
+                    raise malformed("")  # The handler below adds the reason for the doubt.
                 yield line, form.event(fields, line)
             except LineError as error:
                 reason = "; ".join(filter(None, (error.reason, doubtful.get(line))))
@@ -208,34 +229,60 @@ class TableSource(LineSource):
                 yield line, Rejection(line, given_id, error.result, error.iso_reason, reason)
         self.is_read_differently |= self._text is not None and self._text.has_padded_quotes
 
+    @property
+    def _may_skip_conversion(self) -> bool:
+        """Whether a row needs no conversion if its own cells are in raftpay's format."""
+        if self._text is None or not self._amounts.is_plain:
+            return False
+        return not self._columns.values and "source_currency" not in self._columns.places
+
     @staticmethod
     def _is_documented(fields: dict[str, str]) -> bool:
+        """Return whether a row has a currency with cents, and its accounts and numbers are in raftpay's format."""
         is_spaced = " " in fields.get("debit_account", " ") or " " in fields.get("credit_account", " ")
         is_float = "." in fields.get("code", "") or "." in fields.get("timeout_s", "")
         return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not (is_spaced or is_float)
 
     def _fit_to_header(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
-        """Pad or trim a row to the header's width. Raises LineError if that could lose or misplace a value."""
+        """Pad a row to the header's width. Raises LineError if its length could mean a lost or misplaced value."""
         if problem:
             raise malformed(problem)
-        columns = self._columns
         width = len(self._columns.names)
-        omitted = {name for name, place in columns.places.items() if place >= len(cells)}
-        is_short = bool(omitted & {*columns.form.required, "id", MINOR}) and columns.line > 0
-        # A short row that ends in "true" probably lacks an earlier cell. Padding it could turn a hold into a payment.
-        is_short |= bool(omitted & {"pending", "flags", "overdraft_limit"}) and self._is_misplaced(cells[-1])
-        # A row that is too long may have an unquoted separator, which shifts text into columns such as `code`.
-        is_pushed = len(cells) > width and len(self._survey.widths) > 1 and bool(columns.places.keys() & _SETTINGS)
-        if is_short or is_pushed or "".join(cells[width:]).strip() or (self._is_plain and len(cells) != width):
-            mark = self._text.separator if self._text else ","
-            hint = f": put a field that has {'a comma' if mark == ',' else repr(mark)} in double quotes"
-            raise malformed(f"it has {len(cells)} fields, the header has {width}{hint if len(cells) > width else ''}")
+        if len(cells) > width and not self._may_trim(cells):
+            separator = self._text.separator if self._text else ","
+            shown = "a comma" if separator == "," else repr(separator)
+            raise malformed(
+                f"it has {len(cells)} fields, the header has {width}: put a field that has {shown} in double quotes"
+            )
+        if len(cells) < width and not self._may_pad(cells):
+            raise malformed(f"it has {len(cells)} fields, the header has {width}")
         cells = cells + [""] * (width - len(cells))
-        if stray := next((text for place in nameless if (text := cells[place].strip())), ""):
-            raise malformed(f"{stray[:40]!r} is in a column without a name: put a field that has a comma in quotes")
+        for place in nameless:
+            if stray := cells[place].strip():
+                raise malformed(f"{stray[:40]!r} is in a column without a name: put a field that has a comma in quotes")
         return cells
 
+    def _may_trim(self, cells: list[str]) -> bool:
+        """Return whether the cells beyond the header's width may be ignored."""
+        columns = self._columns
+        if self._is_legacy or "".join(cells[len(columns.names) :]).strip():
+            return False
+        # If only some rows are too long, an unquoted separator may have shifted text into columns such as `code`.
+        return len(self._survey.widths) <= 1 or _SETTINGS.isdisjoint(columns.places)
+
+    def _may_pad(self, cells: list[str]) -> bool:
+        """Return whether the cells that a short row lacks may be taken as empty."""
+        if self._is_legacy:
+            return False
+        columns = self._columns
+        omitted = {name for name, place in columns.places.items() if place >= len(cells)}
+        if omitted & {*columns.form.required, "id", MINOR} and columns.line > 0:
+            return False
+        # A short row that ends in "true" probably lacks an earlier cell. Padding it could turn a hold into a payment.
+        return not (omitted & {"pending", "flags", "overdraft_limit"} and self._is_misplaced(cells[-1]))
+
     def _is_misplaced(self, cell: str) -> bool:
+        """Return whether a cell looks like a value of `pending`, `flags` or `overdraft_limit`."""
         is_limit = "overdraft_limit" in self._columns.places and notation.split_amount(cell) is not None
         return is_limit or cell.strip().lower() in ("true", "yes", "1", "closed") or "_must_not_" in cell
 
@@ -248,54 +295,60 @@ class TableSource(LineSource):
                     "field. If the quotes are ditto marks, write the text out"
                 )
         for name, cell in fields.items():
-            if (name in _IDS or name == "reference") and csv_writer.SCIENTIFIC.fullmatch(cell.strip()):
+            if (name in ID_COLUMNS or name == "reference") and csv_writer.SCIENTIFIC.fullmatch(cell.strip()):
                 raise malformed(
                     f"{name} is {cell.strip()}: a spreadsheet has rounded a long number. Export the file again with "
                     "this column as text"
                 )
-            if not self._is_plain and cell.startswith(("'", '="')):
+            if not self._is_legacy and cell.startswith(("'", '="')):
                 formula = _TEXT_FORMULA.fullmatch(cell)
                 fields[name] = formula[1] if formula else csv_writer.unescape_cell(cell)
                 self.is_read_differently |= fields[name] != cell
 
     def _has_payment(self, cell: str, separator: str) -> bool:
+        """Return whether a quoted cell of several lines seems to contain a whole line of the table."""
         places = self._columns.places
         pieces = re.split(f"[\r\n{separator}]", cell)
         needed = sum(name in places for name in (*self._columns.form.required, MINOR))
         has_amount = "credit_account" not in places or any(map(notation.split_amount, pieces))
-        has_currency = "currency" not in places or any(
-            notation.currencies_of(piece) or piece.strip() in (*self.options.own_currencies, *self.options.exponents)
-            for piece in pieces
-        )
+        has_currency = "currency" not in places or any(map(self._is_currency, pieces))
         return cell.count(separator) >= needed and has_amount and has_currency
+
+    def _is_currency(self, text: str) -> bool:
+        own = (*self.options.own_currencies, *self.options.exponents)
+        return bool(notation.currencies_of(text)) or text.strip() in own
 
     def _normalise(self, fields: dict[str, str], cells: list[str]) -> None:
         """Convert a row's fields, in place, to the documented format that forms.py expects."""
         columns = self._columns
         cell = fields.get(columns.amount, "")
-        if not self._is_plain:
-            self._tidy(fields, cell)
-        place = columns.places.get(columns.amount, len(cells)) + 1
+        if not self._is_legacy:
+            self._tidy(fields)
+            self._fill_in(fields, cell)
+        next_place = columns.places.get(columns.amount, len(cells)) + 1
         currency = fields["currency"].strip()
         try:
-            if place < len(cells):
-                beside = next((name for name, at in columns.places.items() if at == place), "")
-                self._amounts.check_whole(cell.strip(), cells[place], beside, currency)
-            if cell.strip() and not self._is_plain:
+            if next_place < len(cells):
+                next_column = next((name for name, at in columns.places.items() if at == next_place), "")
+                self._amounts.check_whole(cell.strip(), cells[next_place], next_column, currency)
+            if cell.strip() and not self._is_legacy:
                 cell = self._amounts.plain(cell, currency)
         except money.AmountError as error:
             result = "overdraft_limit_invalid" if columns.amount == "overdraft_limit" else "amount_invalid"
             raise LineError(result, "AM12", f"{columns.amount}: {error}") from error
         fields["amount" if columns.amount == MINOR else columns.amount] = cell
 
-    def _tidy(self, fields: dict[str, str], amount: str) -> None:
+    def _tidy(self, fields: dict[str, str]) -> None:
+        """Undo the ways in which people and programs commonly write a value differently."""
         # Strip the reference's leading space only if other cells have one too, as in a file with ", " separators.
         reference = fields.get("reference", "")
-        if reference.startswith(" ") and any(fields.get(name, "").startswith(" ") for name in ("currency", *_IDS)):
+        if reference.startswith(" ") and any(
+            fields.get(name, "").startswith(" ") for name in ("currency", *ID_COLUMNS)
+        ):
             fields["reference"] = reference.strip()
             self.is_read_differently = True
-        for name in _IDS:
-            if _IBAN.fullmatch(fields.get(name, "").strip()):
+        for name in ID_COLUMNS:
+            if IBAN.fullmatch(fields.get(name, "").strip()):
                 fields[name] = fields[name].replace(" ", "")
         for name in ("code", "timeout_s"):
             # Accept 7.0 for 7, because pandas writes integers that way in a column that has empty cells.
@@ -303,6 +356,9 @@ class TableSource(LineSource):
                 fields[name] = fields[name].strip().removesuffix(".0")
         if "currency" in fields:
             fields["currency"] = notation.currency_code(fields["currency"])
+
+    def _fill_in(self, fields: dict[str, str], amount: str) -> None:
+        """Add the values of --set, and the currency if it is implied. Raises LineError if the row contradicts them."""
         for name, given in self._columns.values.items():
             value = notation.currency_code(given) if name == "currency" else given
             if fields.get(name, "").strip() not in ("", value):
@@ -320,87 +376,20 @@ class TableSource(LineSource):
         if source not in ("", fields["currency"]):
             raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
 
-    def _check_titles(self) -> None:
-        """Raise ConfigError if a row above the header looks like data, which happens when the header is sorted too."""
-        for line, cells, problem, _ in self._columns.titles:
-            if problem or not self._is_title(cells):
-                raise ConfigError(
-                    f"{self.options.path}, line {line} is above the header (line {self._columns.line}), and "
-                    f"{problem or _LIKE_A_LINE}"
-                )
-
-    def _is_title(self, cells: list[str]) -> bool:
-        columns = self._columns
-        fields = {name: cell_at(cells, place).strip() for name, place in columns.places.items()}
-        is_filled = all(text for name, text in fields.items() if name in (*columns.form.required, MINOR))
-        if not is_filled or any(cell.strip().endswith(_CAPTION_ENDS) for cell in cells):
-            return True
-        if self.options.noun is Noun.ACCOUNTS:
-            currency = fields.get("currency", cells[0])
-            return not (notation.split_amount(currency) or notation.currencies_of(currency))
-        amount = fields[columns.amount]
-        if not notation.split_amount(amount):
-            # A payment whose amount and currency are swapped is no title.
-            return not (notation.currencies_of(amount) and any(map(notation.split_amount, cells)))
-        has_phrase = any(" " in text and not _IBAN.fullmatch(text) for name, text in fields.items() if name in _IDS)
-        is_year = bool(_YEAR(amount)) and not self._survey.has_whole_amounts
-        if "credit_account" in fields:
-            return has_phrase and is_year
-        return has_phrase or is_year
-
-    def _check_end(self) -> None:
-        """Raise ConfigError if the file may be truncated: it has no final line break, and its last field may be cut."""
-        line, cells, _, tail = self._survey.last
-        if not tail or self.options.layout.complete or self.options.is_lenient or line in self._verdicts.totals:
-            return
-        columns = self._columns
-        name = next((name for name, place in columns.places.items() if place == len(cells) - 1), "")
-        last = cells[-1].strip()
-        is_whole = (
-            tail == '"'
-            or not name
-            or (name == "currency" and last.upper() in money.EXPONENTS)
-            or (name == "pending" and last.lower() in ("true", "false", "yes", "no"))
-            or (name in ("amount", "overdraft_limit") and self._has_all_decimals(cells))
-        )
-        if (
-            not is_whole
-            or len(cells) < min(len(columns.names), max(self._survey.widths, default=0))
-            or (len(cells) <= max(columns.places.values()) and columns.line > 0)
-        ):
-            raise ConfigError(
-                f"{self.options.path} may be truncated: line {line} has no line break at its end, and its last field "
-                "may be cut short. If the file is complete, add one or give --complete. Nothing was sent"
-            )
-
-    def _has_all_decimals(self, cells: list[str]) -> bool:
-        """Return whether the last cell ends in two decimals, with the same decimal mark as the other amounts."""
-        mark = self._amounts.mark
-        place = self._columns.places.get("currency")
-        currency = self._columns.values.get("currency", "") if place is None else cell_at(cells, place)
-        is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
-        return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
-
-    def _check_units(self) -> None:
-        columns = self._columns
-        layout = self.options.layout
-        is_settled = self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)
-        if columns.is_stripe and not is_settled:
-            name = columns.names[columns.places["amount"]].strip()
-            raise ConfigError(
-                f"{self.options.path} has Stripe's columns and only whole amounts, which may be cents. If they are: "
-                f"--map {MINOR}={name}. If 12 means 12.00: --map amount={name}"
-            )
-
-    def _described(self) -> Iterator[str]:
-        columns = self._columns
-        text = self._text
-        if text:
-            yield f"{text.encoding}, separated by {_SEPARATORS[text.separator]}"
+    def _describe_format(self) -> Iterator[str]:
+        """Yield phrases that tell the user how the file was read."""
+        if self._text:
+            yield f"{self._text.encoding}, separated by {_SEPARATORS[self._text.separator]}"
         if self._amounts.mark:
             yield f"decimal {notation.MARKS[self._amounts.mark]}"
-        if columns.titles or not columns.line:
-            yield f"header in line {columns.line}" if columns.line else "no header"
+        if not self._columns.line:
+            yield "no header"
+        elif self._columns.titles:
+            yield f"header in line {self._columns.line}"
+
+    def _describe_columns(self) -> Iterator[str]:
+        """Yield phrases that tell the user where the values come from, and which columns and titles are not read."""
+        columns = self._columns
         for name, place in columns.places.items():
             if column_key(columns.names[place]) != column_key(name) and not name.startswith(KEY):
                 yield f"{name} from {columns.names[place].strip()!r}"
@@ -409,10 +398,10 @@ class TableSource(LineSource):
         for name, value in columns.values.items():
             yield f"{name} is {value!r}"
         if columns.unused and columns.line:
-            listed = [repr(name[:40]) for name in columns.unused[:20]]
-            unlisted_count = len(columns.unused) - len(listed)
-            yield f"ignored: {', '.join(listed)}" + (f" and {unlisted_count:,} more" if unlisted_count else "")
-        place = columns.places.get(columns.amount, len(columns.names))
+            unlisted_count = len(columns.unused[20:])
+            more = f" and {unlisted_count:,} more" if unlisted_count else ""
+            yield f"ignored: {quoted(columns.unused[:20])}{more}"
+        amount_at = columns.places.get(columns.amount, len(columns.names))
         for line, cells, _, _ in columns.titles:
-            if place < len(cells) and notation.split_amount(cells[place]):
-                yield f"left out as a title: line {line} ({cells[place].strip()})"
+            if amount_at < len(cells) and notation.split_amount(cells[amount_at]):
+                yield f"left out as a title: line {line} ({cells[amount_at].strip()})"

@@ -1,4 +1,10 @@
-"""Refuses a table for a column that is not read: for an unknown name, or for a warning sign such as "cancelled".
+"""Refuses a table because of a column that is not read, so that no line is paid against what such a column says.
+
+There are two reasons for a refusal:
+
+1. The header has a name that raftpay does not know, and which may be a typing error (`check_unused_names`).
+2. A cell is a *warning sign*, such as "cancelled" or a date in the future (`check_unused_cells`). `_UnusedColumn` lists
+   the kinds of sign.
 
 Only --ignore and --ignore-columns turn the search for such signs off. So a refusal that suggests one of them first
 reads the whole table, and names every sign that the option would let through.
@@ -10,7 +16,7 @@ import shlex
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftpay import money
 from raftpay.errors import ConfigError
@@ -68,6 +74,7 @@ NOT_TO_PAY: Final = frozenset(
 )
 # A message shows this many values and line numbers for each kind of sign in a column, and counts the rest.
 _SHOWN_MAX: Final = 10
+# Matches a date such as 2026-03-02, 2. 3. 26 or 03/02/2026. The groups are a number, a separator and two more numbers.
 _DATE: Final = re.compile(r"([0-9]{1,4})([-./年]) ?([0-9]{1,2})[-./月] ?([0-9]{1,4})").match
 _NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
 
@@ -84,23 +91,33 @@ class _Cells:
         self.count += 1
         if len(self.lines) < _SHOWN_MAX:
             self.lines.append(line)
+        # Keep one value more than is shown, to know that there are others.
         if cell not in self.values and len(self.values) <= _SHOWN_MAX:
             self.values.append(cell)
 
     def __str__(self) -> str:
-        values = quoted(self.values[:_SHOWN_MAX]) + (" and other values" if len(self.values) > _SHOWN_MAX else "")
-        more = f" and {self.count - len(self.lines):,} more" if self.count > len(self.lines) else ""
-        return f"{values} in {'line' if self.count == 1 else 'lines'} {', '.join(map(str, self.lines))}{more}"
+        values = quoted(self.values[:_SHOWN_MAX])
+        if len(self.values) > _SHOWN_MAX:
+            values += " and other values"
+        lines = ", ".join(map(str, self.lines))
+        if self.count > len(self.lines):
+            lines += f" and {self.count - len(self.lines):,} more"
+        return f"{values} in {'line' if self.count == 1 else 'lines'} {lines}"
 
 
-# The cells with a warning sign, by their column's name and the objection to them, in the order of the table.
-# The objection "" is for the other cells of a column that holds a status.
-_Signs = dict[tuple[str, str], _Cells]
+class _Sign(NamedTuple):
+    """One kind of noteworthy cell in one column."""
+
+    column: str
+    # Why such a cell speaks against paying its line, as the end of a sentence that quotes the cell. It is None for the
+    # harmless cells of a status column, which a message shows for comparison.
+    objection: str | None
 
 
 def check_unused_names(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
     """Raise ConfigError if the header has an unknown column."""
-    if not (unknown := unknown_columns(columns, options)):
+    unknown = unknown_columns(columns, options)
+    if not unknown:
         return
     first, *others = unknown
     form = columns.form
@@ -110,7 +127,7 @@ def check_unused_names(columns: ColumnMapping, rows: Iterable[TableRow], options
         f"here: {hint}expected {', '.join(form.required)}, optionally {', '.join(form.optional)}"
     ]
     if others:
-        names = (repr(one.name[:40]) + (f" (did you mean {one.similar}?)" if one.similar else "") for one in others)
+        names = (_with_suggestion(other.name, other.similar) for other in others)
         parts.append(f"Also unknown: {', '.join(names)}")
     if signs := _find_signs(columns, rows, options):
         parts.append(f"Lines are paid whatever an ignored column says, and {_described(signs)}")
@@ -121,78 +138,130 @@ def check_unused_names(columns: ColumnMapping, rows: Iterable[TableRow], options
     raise ConfigError(". ".join(parts))
 
 
+def _with_suggestion(name: str, similar: str | None) -> str:
+    return f"{name[:40]!r} (did you mean {similar}?)" if similar else repr(name[:40])
+
+
 def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
     """Raise ConfigError if an unused column has a cell, such as "cancelled", that suggests not paying its line now."""
     signs = _find_signs(columns, rows, options)
-    for (name, why), cells in signs.items():
-        if why:
-            everything = f"In all, {_described(signs)}. " if len(signs) > 1 or cells.count > 1 else ""
-            raise ConfigError(
-                f"{options.path}, line {cells.lines[0]}: the column {name[:40]!r} is not read, and has "
-                f"{cells.values[0][:40]!r}{why}. Nothing was sent. {everything}Move the lines that are not to be "
-                "paid now to another file, or use the column with --map. To pay them whatever that column says: "
-                f"--ignore {shlex.quote(name)}"
-            )
+    first = next((sign for sign in signs if sign.objection), None)
+    if first is None:
+        return
+    cells = signs[first]
+    has_others = len(signs) > 1 or cells.count > 1
+    everything = f"In all, {_described(signs)}. " if has_others else ""
+    raise ConfigError(
+        f"{options.path}, line {cells.lines[0]}: the column {first.column[:40]!r} is not read, and has "
+        f"{cells.values[0][:40]!r}{first.objection}. Nothing was sent. {everything}Move the lines that are not to be "
+        "paid now to another file, or use the column with --map. To pay them whatever that column says: "
+        f"--ignore {shlex.quote(first.column)}"
+    )
 
 
-def _described(signs: _Signs) -> str:
-    return "; ".join(f"{name[:40]!r} has {cells}{why}" for (name, why), cells in signs.items())
+def _described(signs: dict[_Sign, _Cells]) -> str:
+    return "; ".join(f"{sign.column[:40]!r} has {cells}{sign.objection or ''}" for sign, cells in signs.items())
 
 
-def _find_signs(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> _Signs:
-    waived = HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
-    keys = {at: column_key(name) for at, name in enumerate(columns.names) if at not in columns.places.values()}
-    keys = {at: key for at, key in keys.items() if key not in waived}
-    if not keys or options.noun is not Noun.PAYMENTS or options.may_ignore_columns or options.layout.ignore_columns:
+def _find_signs(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> dict[_Sign, _Cells]:
+    """Return the noteworthy cells of the unused columns by their kind, in the order of the table."""
+    places = _places_to_search(columns, options)
+    if not places:
         return {}
-    statuses = {at for at, key in keys.items() if STATUS_COLUMN.search(key) or is_statement_column(columns.names[at])}
     today = due_clock(options.clock or machine_clock()).now.date()
-    signs: _Signs = defaultdict(_Cells)
-    # Each column's first cell and the objection to it. Most cells repeat it, and need no new judgement.
-    firsts: dict[int, tuple[str, str]] = {}
+    unused = {at: _UnusedColumn(columns, columns.names[at], today) for at in places}
+    signs = defaultdict[_Sign, _Cells](_Cells)
     for line, cells, _, _ in rows:
-        for at, key in keys.items():
+        for at, column in unused.items():
             cell = cell_at(cells, at).strip()
-            if at not in firsts:
-                firsts[at] = cell, _objection(columns, key, cell, cell, today)
-            first, why = firsts[at]
-            if cell != first:
-                why = _objection(columns, key, cell, first, today)
-            if why or (cell and at in statuses):
-                signs[columns.names[at].strip(), why].add(line, cell)
+            objection = column.objection_to(cell)
+            if objection or (cell and column.is_status):
+                signs[_Sign(column.name, objection)].add(line, cell)
     return signs
 
 
-def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: datetime.date) -> str:
-    """Return why a cell of an unused column suggests not paying its line, or "" if it does not.
+def _places_to_search(columns: ColumnMapping, options: PayOptions) -> list[int]:
+    """Return the indexes of the columns that are not read, except harmless ones and those that the user waived."""
+    if options.noun is not Noun.PAYMENTS or options.may_ignore_columns or options.layout.ignore_columns:
+        return []
+    waived = HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
+    unused = [at for at in range(len(columns.names)) if at not in columns.places.values()]
+    return [at for at in unused if column_key(columns.names[at]) not in waived]
 
-    The result continues the error message. `name` is the column's normalised name, and `first` its first data cell.
-    """
-    if cell.casefold() in NOT_TO_PAY:
-        return ", which speaks against paying the line"
-    if PAY_DAY_COLUMN.search(name) and _is_future_date(cell, today):
-        return ", but pay pays at once"
-    currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
-    if currency and cell in money.EXPONENTS and cell not in notation.currencies_of(currency):
-        return f", but all lines are paid in {currency}"
-    parties = [ours for ours in columns.values if ours.endswith("_account") and name in PAYMENT_ALIASES.get(ours, ())]
-    if parties and _NAMES_ACCOUNT(name):
-        given = columns.values[parties[0]]
-        return "" if column_key(cell) in ("", column_key(given)) else f", but --set says {given!r}"
-    is_significant = parties or STATUS_COLUMN.search(name)
-    return (
-        f" where the first line has {first[:40]!r}" if is_significant and column_key(cell) != column_key(first) else ""
-    )
+
+class _UnusedColumn:
+    """Judges the cells of one column that is not read. It must be shown them in the order of the table."""
+
+    def __init__(self, columns: ColumnMapping, name: str, today: datetime.date) -> None:
+        key = column_key(name)
+        self.name = name.strip()
+        self.is_status = bool(STATUS_COLUMN.search(key)) or is_statement_column(name)
+        self._today = today
+        self._has_pay_days = bool(PAY_DAY_COLUMN.search(key))
+        # The currency of all lines, if the table has no column for it.
+        self._currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
+        # If the column is about a party whose account --set gives, it has either account ids or, say, people's names.
+        set_account = _account_set_for(key, columns)
+        self._expected_account = set_account if _NAMES_ACCOUNT(key) else None
+        self._must_be_uniform = set_account is not None or bool(STATUS_COLUMN.search(key))
+        # The column's first cell and the objection to it. Most cells repeat that cell, and need no new judgement.
+        self._first: str | None = None
+        self._first_objection: str | None = None
+
+    def objection_to(self, cell: str) -> str | None:
+        """Return why the cell suggests not paying its line, in words that continue a message, or None."""
+        if cell == self._first:
+            return self._first_objection
+        if self._first is not None:
+            return self._judge(cell, self._first)
+        self._first = cell
+        self._first_objection = self._judge(cell, cell)
+        return self._first_objection
+
+    def _judge(self, cell: str, first: str) -> str | None:
+        if cell.casefold() in NOT_TO_PAY:
+            return ", which speaks against paying the line"
+        if self._has_pay_days and _is_future_date(cell, self._today):
+            return ", but pay pays at once"
+        if self._currency and _is_other_currency(cell, self._currency):
+            return f", but all lines are paid in {self._currency}"
+        if self._expected_account is not None:
+            is_expected = column_key(cell) in ("", column_key(self._expected_account))
+            return None if is_expected else f", but --set says {self._expected_account!r}"
+        if self._must_be_uniform and column_key(cell) != column_key(first):
+            return f" where the first line has {first[:40]!r}"
+        return None
+
+
+def _account_set_for(key: str, columns: ColumnMapping) -> str | None:
+    """Return the account that --set gives for the party that a column with this normalised name is about, if any."""
+    for name, value in columns.values.items():
+        if name.endswith("_account") and key in PAYMENT_ALIASES.get(name, ()):
+            return value
+    return None
+
+
+def _is_other_currency(cell: str, currency: str) -> bool:
+    return cell in money.EXPONENTS and cell not in notation.currencies_of(currency)
 
 
 def _is_future_date(cell: str, today: datetime.date) -> bool:
     """Return whether the cell is a date after today. An ambiguous date like 02/03/2026 must be so in both readings."""
+    readings = _date_readings(cell)
+    return bool(readings) and min(readings) > (today.year, today.month, today.day)
+
+
+def _date_readings(cell: str) -> list[tuple[int, int, int]]:
+    """Return each (year, month, day) that the cell may mean."""
     found = _DATE(cell)
     if found is None:
-        return False
-    one = int(found[1])
-    two = int(found[3])
-    three = int(found[4])
-    year = three + 2000 * (three < 100)
-    days = [(one, two, three)] if one > 31 else [(year, two, one), (year, one, two)][: 1 + (found[2] == "/")]
-    return min((day for day in days if day[1] <= 12), default=()) > today.timetuple()[:3]
+        return []
+    first, second, third = int(found[1]), int(found[3]), int(found[4])
+    if first > 31:
+        readings = [(first, second, third)]
+    else:
+        year = third + 2000 if third < 100 else third
+        readings = [(year, second, first)]
+        if found[2] == "/":
+            readings.append((year, first, second))  # Americans write the month first.
+    return [(year, month, day) for year, month, day in readings if month <= 12]

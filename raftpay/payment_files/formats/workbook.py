@@ -51,6 +51,10 @@ class _Sheet:
     # Hidden rows after this line number are left out. With None, all rows are read.
     skips_after: int | None = None
 
+    @property
+    def label(self) -> str:
+        return f"{self.name!r} (hidden)" if self.is_hidden else repr(self.name)
+
     def __iter__(self) -> Iterator[TableRow]:
         for record, is_hidden in self.rows():
             if not is_hidden or self.skips_after is None or record.line <= self.skips_after:
@@ -73,13 +77,13 @@ def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
     sheet = _choose(visible, options)
     columns = find_header([sheet], options)
-    hidden = _check_shown(sheet, columns, options) if columns.is_likely else []
-    table = TableSource(
-        copy, options, [replace(sheet, skips_after=columns.line if options.layout.hidden == "skip" else None)]
-    )
-    table.understood.insert(0, f"workbook, sheet {sheet.name!r}" + (f" of {len(visible)}" if len(visible) > 1 else ""))
-    table.understood += hidden
-    if others := [f"{each.name!r}{' (hidden)' * each.is_hidden}" for each in sheets if each is not sheet]:
+    hidden_notes = _check_shown(sheet, columns, options) if columns.is_likely else []
+    skips_after = columns.line if options.layout.hidden == "skip" else None
+    table = TableSource(copy, options, [replace(sheet, skips_after=skips_after)])
+    among = f" of {len(visible)}" if len(visible) > 1 else ""
+    table.understood.insert(0, f"workbook, sheet {sheet.name!r}{among}")
+    table.understood += hidden_notes
+    if others := [other.label for other in sheets if other is not sheet]:
         table.understood.append(f"sheets not read: {_some(others)}")
     return table
 
@@ -93,23 +97,28 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
         return sheets[wanted]
     if not sheets:
         raise ConfigError(f"{options.path} is empty: no visible sheet has a cell")
-    tables = {name: found for name, sheet in sheets.items() if (found := find_header([sheet], options)).is_likely}
-    first = next(iter(tables.values()), None)
-    names = [name for name, sheet in sheets.items() if name in tables or (first and _continues(sheet, first))]
+    headers = {name: find_header([sheet], options) for name, sheet in sheets.items()}
+    first_table = next((columns for columns in headers.values() if columns.is_likely), None)
+    if first_table is None:
+        return next(iter(sheets.values()))
+    names = [name for name, sheet in sheets.items() if headers[name].is_likely or _continues(sheet, first_table)]
     if len(names) > 1:
         raise ConfigError(
             f"{options.path} has tables in the sheets {', '.join(map(repr, names))}: name one with --sheet"
         )
-    return sheets[next(iter(names or sheets))]
+    return sheets[names[0]]
 
 
 def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
     """Return whether this sheet continues another sheet's table: it has payments in the same `columns`."""
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
-    rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
-    return any(
-        payee and notation.split_amount(amount) and notation.currencies_of(currency) for payee, amount, currency in rows
-    )
+    for row in islice(sheet, TITLE_ROWS_MAX):
+        if len(row.fields) <= max(places):
+            continue
+        payee, amount, currency = (row.fields[at] for at in places)
+        if payee and notation.split_amount(amount) and notation.currencies_of(currency):
+            return True
+    return False
 
 
 def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> list[str]:
@@ -118,19 +127,38 @@ def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> 
     The option --hidden allows hidden rows and columns. The result then has notes for the user on how they were treated.
     """
     choice = options.layout.hidden
-    lines = list[str]()
-    for (line, fields, _, _), is_hidden in sheet.rows():
-        if is_hidden and line > columns.line:
-            lines.append(str(line))
-        if line <= columns.line or (is_hidden and choice == "skip"):
+    hidden_lines = list[str]()
+    for row, is_hidden in sheet.rows():
+        if row.line <= columns.line:
             continue
-        for name, at in columns.places.items():
-            if at < len(fields) and isinstance(cell := fields[at], WorkbookCell) and cell.flaw == UNCALCULATED:
-                raise ConfigError(
-                    f"{options.path}, line {line}: {name} {UNCALCULATED}. Nothing was sent. Open the workbook in a "
-                    "spreadsheet, recalculate it and save it, or write values in place of formulas"
-                )
-    names = [repr(columns.names[at]) for at in columns.places.values() if at in sheet.hidden_columns]
+        if is_hidden:
+            hidden_lines.append(str(row.line))
+        if not is_hidden or choice != "skip":
+            _check_calculated(row, columns, options)
+    hidden_names = [repr(columns.names[at]) for at in columns.places.values() if at in sheet.hidden_columns]
+    _check_hidden_allowed(hidden_lines, hidden_names, options)
+
+    notes = []
+    if hidden_lines:
+        notes.append(f"hidden rows {'read' if choice == 'read' else 'left out'}: {_some(hidden_lines)}")
+    if hidden_names:
+        notes.append(f"hidden columns read: {_some(hidden_names)}")
+    return notes
+
+
+def _check_calculated(row: TableRow, columns: ColumnMapping, options: PayOptions) -> None:
+    for name, at in columns.places.items():
+        cell = row.fields[at] if at < len(row.fields) else ""
+        if isinstance(cell, WorkbookCell) and cell.flaw == UNCALCULATED:
+            raise ConfigError(
+                f"{options.path}, line {row.line}: {name} {UNCALCULATED}. Nothing was sent. Open the workbook in a "
+                "spreadsheet, recalculate it and save it, or write values in place of formulas"
+            )
+
+
+def _check_hidden_allowed(lines: list[str], names: list[str], options: PayOptions) -> None:
+    """Raise ConfigError unless --hidden says what to do with the hidden rows `lines` and the hidden columns `names`."""
+    choice = options.layout.hidden
     if lines and not choice:
         also = f", and uses the hidden columns {_some(names)}" if names else ""
         raise ConfigError(
@@ -143,8 +171,6 @@ def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> 
             f"{options.path} has hidden columns that decide what is sent: {_some(names)}. Nothing was sent. Show them, "
             f"or give --hidden read to use all that is hidden{also}"
         )
-    found = {f"rows {'read' if choice == 'read' else 'left out'}": lines, "columns read": names}
-    return [f"hidden {what}: {_some(which)}" for what, which in found.items() if which]
 
 
 def _some(names: Sequence[str]) -> str:

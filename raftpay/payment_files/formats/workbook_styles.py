@@ -143,11 +143,7 @@ def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_st
             row, column = _place(attributes["r"]) if "r" in attributes else (row, column + 1)
             children = _children(events, "/c")
             display.style(row, column, styles.get(int(attributes.get("s") or 0)) if children else None)
-            value = children.get("v", "").strip()
-            # A formula's result may also be an inline string (`is`), or an empty `v` of the type "str".
-            has_text = "is" in children or ("v" in children and attributes.get("t") == "str")
-            has_no_result = not value and not has_text
-            if "f" in children and (has_no_result or (is_stale and value == "0")):
+            if "f" in children and _is_uncalculated(attributes, children, is_stale=is_stale):
                 display.flaws[row][column] = UNCALCULATED
         elif name == "row":
             row = int(attributes["r"]) - 1 if "r" in attributes else row + 1
@@ -162,6 +158,15 @@ def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_st
             last_row, _ = corners[-1]
             display.merge(first_row, last_row, first_column)
     return display
+
+
+def _is_uncalculated(attributes: dict[str, str], children: dict[str, str], *, is_stale: bool) -> bool:
+    """Return whether a cell with a formula lacks a real result. `is_stale` says that 0 may stand for none."""
+    if value := children.get("v", "").strip():
+        return is_stale and value == "0"
+    # The result may also be an inline string (`is`), or an empty `v` of the type "str".
+    has_text = "is" in children or ("v" in children and attributes.get("t") == "str")
+    return not has_text
 
 
 def _is_hidden(attributes: dict[str, str], *, size_key: str) -> bool:
@@ -263,9 +268,10 @@ def _following(before: range, count: str | None) -> range:
 def _ods_cell(display: SheetDisplay, row: int, column: int, attributes: dict[str, str], text: str | None) -> None:
     if text is not None and attributes.get("office:value", text) != text:
         display.texts[column][row] = text.strip()
+    has_result = text is not None or any(key.endswith("value") for key in attributes)
     if attributes.get("calcext:value-type") == "error":
         display.flaws[row][column] = ERROR
-    elif "table:formula" in attributes and text is None and not any(key.endswith("value") for key in attributes):
+    elif "table:formula" in attributes and not has_result:
         display.flaws[row][column] = UNCALCULATED
     display.merge(row, row + int(attributes.get("table:number-rows-spanned", 1)) - 1, column)
 
@@ -354,9 +360,7 @@ def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, CellStyle
         if kind in (_Xls.NUMBER, _Xls.RK, _Xls.LABEL, _Xls.FORMULA, _Xls.BOOL_OR_ERROR):
             row, column, style = unpack_from("<HHH", body)
             display.style(row, column, styles.get(style))
-            value = body[6:]
-            is_failed_formula = kind == _Xls.FORMULA and value[0] == 2 and value[6:8] == b"\xff\xff"
-            if is_failed_formula or (kind == _Xls.BOOL_OR_ERROR and value[1]):
+            if _is_xls_error(kind, value=body[6:]):
                 display.flaws[row][column] = ERROR
         elif kind == _Xls.MANY_RK:
             row, first = unpack_from("<HH", body)
@@ -372,6 +376,13 @@ def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, CellStyle
             for first_row, last_row, column in iter_unpack("<HHH2x", body[2:]):
                 display.merge(first_row, last_row, column)
     return display
+
+
+def _is_xls_error(kind: int, *, value: bytes) -> bool:
+    """Return whether a cell's value is an error such as #DIV/0!. `_Xls` describes the bytes."""
+    if kind == _Xls.FORMULA:
+        return value[0] == 2 and value[6:8] == b"\xff\xff"
+    return kind == _Xls.BOOL_OR_ERROR and value[1] != 0
 
 
 def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:

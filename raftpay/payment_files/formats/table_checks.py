@@ -1,0 +1,120 @@
+"""Refuses a whole table whose beginning, end or units are in doubt. table.py runs these checks before any row is read.
+
+Each doubt could change what is paid: a payment above the header would be skipped, a truncated last line could have a
+smaller amount, and cents could be taken for euros.
+"""
+
+import re
+from typing import Final
+
+from raftpay import money
+from raftpay.errors import ConfigError
+from raftpay.money import notation
+from raftpay.payment_files.formats.amounts import AmountReader, TableSurvey
+from raftpay.payment_files.formats.columns import MINOR, ColumnMapping
+from raftpay.payment_files.formats.csv_reader import cell_at
+from raftpay.payment_files.options import Noun, PayOptions
+
+ID_COLUMNS: Final = ("id", "debit_account", "credit_account")
+# Matches an IBAN or a card number that is written in groups of four.
+IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}( [A-Z0-9]{4}){2,7}( [A-Z0-9]{1,3})?|[0-9]{4}( [0-9]{4}){3}( [0-9]{1,3})?")
+_LIKE_A_LINE: Final = "looks like a line of the table: move it below. If it is a title, end its text with a colon"
+# As in "Created:" and "Batch no".
+_CAPTION_ENDS: Final = (":", " no", " no.", " number")
+_YEAR: Final = re.compile("20[1-4][0-9]").fullmatch
+
+
+class TableChecks:
+    """The checks of one table. Each raises ConfigError."""
+
+    def __init__(self, columns: ColumnMapping, survey: TableSurvey, amounts: AmountReader, options: PayOptions) -> None:
+        self._columns = columns
+        self._survey = survey
+        self._amounts = amounts
+        self._options = options
+
+    def check_titles(self) -> None:
+        """Refuse a row above the header that looks like data, which happens when the header is sorted too."""
+        for line, cells, problem, _ in self._columns.titles:
+            if problem or not self._is_title(cells):
+                raise ConfigError(
+                    f"{self._options.path}, line {line} is above the header (line {self._columns.line}), and "
+                    f"{problem or _LIKE_A_LINE}"
+                )
+
+    def _is_title(self, cells: list[str]) -> bool:
+        columns = self._columns
+        fields = {name: cell_at(cells, place).strip() for name, place in columns.places.items()}
+        if any(fields.get(name) == "" for name in (*columns.form.required, MINOR)):
+            return True
+        if any(cell.strip().endswith(_CAPTION_ENDS) for cell in cells):
+            return True
+        if self._options.noun is Noun.ACCOUNTS:
+            currency = fields.get("currency", cells[0])
+            return not (notation.split_amount(currency) or notation.currencies_of(currency))
+        amount = fields[columns.amount]
+        if not notation.split_amount(amount):
+            # A payment whose amount and currency are swapped is no title.
+            return not (notation.currencies_of(amount) and any(map(notation.split_amount, cells)))
+        return self._is_title_with_number(fields, amount)
+
+    def _is_title_with_number(self, fields: dict[str, str], amount: str) -> bool:
+        """Return whether a row with a number in the amount's column is a title, as "Payroll June,2026" is."""
+        ids = [fields.get(name, "") for name in ID_COLUMNS]
+        has_phrase = any(" " in text and not IBAN.fullmatch(text) for text in ids)
+        is_year = bool(_YEAR(amount)) and not self._survey.has_whole_amounts
+        if "credit_account" in fields:
+            return has_phrase and is_year
+        return has_phrase or is_year
+
+    def check_end(self) -> None:
+        """Refuse a file that may be truncated: it has no final line break, and its last field may be cut short."""
+        line, cells, _, tail = self._survey.last
+        if not tail or self._options.layout.complete or self._options.is_lenient:
+            return
+        is_last_cell_whole = tail == '"' or self._is_last_cell_whole(cells)
+        if not is_last_cell_whole or self._lacks_cells(cells):
+            raise ConfigError(
+                f"{self._options.path} may be truncated: line {line} has no line break at its end, and its last field "
+                "may be cut short. If the file is complete, add one or give --complete. Nothing was sent"
+            )
+
+    def _is_last_cell_whole(self, cells: list[str]) -> bool:
+        """Return whether the last cell is not read, or has a value that cannot be the beginning of a longer one."""
+        column = next((name for name, place in self._columns.places.items() if place == len(cells) - 1), None)
+        last = cells[-1].strip()
+        if column == "currency":
+            return last.upper() in money.EXPONENTS
+        if column == "pending":
+            return last.lower() in ("true", "false", "yes", "no")
+        if column in ("amount", "overdraft_limit"):
+            return self._has_all_decimals(cells)
+        return column is None
+
+    def _has_all_decimals(self, cells: list[str]) -> bool:
+        """Return whether the last cell ends in two decimals, with the same decimal mark as the other amounts."""
+        mark = self._amounts.mark
+        place = self._columns.places.get("currency")
+        currency = self._columns.values.get("currency", "") if place is None else cell_at(cells, place)
+        is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
+        return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
+
+    def _lacks_cells(self, cells: list[str]) -> bool:
+        """Return whether a row is shorter than the header and another row, or ends before a column that is read."""
+        columns = self._columns
+        longest = max(self._survey.widths, default=0)
+        if len(cells) < min(len(columns.names), longest):
+            return True
+        return len(cells) <= max(columns.places.values()) and columns.line > 0
+
+    def check_units(self) -> None:
+        """Refuse a table that may have its amounts in cents, unless the amounts or the options settle that."""
+        columns = self._columns
+        layout = self._options.layout
+        is_settled = self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)
+        if columns.is_stripe and not is_settled:
+            name = columns.names[columns.places["amount"]].strip()
+            raise ConfigError(
+                f"{self._options.path} has Stripe's columns and only whole amounts, which may be cents. If they are: "
+                f"--map {MINOR}={name}. If 12 means 12.00: --map amount={name}"
+            )
