@@ -101,11 +101,16 @@ def _segments_of_repeats(file: RecordFile, equal_bits: int) -> Iterator[int]:
     """Yield the segment of each repeated id in the file, in which all hashes agree in their lowest `equal_bits`."""
     if file.count <= _SORTED_MAX or equal_bits >= _HASH_BITS:
         records = file.read(0, file.count)
+        # Sorting one column is quick, so first find the records whose first hash occurs more than once.
         hashes = np.sort(records["hash"])
-        suspects = np.sort(records[np.isin(records["hash"], hashes[1:][hashes[1:] == hashes[:-1]])])
+        repeated_hashes = hashes[1:][hashes[1:] == hashes[:-1]]
+        suspects = np.sort(records[np.isin(records["hash"], repeated_hashes)])
+        # An id is repeated if all its hashes equal those of the record before it.
         keys = suspects[list(_HASHERS)]
-        yield from suspects["segment"][1:][keys[1:] == keys[:-1]].tolist()
+        is_repeated = keys[1:] == keys[:-1]
+        yield from suspects["segment"][1:][is_repeated].tolist()
         return
+    # The file is too large to sort, so split it by the next bits of the hash. Equal ids stay together.
     with ExitStack() as opened:
         parts = [opened.enter_context(closing(RecordFile(_ID))) for _ in range(1 << _SPLIT_BITS)]
         for first in range(0, file.count, _SORTED_MAX):
