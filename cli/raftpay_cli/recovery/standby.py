@@ -69,7 +69,7 @@ def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
         cluster.wait_following()
         message = (
             "This cluster is now the standby of the live ledger. It promotes itself only after `raftpay standby arm`. "
-            "After a loss, keep the old data until `raftpay reconcile --old DIR` finds nothing missing."
+            "After a loss, keep the old data of all nodes until `raftpay reconcile` has closed the loss."
         )
     emit(
         {"nodes": msgspec.to_builtins(states)},
