@@ -3,6 +3,7 @@
 import errno
 import os
 import stat
+import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from raftpay.backup.stores.store import FolderStore, ObjectStore, abandoned_part
 from raftpay.backup.stores.threads import sequential_mode
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.disk import RealDisk, RealFile
+from tests.campaigns.procedures.pages import code
 from tests.tables import case, raises_like, table
 
 SERVICE, OTHER, GROUP = 20001, 20002, 20000
@@ -513,6 +515,24 @@ def test_a_writer_outside_the_folders_group_does_not_open_the_backup_to_its_own(
         FolderStore(shared).put_new("log/a", b"")
 
     assert [stat.S_IMODE((shared / name).stat().st_mode) for name in ("log", "log/a")] == [0o700, 0o600]
+
+
+@as_root
+def test_the_manuals_commands_let_nodes_with_different_uids_share_a_folder(processes, shared):
+    os.chown(shared, SERVICE, SERVICE)
+    with acting_as(SERVICE):
+        FolderStore(shared).put_new("log/1/before", b"old")
+
+    changes = ("pay-backup", str(GROUP)), ("/mnt/backup/raftpay", str(shared))
+    subprocess.run(["sh", "-ec", code("operate/backups.md#a-shared-folder", "chgrp", *changes)], check=True)
+
+    with acting_as(OTHER, GROUP):
+        assert FolderStore(shared).get("log/1/before") == b"old"
+        assert FolderStore(shared).put_new("log/2/after", b"new")
+    with acting_as(SERVICE, GROUP):
+        assert FolderStore(shared).get("log/2/after") == b"new"
+        FolderStore(shared).remove("log/2/after")
+        assert list(FolderStore(shared).list("log")) == ["1/before"]
 
 
 def test_an_unmounted_volume_is_neither_opened_nor_scanned_as_empty(tmp_path):

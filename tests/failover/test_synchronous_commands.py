@@ -8,6 +8,14 @@ import pytest
 from raftpay.admin.rejoin import SiteRejoin
 from raftpay.local.cluster import LocalCluster
 from tests.failover.commands import conditions, run, unstarted
+from tests.reconcile.commands import raftpay
+
+
+def adopt_with_another_file(cluster, url, folder):
+    """Run `--target-lost` with an operator's file that names `folder`, while the nodes back up to `url`."""
+    file = cluster.config_path.with_name("operator.toml")
+    file.write_text(cluster.config_path.read_text().replace(url, folder.as_uri()))
+    return " ".join(raftpay("--config", str(file), "backup", "synchronous", "--target-lost", "--yes").output.split())
 
 
 @pytest.mark.long
@@ -43,7 +51,11 @@ def test_a_switch_and_a_promotion_lose_nothing_until_an_admin_ends_the_mode(proc
         east.config_path.write_text(east.config_path.read_text().replace("synchronous = true\n", ""))
         east.start()
         run(east, "transfer a b 1.00 --id after-restart")
-        assert "Payments resume" in run(east, "backup synchronous --target-lost --yes")
+        assert "names the same new target as the nodes' files" in adopt_with_another_file(east, url, tmp_path / "gone")
+        (tmp_path / "unused").mkdir()
+        assert "no node has used" in adopt_with_another_file(east, url, tmp_path / "unused")
+        said = run(east, "backup synchronous --target-lost --yes")
+        assert ("Payments resume" in said, "Warning" in said) == (True, False)
         assert "is asynchronous" in run(east, "backup synchronous --end --yes")
         run(east, "transfer a b 1.00 --id t3 --wait-for-backup")
         run(east, "transaction create --leg a b 1.00 --id t4 --wait-for-backup")

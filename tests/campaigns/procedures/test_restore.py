@@ -1,0 +1,267 @@
+"""Follows backups.md, restore.md and after-a-loss.md, and the cases of recovery-rules.md, on running sites."""
+
+import re
+import shutil
+from contextlib import contextmanager, suppress
+
+from raftpay import NotCommitted, OutcomeUnknown
+from raftpay.backup.repository import open_backups
+from raftpay.config import load
+from tests.campaigns.procedures import recovery_steps as steps
+from tests.campaigns.procedures.applications import pay_through
+from tests.campaigns.procedures.deployment import add_standby, deploy, for_hosts_of, host_of, wait_until
+from tests.campaigns.procedures.pages import check_says, code
+
+GATEWAY = "https://host1:7300"
+RESTORES = "reference/recovery-rules.md#restores"
+STANDBYS = "reference/recovery-rules.md#standbys"
+RESTORE_THE_BACKUP = "recover/restore.md#restore-the-backup"
+RESTORE_HERE = "recover/restore.md#restore-on-your-own-machine"
+
+
+def log_blocks(target):
+    return {path for path in steps.folder_of(target).glob("log-*/**/*") if path.is_file()}
+
+
+@contextmanager
+def hidden(files):
+    """Take these files out of a target for a while."""
+    contents = {file: file.read_bytes() for file in files}
+    assert contents
+    for file in contents:
+        file.unlink()
+    yield
+    for file, content in contents.items():
+        file.write_bytes(content)
+
+
+def test_a_backup_is_turned_on_and_restored_on_each_host_after_a_member_has_changed(machines, make_target):
+    target = make_target()
+    site = deploy(machines, "--gateway n1")
+    turn_on_the_backup(site, target)
+    replace_n2_with_n6(site)
+    standby = add_standby(site)
+    site.run(code("operate/members.md#pause-for-maintenance", "--for 2h").splitlines()[0])
+    site.pay("last")
+    site.wait_for_backup()
+
+    machines.lose("host3")
+    stop_the_old_cluster_and_move_n3(site)
+    fail_on_the_first_host(site, target)
+    ticket = restore_on(site, "n1", target)
+    for node in ("n3", "n6"):
+        restore_on(site, node, target, f"--join {ticket}")
+    for node in site.nodes:
+        site.run(f"sudo systemctl start raftpay@{node}", on=new_host_of(node))
+    wipe_a_host_before_the_opening(site, "n6")
+    site.wait_for_success("raftpay open --yes")
+
+    site.run("raftpay reconcile --old n1-old --old n6-old --apply --yes\nraftpay admit --yes")
+    pay_through(site, GATEWAY)
+    assert "paused" in site.attempt("raftpay status").text
+    site.run(code("recover/after-a-loss.md#admit-writes-and-get-the-programs-going-again", "maintenance --end"))
+    assert "paused" not in site.attempt("raftpay status").text
+    standby.run("raftpay standby rejoin --identity backup.identity")
+    steps.check_follows(standby, site)
+    steps.check_recovered(site)
+
+
+def turn_on_the_backup(site, target):
+    link = "operate/backups.md#turn-on-continuous-backup"
+    site.run(code(link, "raftpay backup key"))
+    site.copy_node_file("backup.key")
+    site.change_cluster_file("", code(link, "[backup]", ("s3://pay-backup/pay", target)))
+    site.wait_for_success(code("operate/backups.md#test-it-every-day", "backup status --from", ("URL", target)))
+
+
+def replace_n2_with_n6(site):
+    """The new host's folder is made from the operator's files, which must have the backup too."""
+    site.run("raftpay member replace n2 --with n6=host6")
+    site.install("n6")
+    wait_until(lambda: "n2" not in site.members(), "n2 is removed")
+    steps.control(site, "stop", "n2")
+    site.nodes = ["n1", "n3", "n6"]
+    assert (site.installed("n6") / "backup.key").read_text() == (site.folder / "backup.key").read_text()
+    assert load(site.installed("n6") / "cluster.toml").backup is not None
+
+
+def new_host_of(node):
+    return "host13" if node == "n3" else host_of(node)
+
+
+def stop_the_old_cluster_and_move_n3(site):
+    """Follow steps 2 to 7 of "Stop the old cluster", and install n3's new host as in "Restore the backup"."""
+    left = ["n1", "n6"]
+    steps.move_data_aside(site, *left)
+    steps.fetch_old_data(site, *left)
+    site.edit('"host3:', '"host13:')
+    check_says(steps.STOP_THE_OLD_CLUSTER, "Do that even if you have not edited the file")
+    site.copy_cluster_file(*left)
+    site.run("cp cluster.toml n3/")
+
+    options = site.folder / "n1/gateway/options"
+    translate = site.machines.translate
+    options.write_text(options.read_text().replace(translate("host3:"), translate("host13:")))
+    site.install_service_file("n1", "gateway", "options")
+
+    install = for_hosts_of(["n3"], code("operate/deploy.md#install-the-hosts", "install.sh dist"))
+    site.run(install.replace("host$n", "host13"), on=site.machines.operator)
+    site.run(code(steps.STOP_THE_OLD_CLUSTER, "mv -T", ("host1", "host13"), ("n1", "n3")))
+
+
+def attempt_restore_on(site, node, target, options=""):
+    """Run the command of the page's unit on the node's host. tests/campaigns/systemd runs it as a unit."""
+    script = code(RESTORE_THE_BACKUP, "restore_on host1", ("URL", target)).replace("\\\n", "")
+    command = re.search(r"/opt/raftpay/bin/raftpay restore .* --node", script)[0]
+    command = re.sub(r"/run/credentials/\S+", "restore.identity", command)
+    site.run(f"scp -p backup.identity {new_host_of(node)}:restore.identity")
+    return site.attempt(f"{command} {node} {options}", on=new_host_of(node))
+
+
+def restore_on(site, node, target, options=""):
+    """Return the ticket."""
+    outcome = attempt_restore_on(site, node, target, options)
+    assert "Restored into" in outcome.text, outcome.text
+    return re.search(r"ticket (\w+(-\w+){4})", outcome.text)[1]
+
+
+def fail_on_the_first_host(site, target):
+    """The first host prints a ticket and fails, and another host finishes. Then follow "If a restore fails"."""
+    blocks = log_blocks(target)
+    with hidden(blocks):
+        for block in blocks:
+            block.write_bytes(b"damaged")
+        failed = attempt_restore_on(site, "n1", target)
+    assert failed.exit_code != 0
+    restore_on(site, "n6", target, re.search(r"--join \S+", failed.text)[0])
+
+    link = "recover/restore.md#if-a-restore-fails"
+    site.run(code(link, "systemctl stop"), on="host6")
+    check_says(link, "move the unfinished data directory to a fresh name", "even if its restore has finished")
+    for node in ("n1", "n6"):
+        site.run(f"sudo mv -T /var/lib/raftpay/data-{node} /var/lib/raftpay/{node}-void", on=host_of(node))
+
+
+def wipe_a_host_before_the_opening(site, node):
+    check_says(RESTORES, "If the others have a leader, start its node with an empty directory")
+    site.wait_until_ready()
+    site.unit(node).kill()
+    shutil.rmtree(site.installed(node) / f"data-{node}")
+    site.leader()
+    steps.control(site, "start", node)
+    site.wait_until_ready(node)
+
+
+def test_a_ledger_is_restored_without_the_backup_key(machines, make_target):
+    old_target, new_target = make_target("old-target"), make_target("new-target")
+    site = deploy(machines, f"--backup {old_target}")
+    site.wait_for_backup()
+    steps.move_data_aside(site)
+    for key in machines.folder.rglob("backup.key"):
+        key.unlink()
+
+    check_says(RESTORES, "remove the line `key`")
+    site.edit('key = "backup.key"\n', "")
+    site.copy_cluster_file()
+    site.run(code(RESTORE_HERE, "raftpay restore", ("URL", old_target)))
+    steps.start_restored_nodes(site)
+    site.wait_for_success("raftpay open --yes")
+
+    site.run("mv backup.identity old.identity\nraftpay backup key")
+    site.copy_node_file("backup.key")
+    site.edit(f'target = "{old_target}"', f'target = "{new_target}"\nkey = "backup.key"')
+    site.copy_cluster_file()
+    steps.control(site, "restart")
+    steps.fetch_old_data(site)
+    site.run(f"{code('recover/after-a-loss.md#reconcile', '--old n1-old').strip()} --yes\nraftpay admit --yes")
+    steps.check_recovered(site)
+    site.wait_for_success(f"raftpay backup verify --from {new_target} --identity backup.identity")
+    # The nodes have written nothing without a key, so the old backup is as it was.
+    assert len(open_backups(old_target, site.folder / "old.identity").histories()) == 1
+
+
+def test_a_standby_gets_past_one_gap_in_the_log_and_is_restored_after_it_has_claimed_another(machines, make_target):
+    target = make_target()
+    primary = deploy(machines, f"--backup {target} --lease 5")
+    standby = add_standby(primary)
+
+    missing, _ = stop_both_after_payments(primary, standby, target)
+    for block in missing:
+        block.unlink()
+    steps.control(standby, "start")
+    wait_for_problem(standby, "is not in the backup, but later ones are")
+    check_says(STANDBYS, "wait a minute for it to repair")
+    steps.control(primary, "start")
+    steps.check_follows(standby, primary)
+
+    missing, later = stop_both_after_payments(primary, standby, target)
+    for block in missing:
+        block.unlink()
+    with hidden(later):
+        steps.control(standby, "start")
+        begin_a_promotion(standby, target)
+    successor = re.search(r"open --replace (\w+)", wait_for_problem(standby, "cannot open, and no other one can"))[1]
+    restore_in_place_of_the_standby(standby, target)
+    standby.wait_for_success(f"raftpay open --replace {successor} --yes")
+
+    steps.move_data_aside(primary)
+    steps.fetch_old_data(primary)
+    old = " ".join(f"--old ../pay/{node}-old" for node in primary.nodes)
+    said = standby.attempt(f"raftpay reconcile {old} --no-mistake --apply --yes").text
+    standby.run(re.search(r"raftpay reconcile --waive \w+", said)[0] + " --reason 'it never opened' --yes")
+    standby.run("raftpay admit --yes")
+    steps.check_recovered(standby)
+
+
+def entries_of(block):
+    last, first = block.name.split("-")[:2]
+    return range(int(first), int(last) + 1)
+
+
+def stop_both_after_payments(primary, standby, target):
+    """Return the log blocks with an entry that the standby has not read, and the blocks that follow that entry.
+
+    There can be several of the first kind, because on a busy machine two nodes may upload the same entry.
+    """
+    steps.control(standby, "stop")
+    unread = max(entries_of(block).stop for block in log_blocks(target))
+
+    def later_blocks():
+        return [block for block in log_blocks(target) if entries_of(block).start > unread]
+
+    while not later_blocks():
+        primary.pay(f"unread-{len(primary.paid)}")
+        primary.wait_for_backup()
+    steps.kill_nodes(primary)
+    return [block for block in log_blocks(target) if unread in entries_of(block)], later_blocks()
+
+
+def wait_for_problem(standby, words):
+    def look():
+        text = standby.attempt("raftpay standby status").text
+        return words in text and text
+
+    return wait_until(look, f"the standby says {words!r}")
+
+
+def begin_a_promotion(standby, target):
+    """The standby records itself as the successor, but does not open, because nobody repeats the request."""
+
+    def has_claimed():
+        with standby.connect() as client, suppress(NotCommitted, OutcomeUnknown):
+            client.take_over(accepts_loss=True, deadline_s=1)
+        return any(steps.folder_of(target).glob("end-*/heir"))
+
+    wait_until(has_claimed, "the standby is the successor")
+
+
+def restore_in_place_of_the_standby(standby, target):
+    check_says(STANDBYS, "`--founding` and `--to-index`")
+    steps.move_data_aside(standby)
+    standby.edit(f'[standby]\nsource = "{target}"\nkey = "backup.identity"\n', "")
+    standby.copy_cluster_file()
+    restore = code(RESTORE_HERE, "raftpay restore", ("URL", target)).strip()
+    for option in ("--founding", "--to-index"):
+        restore += " " + re.findall(rf"add ({option} \w+)", standby.attempt(restore).text)[-1]
+    standby.run(restore)
+    steps.start_restored_nodes(standby)

@@ -1,0 +1,149 @@
+"""Follows standby.md and leases.md, and the runbook's steps for a new backup key, at two running sites."""
+
+import re
+
+from raftpay.admin.site import address_options
+from raftpay.config import load
+from tests.campaigns.procedures import recovery_steps as steps
+from tests.campaigns.procedures.applications import pay_through
+from tests.campaigns.procedures.deployment import add_standby, deploy, wait_until
+from tests.campaigns.procedures.pages import check_says, code
+
+GATEWAY = "https://host1:7300"
+WITH_SYNCHRONOUS_BACKUP = "--lease 5 --synchronous"
+STOLEN_KEY = "runbook.md#a-backup-key-is-stolen"
+
+
+def test_a_standby_is_armed_takes_over_and_the_old_primary_rejoins_at_another_target(machines, make_target):
+    target = make_target()
+    primary = deploy(machines, f"--backup {target} --gateway n1")
+    standby = add_standby(primary)
+    tell_the_gateway_of_the_standby(primary, standby)
+
+    check_says("operate/leases.md#leases", "of both clusters, and set `lease_s` under `[backup]`")
+    for site in (primary, standby):
+        site.change_cluster_file("[backup]\n", "[backup]\nlease_s = 5\n")
+    steps.begin_synchronous_mode(primary, standby)
+    arm_after_moving_the_old_lease(standby, target)
+
+    pay_through(primary, GATEWAY)
+    steps.kill_nodes(primary)
+    pay_through(primary, GATEWAY)
+    steps.check_recovered(standby)
+
+    steps.end_synchronous_mode(standby)
+    new_target = make_target("new-target")
+    standby.change_cluster_file(f'target = "{target}"', f'target = "{new_target}"')
+    steps.control(primary, "start")
+    rejoin_at_another_target(primary, new_target)
+    steps.check_follows(primary, standby)
+
+
+def tell_the_gateway_of_the_standby(primary, standby):
+    """Follow step 5 of "Set it up"."""
+    addresses = address_options(load(standby.folder / "cluster.toml").client_addresses)
+    options = primary.folder / "n1/gateway/options"
+    options.write_text(f"{options.read_text().rstrip()} {addresses}\n")
+    primary.install_service_file("n1", "gateway", "options")
+
+
+def arm_after_moving_the_old_lease(standby, target):
+    """Follow step 3 of "Automatic failover" for a primary that has run without a lease."""
+    arm = f"{code('operate/standby.md#automatic-failover', 'standby arm --config')} --silence 10"
+    home = standby.machines.operator
+
+    def named_lease():
+        return re.search(r"move (\S+/lease-0) out", standby.attempt(arm, on=home).text)
+
+    lease = wait_until(named_lease, "the command names lease-0")[1]
+    (steps.folder_of(target) / lease).rename(home / "lease-0")
+    standby.run(arm, on=home)
+
+
+def rejoin_at_another_target(old, target):
+    check_says("reference/recovery-rules.md#standbys", "Add a section `[standby]`", "restart all its nodes")
+    old.edit("", f'[standby]\nsource = "{target}"\nkey = "backup.identity"')
+    old.copy_cluster_file()
+    old.copy_node_file("backup.identity")
+    steps.control(old, "restart")
+    old.run(code("operate/standby.md#fail-back", "raftpay standby rejoin --config"), on=old.machines.operator)
+
+
+def test_a_synchronous_primary_outlasts_a_lost_target_and_a_stolen_key_and_then_its_standby_takes_over(
+    machines, make_target
+):
+    first, second, third, fourth = (make_target(f"target-{number}") for number in range(4))
+    primary = deploy(machines, f"--backup {first} {WITH_SYNCHRONOUS_BACKUP}")
+    standby = add_standby(primary)
+
+    steps.lose_target(first)
+    go_on_with_the_primary(primary, standby, first, second)
+    steps.check_follows(standby, primary)
+
+    change_the_backup_key(primary, standby, second, third)
+    steps.check_follows(standby, primary)
+
+    # The standby has not read the last payment when the target is lost.
+    steps.control(standby, "stop")
+    primary.pay("only-at-the-primary")
+    steps.lose_target(third)
+    steps.control(standby, "start")
+    let_the_standby_take_over(primary, standby, third, fourth)
+    steps.check_recovered(standby)
+    standby.wait_for_success(f"raftpay backup verify --from {fourth} --identity backup.identity")
+
+
+def go_on_with_the_primary(primary, standby, lost, new):
+    link = "operate/leases.md#go-on-with-the-primary"
+    steps.control(standby, "stop")
+    check_says(link, "Your own file needs the change too", "restart the nodes without waiting")
+    primary.edit(lost, new)
+    primary.copy_cluster_file()
+    steps.control(primary, "restart")
+    primary.run(f"{code(link, '--target-lost')} --yes")
+    steps.check_recovered(primary)
+    steps.fill_standby_again(standby, lost, new)
+
+
+def change_the_backup_key(primary, standby, old, new):
+    standby.run(code(STOLEN_KEY, "standby disarm"))
+    steps.control(standby, "stop")
+    steps.end_synchronous_mode(primary)
+    primary.run(code(STOLEN_KEY, "raftpay backup key"))
+    primary.edit(old, new)
+
+    leader = primary.leader()
+    first_follower, *others = sorted(primary.nodes, key=lambda node: node == leader)
+    move_to_the_new_key(primary, first_follower)
+    primary.wait_for_success(code(STOLEN_KEY, "backup verify", ("URL", new)))
+    for node in others:
+        move_to_the_new_key(primary, node)
+
+    steps.lose_target(old)
+    steps.begin_synchronous_mode(primary)
+    steps.fill_standby_again(standby, old, new, keys_of=primary)
+
+
+def move_to_the_new_key(site, node):
+    steps.control(site, "stop", node)
+    site.copy_cluster_file(node)
+    site.copy_node_file("backup.key", node)
+    steps.control(site, "start", node)
+    site.wait_until_ready(node)
+
+
+def let_the_standby_take_over(primary, standby, lost, new):
+    link = "operate/leases.md#let-the-standby-take-over"
+    steps.move_data_aside(primary)
+    standby.edit(f'[standby]\nsource = "{lost}"\nkey = "backup.identity"\n', "")
+    standby.change_cluster_file(lost, new)
+
+    opened = standby.run(f"{code(link, 'raftpay open')} --yes").text
+    assert "may be missing" in opened
+    assert "nothing is missing" not in opened
+
+    check_says(link, "Reconcile the loss, and admit writes")
+    steps.fetch_old_data(primary)
+    reconcile = code("recover/after-a-loss.md#reconcile", "--old n1-old", ("--old ", "--old ../pay/"))
+    assert "closed as reconciled" in standby.run(f"{reconcile.strip()} --yes").text
+    standby.run("raftpay admit --yes")
