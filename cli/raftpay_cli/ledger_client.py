@@ -62,7 +62,9 @@ def _node_to_read(settings: CliSettings) -> str:
     given = settings.use_given_addresses()
     if len(given) == 1:
         return given[0]
-    ranked = [address for address in settings.addresses() if address in given or not given]
+    ranked = settings.addresses()
+    if given:
+        ranked = [address for address in ranked if address in given]
     names = {address: name for name, address in settings.named_addresses().items()}
     chosen = (ranked or list(names))[0]
     say(f"--local reads the node {names.get(chosen, chosen)}.")

@@ -65,7 +65,8 @@ class SafeTable(Table):
     def width_min(self) -> int:
         """Return the smallest table width at which no number is truncated or wrapped."""
         # rich narrows all columns that may wrap to one width, so the longest number in any of them sets that width.
-        words = (word for column in self.columns if not column.no_wrap for word in " ".join(_lines(column)).split())
+        wrapping = [column for column in self.columns if not column.no_wrap]
+        words = (word for column in wrapping for word in " ".join(_lines(column)).split())
         folded = max([FOLDED_WIDTH_MIN, *map(len, filter(_NUMBER.fullmatch, words))])
         width = len(self.columns) - 1  # The separators.
         for column in self.columns:

@@ -46,10 +46,15 @@ def page(context: click.Context, lists: Mapping[str, list[tuple[str, str]]], las
 def common_options(context: click.Context) -> list[tuple[str, str]]:
     """Return the help rows of the command's common options. A required option is always among them."""
     common = COMMON_OPTIONS.get(context.command_path.partition(" ")[2])
-    # Only the global options keep their values from the command.
-    own = [one for one in context.command.params if isinstance(one, click.Option) and one.expose_value]
-    shown = [one for one in own if common is None or one.required or one.opts[0] in common]
-    return [row for option in shown if (row := option.get_help_record(context))]
+    rows = []
+    for option in context.command.params:
+        # Only the global options keep their values from the command.
+        if not isinstance(option, click.Option) or not option.expose_value:
+            continue
+        is_common = common is None or option.required or option.opts[0] in common
+        if is_common and (row := option.get_help_record(context)):
+            rows.append(row)
+    return rows
 
 
 class ShortHelpCommand(click.Command):

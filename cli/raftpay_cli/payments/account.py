@@ -123,7 +123,10 @@ def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int
     with open_client(settings, follows_switch=True) as client:
 
         def shown(query: AccountsQuery) -> Iterator[AccountRecord]:
-            return (one for one in client.iter_accounts(query) if shows_all or not one.id.startswith(SYSTEM_PREFIX))
+            accounts = client.iter_accounts(query)
+            if shows_all:
+                return accounts
+            return (account for account in accounts if not account.id.startswith(SYSTEM_PREFIX))
 
         records, has_more = fetch_up_to(shown, AccountsQuery(metadata=metadata or None, **filters), limit)
     value = {"accounts": [record_json(record) for record in records], "has_more": has_more}

@@ -1,7 +1,7 @@
 """The command `raftpay export`, which writes the ledger's history as Parquet tables for query engines."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict
 from pathlib import Path
@@ -80,7 +80,8 @@ def export(
     if url is None and (identity is not None or founding is not None):
         raise click.UsageError("--identity and --founding are for a backup: add --from")
     until_ns = TIME_MAX + 1 if until is None else parse_period_end(until, "'--until'")
-    warnings = list[str]()
+    # The reasons why this source may lack recent transfers.
+    doubts = list[str]()
     is_current = False
     if url is not None:
         opening = _backup(settings, url, identity, founding)
@@ -91,7 +92,7 @@ def export(
         opening = node_source(data_directory(view, settings.data_directories(), node), view.leader)
         is_current = view.leader is not None
         if not is_current:
-            warnings.append("No leader answered: other nodes may have later transfers.")
+            doubts.append("No leader answered: other nodes may have later transfers.")
     store = exporting.open_target(target)
     with opening as source:
         if source.is_copy and refuse_copy:
@@ -99,26 +100,41 @@ def export(
         if source.is_copy:
             say("This is a test copy: payments that were made in it are not real.")
         done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
-        warnings.append(source.doubt)
-    is_short = done.until_ns < until_ns
+        if source.doubt:
+            doubts.append(source.doubt)
+    code = ExitCode.OK
     notes = list[str]()
     if done.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
-    if until is not None and is_short:
-        # The history ends before --until. That is a mere note if a leader confirmed the end, and otherwise a warning.
-        (notes if is_current else warnings).append(
-            f"The history here ends at {format_time(done.until_ns)}, before --until."
-        )
-    code = ExitCode.OK
-    if is_short and any(warnings):
-        code = ExitCode.INCOMPLETE
-        notes.append(" ".join((*filter(None, warnings), "A later run on the live ledger adds what is missing.")))
+    if done.until_ns < until_ns:
+        code, early_end = _judge_early_end(done.until_ns, doubts, has_until=until is not None, is_current=is_current)
+        notes += early_end
     if done.files:
         settings.mark_done(f"The history is exported up to {format_time(done.until_ns)}.", code)
     _show(done, is_json=settings.is_json)
     for note in notes:
         say(note)
     return code
+
+
+def _judge_early_end(
+    end_ns: int, doubts: Sequence[str], *, has_until: bool, is_current: bool
+) -> tuple[ExitCode, list[str]]:
+    """Return the exit code and the notes for a history that ends before --until, or for any history without it.
+
+    `is_current` says that a leader has confirmed the end. An end before --until is then a mere note, and no doubt.
+    """
+    notes = []
+    if has_until:
+        ends = f"The history here ends at {format_time(end_ns)}, before --until."
+        if is_current:
+            notes.append(ends)
+        else:
+            doubts = [*doubts, ends]
+    if not doubts:
+        return ExitCode.OK, notes
+    warning = " ".join([*doubts, "A later run on the live ledger adds what is missing."])
+    return ExitCode.INCOMPLETE, [*notes, warning]
 
 
 def _backup(

@@ -13,6 +13,7 @@ import msgspec
 
 from raftpay import money
 from raftpay.app.periods import day_of
+from raftpay.client import Client
 from raftpay.errors import ConfigError
 from raftpay.ledger import PeriodLock
 from raftpay.money.units import setting_of
@@ -48,7 +49,7 @@ def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> i
     smallest = f"{money.format(1, code, exponent=decimals)} {code}"
     with open_client(settings, follows_switch=True) as client:
         changes_reading = decimals and code not in client.units()
-        if changes_reading and not in_use and any(line.currency == code for line in client.trial_balance().totals):
+        if changes_reading and not in_use and _has_accounts(client, code):
             raise ConfigError(
                 f"{code} already has accounts. No stored amount changes, so what is shown as 1 {code} today will read "
                 f"{smallest}, permanently and in closed periods too. If that is right, add --in-use"
@@ -59,6 +60,10 @@ def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> i
             warn(f"what was shown as 1 {code} now reads {smallest}, also in the reports of closed periods.")
     emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK
+
+
+def _has_accounts(client: Client, currency: str) -> bool:
+    return any(line.currency == currency for line in client.trial_balance().totals)
 
 
 @unit.command("list")

@@ -17,7 +17,7 @@ from rich.table import Table
 
 from raftpay.app.periods import Finality, Period, statement_finality, sums_as_of, sums_finality
 from raftpay.app.statement import Statement, StatementLine
-from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery, GroupTotals
+from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, NO_CURRENCY, RUNS_ACCOUNT
 from raftpay.ledger.records import BalanceRecord
 from raftpay.payment_files.csv_export import GROUP_COLUMNS, group_cells, line_cells, line_columns, pairs_text
@@ -89,23 +89,31 @@ def balances(
         finality = sums_finality(lock, query)
         notice = printed_notice(lock, finality)
         if form == "csv":
-            pages = client.iter_balance_pages(query)
-            found = next(pages)
-            emit_csv(
-                GROUP_COLUMNS,
-                (group_cells(one, decimals(one.currency)) for one in chain(found, chain.from_iterable(pages))),
-            )
+            has_accounts = _emit_balances_csv(client.iter_balance_pages(query))
             if notice and not finality.is_final:
                 say(notice)
         else:
             sheet = client.balances(query)
-            found = sheet.items
-            lines = [{**asdict(line), "balance": line.balance} for line in found]
-            value = {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
-            emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, notice) if lines else [])
-    if not found:
-        say(f"There {'was' if at else 'is'} no account" + (f" that begins with {prefix!r}." if prefix else "."))
+            has_accounts = bool(sheet.items)
+            value = _balances_json(sheet, finality)
+            emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, notice))
+    if not has_accounts:
+        which = f" that begins with {prefix!r}" if prefix else ""
+        say(f"There {'was' if at else 'is'} no account{which}.")
     return ExitCode.OK
+
+
+def _emit_balances_csv(pages: Iterator[list[GroupTotals]]) -> bool:
+    """Print the pages as they arrive, and return whether there was any row."""
+    first_page = next(pages)
+    lines = chain(first_page, chain.from_iterable(pages))
+    emit_csv(GROUP_COLUMNS, (group_cells(line, decimals(line.currency)) for line in lines))
+    return bool(first_page)
+
+
+def _balances_json(sheet: BalanceSheet, finality: Finality) -> dict[str, Any]:
+    lines = [{**asdict(line), "balance": line.balance} for line in sheet.items]
+    return {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
 
 
 def _is_register(line: GroupTotals) -> bool:
@@ -116,6 +124,8 @@ def _is_register(line: GroupTotals) -> bool:
 
 
 def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> Iterator[Table | str]:
+    if not sheet.items:
+        return
     numbers = ("accounts", "balance", "debits", "credits", "pending out", "pending in")
     shown = table("group", "currency", *numbers, right=numbers)
     for line in sheet.items:
@@ -186,22 +196,26 @@ def statement(
         elif form == "text":
             _write_text(found, time_range)
         elif form == "csv":
-            places = decimals(account.currency)
-            emit_csv(
-                line_columns(time_range),
-                (line_cells(line, time_range, places) for lines in _pages_while_read(found) for line in lines),
-            )
+            _write_csv(found, time_range)
         else:
             _write_camt(found, now_ns)
     if write_error_of(sys.stdout) is None and (mismatch := _mismatch(found)):
         print_error(mismatch)
         return ExitCode.REFUSED
-    if not settings.is_json and (notice := printed_notice(lock, finality)):
-        if form == "text":
-            _write(f"{notice}\n")
-        elif not finality.is_final:
-            say(notice)
+    if not settings.is_json:
+        _write_notice(lock, finality, form)
     return ExitCode.OK
+
+
+def _write_notice(lock: PeriodLock, finality: Finality, form: str) -> None:
+    """Say whether the statement is final. In a format for programs, only warn on stderr if it is not."""
+    notice = printed_notice(lock, finality)
+    if not notice:
+        return
+    if form == "text":
+        _write(f"{notice}\n")
+    elif not finality.is_final:
+        say(notice)
 
 
 def _mismatch(found: Statement) -> str:
@@ -219,6 +233,12 @@ def _mismatch(found: Statement) -> str:
 def _pages_while_read(found: Statement) -> Iterator[list[StatementLine]]:
     """Iterate over the statement's pages, but stop early once stdout fails, for example because the pipe was closed."""
     return takewhile(lambda _: write_error_of(sys.stdout) is None, found.pages())
+
+
+def _write_csv(found: Statement, time_range: Period) -> None:
+    places = decimals(found.account.currency)
+    lines = chain.from_iterable(_pages_while_read(found))
+    emit_csv(line_columns(time_range), (line_cells(line, time_range, places) for line in lines))
 
 
 def _write_camt(found: Statement, now_ns: int) -> None:

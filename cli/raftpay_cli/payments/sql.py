@@ -151,11 +151,11 @@ def _json_value(cell: Any) -> Any:
 
 
 def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:
-    numbers = {
-        name
-        for place, name in enumerate(names)
-        if any(isinstance(row[place], int | float | decimal.Decimal) for row in rows[:1])
-    }
+    numbers = set()
+    if rows:  # The first row decides which columns are numbers.
+        numbers = {
+            name for name, cell in zip(names, rows[0], strict=False) if isinstance(cell, int | float | decimal.Decimal)
+        }
     shown = table(*names, right=numbers)
     for row in rows:
         shown.add_row(*("" if cell is None else str(cell) for cell in row))

@@ -225,10 +225,14 @@ def search(
 
 def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
     """Replace each hold in the search results by its current state, so that an adjusted hold does not look voided."""
-    holds = filter(None, client.lookup_transfers([*{one.hold_id for one in records if one.pending_status}]))
-    whole = {hold.id: hold for hold in holds}
-    found = {one.id: one for one in (whole.get(row.hold_id, row) if row.pending_status else row for row in records)}
-    return sorted(found.values(), key=attrgetter("timestamp"), reverse=True)
+    hold_ids = {record.hold_id for record in records if record.pending_status}
+    holds = {hold.id: hold for hold in client.lookup_transfers(list(hold_ids)) if hold is not None}
+    # Several rows of one hold become one result.
+    by_id = {}
+    for record in records:
+        whole = holds.get(record.hold_id, record) if record.pending_status else record
+        by_id[whole.id] = whole
+    return sorted(by_id.values(), key=attrgetter("timestamp"), reverse=True)
 
 
 def steps_table(records: list[TransferRecord]) -> Table:

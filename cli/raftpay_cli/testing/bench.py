@@ -72,19 +72,25 @@ def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], f
     return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
 
 
-def _comparison_tables(found: Sequence[RunDifference], others: Sequence[str]) -> Iterator[Table | Text | str]:
+def _comparison_tables(changes: Sequence[RunDifference], others: Sequence[str]) -> Iterator[Table | Text | str]:
     numbers = ["before", "after", "change", "chance"]
     shown = table("load", "figure", *numbers, "", right=numbers, whole=["load", "figure"])
-    for one in found:
-        chance = "-" if one.noise is None else f"± {one.noise:.0%}"
-        if one.is_real:
+    for difference in changes:
+        chance = "-" if difference.noise is None else f"± {difference.noise:.0%}"
+        if difference.is_real:
             verdict = Text("differs", style="bold")
-        elif one.noise is None:
+        elif difference.noise is None:
             verdict = Text("too short")
         else:
             verdict = Text("noise")
         shown.add_row(
-            one.load, one.figure, _digits(one.before), _digits(one.after), f"{one.change:+.0%}", chance, verdict
+            difference.load,
+            difference.figure,
+            _digits(difference.before),
+            _digits(difference.after),
+            f"{difference.change:+.0%}",
+            chance,
+            verdict,
         )
     yield shown
     if others:
@@ -195,14 +201,9 @@ def run(
     with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
     exits with 130.
     """
-    chosen = [resized(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
-    if WALLET.name in loads:
-        chosen += _over_http(settings, resized(WALLET, batch, payers), gateway)
-    elif gateway is not None:
-        raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
-    for load in chosen:
-        if rate is not None and rate < load.batch:
-            raise click.UsageError(f"--rate {rate:g}: {load.name} sends {load.batch:,} transfers a call; lower --batch")
+    chosen = _chosen_loads(settings, loads, batch=batch, payers=payers, gateway=gateway)
+    if rate is not None:
+        _check_rate(rate, chosen)
     if out is not None:
         check_writable(out)
     place = LoadTarget(settings.addresses(), settings.certificate(), settings.deadline_s)
@@ -212,7 +213,7 @@ def run(
     if not yes and not is_confirmed("Load this cluster?"):
         say("Nothing was sent.")
         return ExitCode.NOT_COMMITTED
-    made = Bench(
+    runner = Bench(
         place,
         chosen,
         accounts=accounts,
@@ -221,14 +222,31 @@ def run(
         on_load=lambda load: say(f"{load} …"),
         on_rejected=None if loads else lambda load, error: say(f"{load.name} is skipped: {error}"),
     )
-    result = run_load(_run(made), is_paced=rate is not None)
-    verdict = ExitCode.REFUSED if any(one.wrong_results for one in result.runs) else ExitCode.OK
+    result = run_load(_run(runner), is_paced=rate is not None)
+    verdict = ExitCode.REFUSED if any(measured.wrong_results for measured in result.runs) else ExitCode.OK
     code = settings.mark_done(_leftover_message(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
     emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: _result_tables(result))
     if out is not None:
         write_result(out, result)
     say(_leftover_message(result))
     return code
+
+
+def _chosen_loads(
+    settings: CliSettings, names: Sequence[str], *, batch: int | None, payers: int | None, gateway: str | None
+) -> list[Load]:
+    chosen = [resized(LOADS.get(name, WALLET), batch, payers) for name in names or LOADS]
+    if WALLET.name in names:
+        chosen += _over_http(settings, resized(WALLET, batch, payers), gateway)
+    elif gateway is not None:
+        raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
+    return chosen
+
+
+def _check_rate(rate: float, loads: Sequence[Load]) -> None:
+    for load in loads:
+        if rate < load.batch:
+            raise click.UsageError(f"--rate {rate:g}: {load.name} sends {load.batch:,} transfers a call; lower --batch")
 
 
 @bench.command()

@@ -508,30 +508,40 @@ def system(
     number = random.randrange(10**6) if seed is None else seed
     times = _times(given)
     if synchronous or bucket:
-        if not (synchronous and unattended) or disasters or times != _QUICK:
+        has_own_plan = bool(disasters) or times != _QUICK
+        if not (synchronous and unattended) or has_own_plan:
             raise click.UsageError("--synchronous needs --unattended, and no disasters or times. --bucket needs both")
         drill_log = DrillLog("system", f"Two zones are lost in turn, and no payment is ({TIMES}; seed {number})")
         work = partial(drill_synchronous, TIMES, number, drill_log=drill_log, say=say, target=_checked_bucket(bucket))
         return _run(settings, drill_log, out, work)
+    _check_system_options(disasters, is_unattended=unattended, has_own_times=times != _QUICK)
     if CUTOFF in disasters:
-        if unattended or len(disasters) > 1:
-            raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
         drill_log = DrillLog("system", f"The primary is cut off and keeps running ({times}; seed {number})")
         return _run(settings, drill_log, out, lambda folder: drill_cutoff(times, number, folder, drill_log, say))
-    if (unattended and disasters) or (not unattended and times != _QUICK):
+    if unattended:
+        scope = f"Two voters are lost, then their zone, with nobody on call ({times}; seed {number})"
+        drill_log = DrillLog("system", scope)
+        return _run(settings, drill_log, out, lambda folder: drill_unattended(times, number, folder, drill_log, say))
+    kinds = disasters or _pick_disasters(number)
+    scope = f"Disasters strike two clusters and their application: {', '.join(kinds)} (seed {number})"
+    drill_log = DrillLog("system", scope)
+    return _run(settings, drill_log, out, lambda folder: drill_system(kinds, number, folder, drill_log, say))
+
+
+def _check_system_options(disasters: Collection[str], *, is_unattended: bool, has_own_times: bool) -> None:
+    if CUTOFF in disasters:
+        if is_unattended or len(disasters) > 1:
+            raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
+        return
+    has_unused_option = bool(disasters) if is_unattended else has_own_times
+    if has_unused_option:
         raise click.UsageError(
             f"--unattended takes no disasters, and --silence, --lease and --replace-after need it or {CUTOFF}"
         )
-    if unattended:
-        drill_log = DrillLog(
-            "system", f"Two voters are lost, then their zone, with nobody on call ({times}; seed {number})"
-        )
-        return _run(settings, drill_log, out, lambda folder: drill_unattended(times, number, folder, drill_log, say))
-    kinds = disasters or random.Random(number).sample([kind for kind in DISASTERS if kind != CUTOFF], k=3)
-    drill_log = DrillLog(
-        "system", f"Disasters strike two clusters and their application: {', '.join(kinds)} (seed {number})"
-    )
-    return _run(settings, drill_log, out, lambda folder: drill_system(kinds, number, folder, drill_log, say))
+
+
+def _pick_disasters(seed: int) -> list[str]:
+    return random.Random(seed).sample([kind for kind in DISASTERS if kind != CUTOFF], k=3)
 
 
 @drill.command()

@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import click
@@ -96,7 +97,7 @@ def sim(
     if fleet and (synchronous or damage_everywhere.KIND in faults):
         raise click.UsageError("a run with --fleet has no backup and no damage: leave out --synchronous and damage")
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
-    like = SimPlan(
+    plan = SimPlan(
         first,
         int(nodes),
         requests,
@@ -108,19 +109,25 @@ def sim(
         has_fleet=fleet,
     )
     if seconds is not None:
-        tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
+        tally = soak(plan, seconds=seconds, jobs=jobs or cores(), report=say)
     elif seeds > 1:
-        tally = search(iter(range(first, first + seeds)), like, report=_report_failure)
+        tally = search(iter(range(first, first + seeds)), plan, report=_report_failure)
     else:
-        outcome = simulate(like, _write_line if trace else None)
-        _explain(outcome)
-        emit(_outcome_json(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
-        return ExitCode.REFUSED if outcome.violation else ExitCode.OK
-    kinds = tuple(kind for kind in faults if not fleet or kind in fleet_run.FAULT_KINDS)
+        return _run_one(settings, plan, is_traced=trace)
+    kinds = faults
+    if fleet:
+        kinds = tuple(kind for kind in faults if kind in fleet_run.FAULT_KINDS)
     emit(_tally_json(tally, kinds), is_json=settings.is_json, table=lambda: _tally_tables(tally, kinds))
     if tally.failures:
-        _explain(simulate(replace(like, seed=tally.failures[0].seed)))
+        _explain(simulate(replace(plan, seed=tally.failures[0].seed)))
     return ExitCode.REFUSED if tally.failed else ExitCode.OK
+
+
+def _run_one(settings: CliSettings, plan: SimPlan, *, is_traced: bool) -> int:
+    outcome = simulate(plan, _write_line if is_traced else None)
+    _explain(outcome)
+    emit(_outcome_json(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
+    return ExitCode.REFUSED if outcome.violation else ExitCode.OK
 
 
 def _write_line(line: str) -> None:
@@ -180,7 +187,7 @@ def _missed_pairs(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
 
 
 def _pairs(kinds: tuple[str, ...]) -> list[str]:
-    return [f"{kind} {role}" for kind in kinds for role in ROLES if (kind, role) not in IMPOSSIBLE]
+    return [f"{kind} {role}" for kind, role in product(kinds, ROLES) if (kind, role) not in IMPOSSIBLE]
 
 
 def _tally_json(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:
