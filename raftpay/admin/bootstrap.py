@@ -80,7 +80,8 @@ def _own_statuses(
 ) -> dict[str, NodeStatus | None]:
     """Return each node's status, or None if it does not answer or another cluster's node has its address."""
     seen = ask_all(addresses, lambda address: probe(address, certificate=certificate))
-    foreign = {name: status for name, status in seen.items() if status and status.cluster_id != config.cluster_id}
+    answers = {name: status for name, status in seen.items() if status is not None}
+    foreign = {name: status for name, status in answers.items() if status.cluster_id != config.cluster_id}
     own = seen | dict.fromkeys(foreign)
     if foreign and not any(own.values()):
         name = min(foreign)
@@ -102,19 +103,25 @@ def try_bootstrap(
     certificate = certificate or config.certificate
     addresses = {node.name: node.client for node in config.nodes.values()} | _identify(config, through, certificate)
     seen = _own_statuses(config, addresses, certificate)
-    for status in seen.values():
-        if status is not None and status.members_index > 0:
+    statuses = [status for status in seen.values() if status is not None]
+    for status in statuses:
+        if status.members_index > 0:
             return Founded(is_new=False, members=sorted({status.name, *(peer.name for peer in status.peers)}))
     initial_members = sorted(node.name for node in config.nodes.values() if not node.joins)
     down = [name for name in initial_members if seen[name] is None]
     if down:
         return f"No answer from {', '.join(down)}; all initial members must be up"
-    young = [status.name for status in seen.values() if status is not None and status.uptime_s < settled_s]
+    young = [status.name for status in statuses if status.uptime_s < settled_s]
     if young:
         return f"{', '.join(young)} started less than {settled_s:g} s ago, and may not have met other nodes yet"
-    first = addresses[initial_members[0]]
+    return _request_bootstrap(addresses[initial_members[0]], initial_members, certificate)
+
+
+def _request_bootstrap(
+    address: str, initial_members: list[str], certificate: Path | None
+) -> Founded | Unanswered | str:
     answer = call(
-        first,
+        address,
         Operations.found,
         BootstrapRequest(initial_members),
         timeout_s=ANSWER_TIMEOUT_S,

@@ -6,7 +6,7 @@ every reachable node has reported the same index. On a busy cluster this takes a
 """
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -93,30 +93,41 @@ def check_ledgers(
         if not reached:
             problems = "; ".join(f"{node.name} ({node.address}): {node.problem}" for node in nodes.values())
             raise NotCommitted(f"no node can be checked: {problems}")
-        # Wait for a node that is being refilled, because operators take a passed check to mean that it is complete.
-        refilling = [node for node in reached if node.lacks_history]
-        if len(refilling) == len(reached):
-            refilling = []  # After a lazy restore all nodes lack history, and can be compared all the same.
-        has_ledger = any(node.has_data for node in reached)
-        if has_ledger and not refilling and (common := set.intersection(*(set(node.digests) for node in reached))):
-            index = max(common)
+        if (index := _comparable_index(reached)) is not None:
             return ClusterCheck(list(nodes.values()), index, {node.name: node.digests[index] for node in reached})
-        if not has_ledger and time.monotonic() >= deadline:
-            names = ", ".join(node.name for node in reached)
-            raise NotCommitted(f"nothing was compared: there is no ledger on {names}. See `raftpay status`")
-        if refilling and time.monotonic() >= deadline:
-            name = refilling[0].name
-            raise NotCommitted(f"{name} is still fetching history: wait for `raftpay node ready --name {name}`")
         if time.monotonic() >= deadline:
-            seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
-            why = "a node lags far behind, or the cluster is too busy; try again, or use a longer --deadline"
-            if notes := [note for node in reached for note in node.notes]:
-                why = " ".join([*notes, "`raftpay status` says what to do"])
-            raise NotCommitted(
-                f"the nodes were not seen at one applied index within {deadline_s:g} s (last: {seen}): {why}"
-            )
+            raise NotCommitted(_why_not_compared(reached, deadline_s))
         time.sleep(backoff_s(pause_count, _PAUSE_MIN_S, _PAUSE_MAX_S))
         pause_count += 1
+
+
+def _comparable_index(reached: Sequence[NodeCheck]) -> int | None:
+    """Return the highest applied index that all these nodes have reported, or None if they cannot be compared yet."""
+    if not any(node.has_data for node in reached) or _refilling(reached):
+        return None
+    common = set.intersection(*(set(node.digests) for node in reached))
+    return max(common, default=None)
+
+
+def _refilling(reached: Sequence[NodeCheck]) -> list[NodeCheck]:
+    """Return the nodes to wait for, because operators take a passed check to mean that every node is complete."""
+    lacking = [node for node in reached if node.lacks_history]
+    # After a lazy restore all nodes lack history, and can be compared all the same.
+    return [] if len(lacking) == len(reached) else lacking
+
+
+def _why_not_compared(reached: Sequence[NodeCheck], deadline_s: float) -> str:
+    if not any(node.has_data for node in reached):
+        names = ", ".join(node.name for node in reached)
+        return f"nothing was compared: there is no ledger on {names}. See `raftpay status`"
+    if refilling := _refilling(reached):
+        name = refilling[0].name
+        return f"{name} is still fetching history: wait for `raftpay node ready --name {name}`"
+    seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
+    why = "a node lags far behind, or the cluster is too busy; try again, or use a longer --deadline"
+    if notes := [note for node in reached for note in node.notes]:
+        why = " ".join([*notes, "`raftpay status` says what to do"])
+    return f"the nodes were not seen at one applied index within {deadline_s:g} s (last: {seen}): {why}"
 
 
 def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
@@ -135,10 +146,14 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
 
     for name, seen in ask_all({name: node.address for name, node in nodes.items()}, look).items():
         node = nodes[name]
-        node.problem = seen if isinstance(seen, str) else None
-        if not isinstance(seen, str):
-            digest, node.totals, status = seen
-            node.lacks_history = node.lacks_history if status is None else status.history is not None
-            node.has_data = node.has_data if status is None else status.members_index > 0
-            node.notes = [] if status is None else journal_notes([status])
-            node.digests[digest.index] = digest.digest
+        if isinstance(seen, str):
+            node.problem = seen
+            continue
+        digest, node.totals, status = seen
+        node.problem = None
+        node.digests[digest.index] = digest.digest
+        node.notes = []
+        if status is not None:
+            node.lacks_history = status.history is not None
+            node.has_data = status.members_index > 0
+            node.notes = journal_notes([status])

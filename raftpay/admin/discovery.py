@@ -13,6 +13,7 @@ continue if it finds a second ledger.
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -112,22 +113,30 @@ def survey_cluster(
     """
     names = {address: name for name, address in addresses.items()}
     answers: dict[str, _Answer] = {}
-    while unasked := {address: address for address in names if address not in answers}:
-        found = ask_all(unasked, lambda address: _ask(address, cluster_id, timeout_s, certificate))
+    ask_one = partial(_ask, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
+    while unasked := [address for address in names if address not in answers]:
+        new_answers = ask_all({address: address for address in unasked}, ask_one)
         if answers and (is_strict or _is_forwarded(answers)):
             given = [answers[address] for address in addresses.values()]
-            found = {address: _unless_foreign(answer, given) for address, answer in found.items()}
-        answers |= found
-        for member in (member for answer in found.values() for member in answer.members.members):
-            if member.client:
-                names.setdefault(member.client, member.name)
+            new_answers = {address: _unless_foreign(answer, given) for address, answer in new_answers.items()}
+        answers |= new_answers
+        for answer in new_answers.values():
+            for member in answer.members.members:
+                if member.client:
+                    names.setdefault(member.client, member.name)
+    return _survey_of(names, answers)
+
+
+def _survey_of(names: Mapping[str, str], answers: Mapping[str, _Answer]) -> ClusterSurvey:
+    """Combine the answers from all addresses. The leader's member list counts, or else the newest."""
     leading = [answer for answer in answers.values() if answer.status is not None and answer.status.leads]
     leader = max(leading, key=lambda answer: answer.term, default=None)
-    members = leader or max(answers.values(), key=lambda answer: answer.members.index)
+    best_informed = leader or max(answers.values(), key=lambda answer: answer.members.index)
+    member_list = best_informed.members
     return ClusterSurvey(
-        _nodes(names, answers, members.members),
-        None if leader is None else leader.status,
-        members.members if members.members.members else None,
+        nodes=_nodes(names, answers, member_list),
+        leader=None if leader is None else leader.status,
+        members=member_list if member_list.members else None,
     )
 
 
@@ -142,31 +151,41 @@ def reachable_addresses(
     view = survey_cluster(
         addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate, is_strict=True
     )
+    _check_one_ledger(view)
+    led_ids = _led_bootstrap_ids(view)
+    # A client trusts the addresses that it is given, so it must learn by itself those that nobody could check.
+    unchecked = {node.address for node in view.nodes if node.status is None}.difference(addresses.values())
+    usable = []
+    for node in sorted(view.nodes, key=_progress, reverse=True):
+        if not node.is_member or node.is_foreign or node.address in unchecked:
+            continue
+        # A node whose bootstrap id differs from the leader's has some other, old ledger.
+        if node.status is not None and led_ids and node.status.founding_id not in {0, *led_ids}:
+            continue
+        usable.append(node.address)
+    return usable or [node.address for node in view.nodes if node.status is not None]
+
+
+def _led_bootstrap_ids(view: ClusterSurvey) -> set[int]:
+    """Return the bootstrap ids of the ledgers that have a leader."""
+    statuses = [node.status for node in view.nodes if node.status is not None]
+    return {status.founding_id for status in statuses if status.leads}
+
+
+def _check_one_ledger(view: ClusterSurvey) -> None:
+    """Raise ConfigError if only other clusters answer, or if several ledgers have a leader."""
     foreign = [node for node in view.nodes if node.is_foreign]
     if foreign and all(node.status is None for node in view.nodes):
         raise ConfigError(
             f"{foreign[0].address}: {foreign[0].problem}. Nothing was sent: use the cluster.toml of the cluster that "
             "you mean, or stop the one that has taken its ports"
         )
-    leading = {node.status.founding_id for node in view.nodes if node.status is not None and node.status.leads}
-    if len(leading) > 1:
+    if len(_led_bootstrap_ids(view)) > 1:
         groups = "; ".join(map(", ".join, view.ledgers))
         raise ConfigError(
             f"there are {len(view.ledgers)} ledgers under this name, bootstrapped separately: {groups}. Nothing was "
             "sent: stop the nodes whose ledger is the wrong one, and keep their data"
         )
-    # A client trusts the addresses that it is given, so it must learn by itself those that nobody could check.
-    unchecked = {node.address for node in view.nodes if node.status is None}.difference(addresses.values())
-    # Also leave out nodes whose bootstrap id differs from the leader's, because they have some other, old ledger.
-    usable = [
-        node.address
-        for node in sorted(view.nodes, key=_progress, reverse=True)
-        if node.is_member
-        and not node.is_foreign
-        and not (node.status is not None and leading and node.status.founding_id not in {0, *leading})
-    ]
-    checked = [address for address in usable if address not in unchecked]
-    return checked or [node.address for node in view.nodes if node.status is not None]
 
 
 def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Path | None) -> _Answer:
@@ -185,7 +204,7 @@ def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Pa
 
 def _is_forwarded(answers: Mapping[str, _Answer]) -> bool:
     """Return whether no node has answered at an address that is on its own member list."""
-    return not any(member.client == address for address, one in answers.items() for member in one.members.members)
+    return not any(member.client == address for address, answer in answers.items() for member in answer.members.members)
 
 
 def _unless_foreign(answer: _Answer, given: Sequence[_Answer]) -> _Answer:
@@ -207,19 +226,19 @@ def _progress(node: SurveyedNode) -> int:
 
 def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SurveyedNode]:
     """List the members, then the other nodes that answered. Without a member list, all nodes count as members."""
-    found: dict[str, SurveyedNode] = {}
+    by_name: dict[str, SurveyedNode] = {}
     in_force = {member.name: member.client for member in members.members}
     for address, answer in answers.items():
         name = names[address] if answer.status is None else answer.status.name
         is_member = name in in_force or not in_force
         # A node may be listed under both an old and a new address. Keep the address at which it answers.
-        if name not in found or found[name].status is None:
-            found[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
+        if name not in by_name or by_name[name].status is None:
+            by_name[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
     for name, address in in_force.items():
-        found.setdefault(
+        by_name.setdefault(
             name, SurveyedNode(name, address, is_member=True, status=None, problem="its client address is not known")
         )
-    shown = [node for node in found.values() if node.is_member or node.status is not None]
+    shown = [node for node in by_name.values() if node.is_member or node.status is not None]
     return sorted(shown, key=lambda node: not node.is_member)
 
 
@@ -233,8 +252,12 @@ def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -
     found = []
     for cluster in choose_clusters({address: status for address, status in statuses.items() if status}):
         found += reachable_addresses({address: address for address in cluster}, certificate=certificate)
-    later = (address for address in given if (status := statuses[address]) is None or status.epoch.is_ended)
+    later = [address for address in given if _may_become_standby(statuses[address])]
     return list(dict.fromkeys([*found, *later]))
+
+
+def _may_become_standby(status: NodeStatus | None) -> bool:
+    return status is None or status.epoch.is_ended
 
 
 def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:

@@ -15,7 +15,7 @@ from raftpay.admin.discovery import ClusterSurvey, SurveyedNode
 from raftpay.admin.probe import ask, ask_all
 from raftpay.errors import ProtocolError
 from raftpay.health.diagnosis import past_findings
-from raftpay.health.findings import Diagnosis
+from raftpay.health.findings import Diagnosis, Finding
 from raftpay.health.observations import ObservedNode
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, Sample
 from raftpay.protocol import Operations, SamplesAfter
@@ -56,7 +56,8 @@ def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | N
 
 def automatic_steps(nodes: Sequence[ObservedNode]) -> list[AutomaticStep]:
     """Return the recent automatic actions that any of these nodes reports, oldest first."""
-    return sorted({step for node in nodes if node.status is not None for step in node.status.automatic})
+    statuses = [node.status for node in nodes if node.status is not None]
+    return sorted({step for status in statuses for step in status.automatic})
 
 
 def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:
@@ -72,25 +73,25 @@ def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any
         "system": f"{platform.system()} {platform.release()} {platform.machine()}",
         "time_s": diagnosis.time_s,
         "summary": diagnosis.summary,
-        "findings": [
-            {
-                name: getattr(one, name)
-                for name in ("node", "condition", "cause", "title", "since_s", "until_s", "explanation")
-            }
-            for one in findings
-        ],
+        "findings": [_finding_json(finding) for finding in findings],
         "indicators": {name: about._asdict() for name, about in INDICATORS.items()},
         "peer_indicators": {name: about._asdict() for name, about in PEER_INDICATORS.items()},
-        "nodes": [
-            {
-                "name": node.name,
-                "zone": node.zone,
-                "machine": node.machine,
-                "status": _without_text(msgspec.to_builtins(node.status)),
-                "samples": [_named(sample, node) for sample in node.samples],
-            }
-            for node in nodes
-        ],
+        "nodes": [_node_json(node) for node in nodes],
+    }
+
+
+def _finding_json(finding: Finding) -> dict[str, object]:
+    names = ("node", "condition", "cause", "title", "since_s", "until_s", "explanation")
+    return {name: getattr(finding, name) for name in names}
+
+
+def _node_json(node: ObservedNode) -> dict[str, object]:
+    return {
+        "name": node.name,
+        "zone": node.zone,
+        "machine": node.machine,
+        "status": _without_text(msgspec.to_builtins(node.status)),
+        "samples": [_named(sample, node) for sample in node.samples],
     }
 
 

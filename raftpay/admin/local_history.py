@@ -65,7 +65,8 @@ def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str |
             f"no member's data directory is on this machine: {', '.join(map(str, wanted.values()))}. "
             "Run this where a node runs, or pass a copy of its directory with --data"
         )
-    here = {name: path for name, path in here.items() if not is_partial(RealDisk(path))} or here
+    complete = {name: path for name, path in here.items() if not is_partial(RealDisk(path))}
+    here = complete or here
     if view.leader is not None and view.leader.name in here:
         return here[view.leader.name]
     return max(here.values(), key=lambda path: last_entry(path, read_identity(path)[0]))

@@ -55,19 +55,25 @@ def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None
     comes last: it can make a backup only if the target has that history already.
     """
     paths = view.data_directories(in_file)
-    here = [
-        (node.status.history is None, node.status.role != "leader", node.status.applied_index, node.name, node)
-        for node in view.nodes
-        if node.status is not None and node.name in paths and is_directory_of(paths[node.name], node.name)
-        if wanted in (None, node.name)
-    ]
+    here = []
+    for node in view.nodes:
+        if node.status is None or node.name not in paths:
+            continue
+        if is_directory_of(paths[node.name], node.name) and wanted in (None, node.name):
+            here.append(node)
     if not here:
         which = (
             "no running member's data directory is" if wanted is None else f"{wanted} does not run, or its data is not"
         )
         raise ConfigError(f"{which} on this machine. Run this where a node runs")
-    *_, name, node = max(here, key=lambda found: found[:4])
-    return node, paths[name]
+    best = max(here, key=_fitness)
+    return best, paths[best.name]
+
+
+def _fitness(node: SurveyedNode) -> tuple[bool, bool, int, str]:
+    status = node.status
+    assert status is not None, "only running nodes are compared"
+    return status.history is None, status.role != "leader", status.applied_index, node.name
 
 
 def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedState:

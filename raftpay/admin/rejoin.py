@@ -17,7 +17,7 @@ from raftpay.admin.probe import LONG_TIMEOUT_S, ask_all, call, is_listening, pro
 from raftpay.config import ClusterConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.failover.host_restore import first_members
-from raftpay.protocol import Operations, Rejoin
+from raftpay.protocol import NodeStatus, Operations, Rejoin
 from raftpay.protocol.recovery import RejoinState
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.server.rpc.calls import METHOD_NOT_FOUND, UNAVAILABLE, UNKNOWN
@@ -70,8 +70,8 @@ class SiteRejoin:
         """Wait until the new standby has a leader that has read the backup, or until the deadline passes."""
         give_up_s = time.monotonic() + self._deadline_s
         while time.monotonic() < give_up_s:
-            found = (probe(node.client, certificate=self._certificate) for node in self._config.nodes.values())
-            if any(one and one.leads and one.following and one.following.time for one in found):
+            statuses = (probe(node.client, certificate=self._certificate) for node in self._config.nodes.values())
+            if any(map(_leads_and_follows_backup, statuses)):
                 return
             time.sleep(_PAUSE_S)
 
@@ -110,5 +110,12 @@ class SiteRejoin:
             time.sleep(_PAUSE_S)
 
 
+def _leads_and_follows_backup(status: NodeStatus | None) -> bool:
+    if status is None or not status.leads:
+        return False
+    return status.following is not None and status.following.time != 0
+
+
 def has_rejoined(states: States) -> bool:
-    return all(one.follows for one in states.values()) and len({one.founding_id for one in states.values()}) == 1
+    bootstrap_ids = {state.founding_id for state in states.values()}
+    return len(bootstrap_ids) == 1 and all(state.follows for state in states.values())
