@@ -79,9 +79,10 @@ class ExportSource:
         self.is_copy = epoch.is_copy
         # Whether this ledger has really taken over from the one it was restored from. A copy has not, and neither has a
         # restored ledger that was never opened for payments, since it may still be abandoned.
-        is_successor = not epoch.is_copy and (epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id)
+        has_taken_over = epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id
+        is_successor = has_taken_over and not epoch.is_copy
         # The branches of the history whose exports this source may continue: its own, and any it took over from.
-        self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
+        self.lineages = [branch.lineage for branch in epoch.line] if is_successor else [epoch.lineage]
         while epoch.origin is not None:
             self.first_bootstrap_id = epoch.origin_id
             epoch = epoch.origin

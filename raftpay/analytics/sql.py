@@ -18,6 +18,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -88,7 +89,8 @@ def run_sql(
                 tree = _parsed(parser, query)
             names = set(_WORD.findall(json.dumps(tree).lower()))
             groups = [(table, files_by_format(root, manifests, table)) for table in tables_read_by(names)]
-            files += (file for _, of_table in groups for group in of_table for file in group)
+            for _, of_table in groups:
+                files += chain.from_iterable(of_table)
             limits = {"memory_limit": f"{memory_bytes}B", **_spill_settings(opened)}
             connection = opened.enter_context(closing(_connect(files, limits)))
             load_recent(connection, recent, [table for table, _ in groups])
@@ -182,11 +184,12 @@ def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) 
     # DuckDB 1.4 needs the package pytz to return times with a zone. So fetch them without one, and add UTC in Python.
     columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
     cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
-    rows = (
-        tuple(_as_utc(cell) if is_zoned else cell for cell, is_zoned in zip(row, zoned, strict=True))
-        for row in _rows(cursor, error, files)
-    )
+    rows = (_with_zones(row, zoned) for row in _rows(cursor, error, files))
     return SqlResult(_distinct(relation.columns), rows)
+
+
+def _with_zones(row: tuple[Any, ...], zoned: Sequence[bool]) -> tuple[Any, ...]:
+    return tuple(_as_utc(cell) if is_zoned else cell for cell, is_zoned in zip(row, zoned, strict=True))
 
 
 def _as_utc(cell: Value) -> Value:

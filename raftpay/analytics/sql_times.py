@@ -100,17 +100,28 @@ def _cast_zoned(tree: Node, cast: Node) -> None:
     Operands of AT TIME ZONE are left alone, because their type decides the direction of the conversion.
     """
     zoned = list(filter(_is_zoned, _nodes(tree)))
+    if any(map(_converts_uncast_column, zoned)):
+        # Leave the query unchanged: a cast could change this column's type, and so reverse what AT TIME ZONE does.
+        return
+    inner = {id(part) for node in zoned for part in _nodes(list(node.values()))}
     for node in zoned:
-        typed = {id(one) for part in _nodes(node) if part.get("class") == "CAST" for one in _nodes(part)}
-        columns = (one for one in _nodes(node) if one.get("class") == "COLUMN_REF" and not _is_now(one))
-        if node.get("function_name") == "timezone" and any(id(one) not in typed for one in columns):
-            # Leave the query unchanged: a cast could change this column's type, and so reverse what AT TIME ZONE does.
-            return
-    inner = {id(one) for node in zoned for one in _nodes(list(node.values()))}
-    for node in (node for node in zoned if id(node) not in inner):
-        wrapped = {**cast, "alias": node["alias"], "child": {**node, "alias": ""}}
-        node.clear()
-        node.update(wrapped)
+        if id(node) not in inner:
+            wrapped = {**cast, "alias": node["alias"], "child": {**node, "alias": ""}}
+            node.clear()
+            node.update(wrapped)
+
+
+def _converts_uncast_column(node: Node) -> bool:
+    """Return whether this is an AT TIME ZONE whose operands use a column outside of any cast."""
+    if node.get("function_name") != "timezone":
+        return False
+    casts = [part for part in _nodes(node) if part.get("class") == "CAST"]
+    within_casts = {id(part) for part in _nodes(casts)}
+    return any(_is_column(part) and id(part) not in within_casts for part in _nodes(node))
+
+
+def _is_column(node: Node) -> bool:
+    return node.get("class") == "COLUMN_REF" and not _is_now(node)
 
 
 # ---- Case 2: string literals that name a time zone
@@ -151,10 +162,11 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
     for node in filter(_zoned_text, _nodes(tree)):
         text = _zoned_text(node)
         # A literal that is not in the plan was an argument of `range`, evaluated earlier. Treat it as a time.
-        found = uses.get(text, {"time"})
-        if "date" in found or ("text" in found and ("time" in found or has_late_cast)):
+        used_as = uses.get(text, {"time"})
+        is_text_and_time = "text" in used_as and ("time" in used_as or has_late_cast)
+        if "date" in used_as or is_text_and_time:
             raise QueryError(f"the zone of {text!r} would be dropped here: write TIMESTAMPTZ before it, or use UTC")
-        if "time" in found:
+        if "time" in used_as:
             holder, key = _text_place(node)
             holder[key] = _utc_text(text)
             is_changed = True

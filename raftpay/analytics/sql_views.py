@@ -71,7 +71,8 @@ def tables_read_by(names: Collection[str]) -> list[TableSchema]:
     """Return the stored tables that a query may read, given the `names` that occur in it, in lower case."""
     behind = dict.fromkeys(VIEWS, (TRANSFERS, ACCOUNTS)) | {"failed": (FAILED,), "segments": ()}
     behind |= {f"{source}_{table.name}": (table,) for table in TABLES for source in ("all", "recent")}
-    return [table for table in TABLES if any(table in behind.get(name, ()) for name in names)]
+    read = [table for name in names for table in behind.get(name, ())]
+    return [table for table in TABLES if table in read]
 
 
 def files_by_format(root: Path, manifests: Sequence[Manifest], table: TableSchema) -> list[list[str]]:
@@ -103,15 +104,16 @@ def views() -> Iterator[str]:
     """Yield the SQL that creates the views over the tables `recent_…`. Use `table_view` to add the sealed files."""
     yield from map(table_view, TABLES)
     assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
+    balances = ", ".join(f"t.{name}" for name in BALANCES)
+    later_columns = "".join(f", {_later(column.name, column.default)} AS {column.name}" for column in _LATER)
+    card_columns = ", ".join(f"{value} AS {name}" for name, value in CARD_COLUMNS.items())
     yield (
         f"CREATE OR REPLACE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, "
         "d.id AS debit_account, c.id AS credit_account, "
         f"t.amount, {_MOVED} AS moved, d.currency, t.code, t.reference, t.flags, "
         f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
-        f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)}"
-        f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)}, "
-        "d.is_internal AND c.is_internal AS is_internal, "
-        f"{', '.join(f'{value} AS {name}' for name, value in CARD_COLUMNS.items())} "
+        f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {balances}{later_columns}, "
+        f"d.is_internal AND c.is_internal AS is_internal, {card_columns} "
         f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} d ON d.row = t.debit "
         f"JOIN {MARKED_ACCOUNTS} c ON c.row = t.credit WHERE t.flags != {NOTE}"
     )
