@@ -34,7 +34,8 @@ def write_new_config(
     count = nodes + spares
     ports = free_pairs(count) if base_port is None else fixed_ports(base_port, count)
     # Metrics use any free ports. Ports counted from `base_port` could collide with those of another local cluster.
-    metrics_ports = [port for port in free_ports(3 * count) if all(port not in pair for pair in ports)]
+    taken = {port for pair in ports for port in pair}
+    metrics_ports = [port for port in free_ports(3 * count) if port not in taken]
     text = render_local(
         cluster_id=cluster_id,
         ports=ports,

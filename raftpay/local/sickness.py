@@ -41,8 +41,9 @@ class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def __str__(self) -> str:
         """Describe the slowness in words, or return "" for a healthy node."""
+        peers = ", ".join(self.peers) or "the other nodes"
         return "; ".join(
-            words.format(getattr(self, name), peers=", ".join(self.peers) or "the other nodes")
+            words.format(getattr(self, name), peers=peers)
             for name, (_, _, words) in _STRENGTHS.items()
             if getattr(self, name) != getattr(HEALTHY, name)
         )
@@ -92,6 +93,10 @@ def describe_cut(names: Sequence[str], others: Sequence[str], one_way: str | Non
     return f"{group} cut one way: no messages {'from' if one_way == 'in' else 'to'} {rest}"
 
 
+def _affects_link_to(sickness: Sickness, peer: str) -> bool:
+    return not sickness.peers or peer in sickness.peers
+
+
 def symptoms_of(name: str, sicknesses: Mapping[str, Sickness], cuts: Collection[tuple[str, str]] = ()) -> Symptoms:
     """Return the faults that the node `name` must inject, given the sickness of every node and the cut links.
 
@@ -102,8 +107,10 @@ def symptoms_of(name: str, sicknesses: Mapping[str, Sickness], cuts: Collection[
     cut_from = {sender for sender, receiver in cuts if receiver == name}
     for peer in sicknesses.keys() - {name}:
         pairs = ((sicknesses[name], peer), (sicknesses[peer], name))
-        ends = [sickness for sickness, other in pairs if not sickness.peers or other in sickness.peers]
-        link = Link(sum(end.link_ms for end in ends) / 1000, min(1, sum(end.loss_percent for end in ends) / 100))
+        ends = [sickness for sickness, other in pairs if _affects_link_to(sickness, other)]
+        delay_s = sum(end.link_ms for end in ends) / 1000
+        loss = min(1, sum(end.loss_percent for end in ends) / 100)
+        link = Link(delay_s, loss)
         if any(end.loss_percent == 100 for end in ends):
             cut_to.add(peer)
             cut_from.add(peer)

@@ -230,15 +230,22 @@ class Supervisor:
             leader = self._paused_leader
         names = self._resolve((request.node, *request.more_nodes), leader)
         if request.action == "cut":
-            peers = self._resolve(request.peers, leader)
-            cluster.cut(*names, one_way=request.one_way, peers=peers)
-            others = [name for name in peers or cluster.names if name not in names]
-            message = f"{describe_cut(names, others, request.one_way)}. End that with `raftpay local heal`"
-            return self._answer(node=names[0], message=message)
+            return self._answer(node=names[0], message=self._cut(names, request, leader))
         if request.sickness is not None:
             request = replace(request, sickness=self._towards_others(request.sickness, names, leader))
         if request.action == "wipe" and not request.force:
             cluster.check_wipe(names)
+        return self._answer(node=names[0], message=self._do_to_each(names, request, leader))
+
+    def _cut(self, names: Sequence[str], request: ControlRequest, leader: str | None) -> str:
+        peers = self._resolve(request.peers, leader)
+        self._cluster.cut(*names, one_way=request.one_way, peers=peers)
+        far_side = peers or self._cluster.names
+        others = [name for name in far_side if name not in names]
+        return f"{describe_cut(names, others, request.one_way)}. End that with `raftpay local heal`"
+
+    def _do_to_each(self, names: Sequence[str], request: ControlRequest, leader: str | None) -> str:
+        """Apply the action to all these nodes, even if it fails for one, and return a line for each."""
         done: list[str] = []
         failures: list[str] = []
         for name in names:
@@ -248,7 +255,7 @@ class Supervisor:
                 failures.append(str(error))
         if failures:
             raise LocalClusterError("\n".join([*failures, *(f"Done: {message}" for message in done)]))
-        return self._answer(node=names[0], message="\n".join(done))
+        return "\n".join(done)
 
     def _resolve(self, nodes: Sequence[str], leader: str | None) -> list[str]:
         """Return the node names, with "leader" and "zone:ZONE" replaced by names. Raises for an unknown one."""
