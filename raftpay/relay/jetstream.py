@@ -96,6 +96,15 @@ async def _with_addresses(way: Options) -> Options:
     return way | {"servers": servers, "tls_hostname": found["host"], "dont_randomize": True}
 
 
+def _stream_subjects(prefixes: Sequence[str]) -> list[str]:
+    """Return the wildcards for these subjects. "a" replaces "a.b", because NATS refuses overlaps in a stream."""
+    subjects = set()
+    for prefix in prefixes:
+        if not any(prefix.startswith(f"{other}.") for other in prefixes):
+            subjects.add(f"{prefix}.>")
+    return sorted(subjects)
+
+
 class NatsConnection:
     """Connects to one of an endpoint's NATS servers, logs in, and creates the stream if it is missing.
 
@@ -104,11 +113,11 @@ class NatsConnection:
     """
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str], on_closed: Callable[[], None]) -> None:
-        self._ways = deque(
-            way for one in endpoint.url.replace(",", " ").split() or [""] for way in _connect_options(one)
-        )
+        urls = endpoint.url.replace(",", " ").split() or [""]
+        self._ways = deque(way for url in urls for way in _connect_options(url))
         self._options = _credentials_in(folder / endpoint.credentials_file) if endpoint.credentials_file else {}
-        if endpoint.ca_file or endpoint.certificate_file or endpoint.key_file or "tls://" in endpoint.url:
+        has_tls_files = endpoint.ca_file or endpoint.certificate_file or endpoint.key_file
+        if has_tls_files or "tls://" in endpoint.url:
             # Passing a TLS context makes the NATS library refuse a server without TLS, before it sends credentials.
             self._options["tls"] = endpoint.tls(folder)
         self._endpoint = endpoint
@@ -156,9 +165,7 @@ class NatsConnection:
         try:
             found = (await streams.stream_info(name)).config.num_replicas or 1
         except nats.js.errors.NotFoundError:
-            # If both "a" and "a.b" are subjects, keep only "a", because NATS refuses overlapping subjects in a stream.
-            widest = {one for one in self._subjects if not any(one.startswith(f"{other}.") for other in self._subjects)}
-            subjects = sorted(f"{one}.>" for one in widest)
+            subjects = _stream_subjects(self._subjects)
             window_s = self._endpoint.duplicate_window_s or _DUPLICATE_WINDOW_DEFAULT_S
             await streams.add_stream(name=name, subjects=subjects, duplicate_window=window_s, num_replicas=replicas)
         else:
@@ -203,8 +210,9 @@ class NatsConnection:
         version = self.client.connected_server_version
         if (version.major, version.minor, version.patch) < (2, 10, 14):
             others = await self.client.jetstream().streams_info()
-            if any(source.name == stream for one in others for source in one.config.sources or ()):
-                return "the stream is the source of another one"
+            for other in others:
+                if any(source.name == stream for source in other.config.sources or ()):
+                    return "the stream is the source of another one"
         return ""
 
     async def aclose(self) -> None:
@@ -252,6 +260,14 @@ _decode: Final = msgspec.json.Decoder(_Ack).decode
 _FIRST: Final = _Attempts()
 
 
+def _count_stored(acks: Sequence[_Ack]) -> int:
+    """Return how many events were stored before the first one that was not."""
+    for place, ack in enumerate(acks):
+        if ack.error or not ack.seq:
+            return place
+    return len(acks)
+
+
 class JetStreamSender:
     """Publishes one endpoint's events to a JetStream stream.
 
@@ -288,9 +304,10 @@ class JetStreamSender:
             self.events_max = self._in_flight if is_wide else 1
             if is_wide:
                 acks += await self._publish(client, events[1:], first.seq)
-        count = next((place for place, ack in enumerate(acks) if ack.error or not ack.seq), len(acks))
-        for event in events[:count] if self._attempts else ():
-            self._attempts.pop(event.cursor, None)
+        count = _count_stored(acks)
+        if self._attempts:
+            for event in events[:count]:
+                self._attempts.pop(event.cursor, None)
         if any(ack.seq and not ack.duplicate for ack in acks[count:]):
             self._in_flight = 1
             message = "stored out of order, because the stream has another publisher; set in_flight = 1"

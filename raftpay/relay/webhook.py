@@ -110,13 +110,15 @@ class WebhookSender:
         self._url, login = check_url("url", endpoint.url)
         self._proxy: URL | None
         self._proxy, proxy_login = check_url("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
-        is_near = all(is_loopback(url.host or "") for url in (self._url, self._proxy) if url)
+        hops = filter(None, (self._url, self._proxy))
+        is_near = all(is_loopback(url.host or "") for url in hops)
         if self._url.scheme == "http" and not (is_near or endpoint.allow_http):
             raise ConfigError("url: payments would cross the network in the clear. Use https, or set allow_http = true")
         self._secrets = _secrets_in(folder / endpoint.secret_file)
         self._tls = endpoint.tls(folder)
         self._headers = {"Content-Type": "application/json", "User-Agent": f"raftpay/{raftpay.__version__}"}
-        self._headers |= {"Authorization": login} if login else {}
+        if login:
+            self._headers["Authorization"] = login
         self._proxy_headers = {"Proxy-Authorization": proxy_login} if proxy_login else {}
         # Only HTTPS opens a tunnel through the proxy. With plain HTTP, each request must carry the proxy's credentials.
         if self._url.scheme == "http":
