@@ -276,7 +276,8 @@ class Rejected(ClientError):
 
     def __init__(self, *args: object, code: str = "", field: str = "") -> None:
         super().__init__(*args)
-        self.code = code or ("field" if field and self.code == "state" else self.code)
+        default_code = "field" if field and self.code == "state" else self.code
+        self.code = code or default_code
         self.field = field
 
 

@@ -58,7 +58,9 @@ class JsonFormatter(logging.Formatter):
         keys = _PLACEHOLDER.findall(str(record.msg).replace("%%", ""))
         fields = dict(zip(keys, record.args or (), strict=False))
         fields |= getattr(record, _FIELDS, {})
-        line |= {key: value for key, value in fields.items() if key and key not in line}
+        for key, value in fields.items():
+            if key:
+                line.setdefault(key, value)
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)
@@ -70,7 +72,8 @@ def _time_of(record: logging.LogRecord) -> str:
 
 def _shown(value: object) -> str:
     text = str(value)
-    return text if text and text.isprintable() and not set(text) & set(" \"'=") else json.dumps(text)
+    needs_quotes = not text or not text.isprintable() or set(text) & set(" \"'=")
+    return json.dumps(text) if needs_quotes else text
 
 
 class BackgroundHandler(logging.Handler):

@@ -89,16 +89,7 @@ def verify(
     keys = decode_secrets(secret, "secret")
     if not isinstance(body, bytes | bytearray | memoryview):
         raise TypeError(f"body: found {type(body).__name__}, expected the request's bytes, because these are signed")
-    by_name = {name.lower(): value for name, value in headers.items() if value is not None}
-    try:
-        id_, signed_at, signatures = (by_name[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
-    except KeyError as error:
-        raise WebhookError(f"the header {error} is missing, so this is no request of a relay") from None
-    expected = [_signature(key, id_, signed_at, bytes(body)) for key in keys]
-    if not any(hmac.compare_digest(own, given) for own in expected for given in _bytes_of(signatures).split()):
-        raise WebhookError(
-            "the signature is wrong: check that the relay has this secret, and that the body is unchanged"
-        )
+    signed_at = _verify_signature(body, headers, keys)
     try:
         if abs(age_s := time.time() - int(signed_at)) > tolerance_s:
             raise WebhookError(
@@ -109,6 +100,21 @@ def verify(
         return [_event_of(event) for event in (data if isinstance(data, list) else [data])]
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
         raise WebhookError(f"the request is genuine, but it holds no event of raftpay: {error!r}") from error
+
+
+def _verify_signature(body: bytes, headers: Mapping[str, str], keys: Sequence[bytes]) -> str:
+    """Return the time at which the request was signed. Raises WebhookError unless one of the keys has signed it."""
+    by_name = {name.lower(): value for name, value in headers.items() if value is not None}
+    try:
+        id_, signed_at, signatures = (by_name[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
+    except KeyError as error:
+        raise WebhookError(f"the header {error} is missing, so this is no request of a relay") from None
+    expected = [_signature(key, id_, signed_at, bytes(body)) for key in keys]
+    if not any(hmac.compare_digest(own, given) for own in expected for given in _bytes_of(signatures).split()):
+        raise WebhookError(
+            "the signature is wrong: check that the relay has this secret, and that the body is unchanged"
+        )
+    return signed_at
 
 
 def decode_secrets(text: str, source: str) -> list[bytes]:

@@ -100,13 +100,19 @@ def split_amount(text: str) -> WrittenAmount | None:
         return None
     if found["dash"]:
         number += found["dash"][0] + "0"
-    readings = {
-        mark: (re.sub("[^0-9]", "", parts["whole"]) or "0") + (f".{parts['decimals']}" if parts["decimals"] else "")
-        for mark, pattern in _NUMBERS.items()
-        if (parts := pattern.fullmatch(number))
-    }
+    readings = _readings_of(number)
     is_negative = is_bracketed or "-" in (found["sign"], found["inner"], found["last"])
     return WrittenAmount(readings, unit, is_negative) if readings else None
+
+
+def _readings_of(number: str) -> dict[str, str]:
+    """Return the number in plain notation, such as "1234.50", for each decimal mark with which it can be read."""
+    readings = {}
+    for mark, pattern in _NUMBERS.items():
+        if parts := pattern.fullmatch(number):
+            whole = re.sub("[^0-9]", "", parts["whole"]) or "0"
+            readings[mark] = f"{whole}.{parts['decimals']}" if parts["decimals"] else whole
+    return readings
 
 
 def currencies_of(unit: str) -> tuple[str, ...]:

@@ -123,7 +123,8 @@ class InMemoryLedger:
         # A part of a long list must not take effect after the part before it has failed.
         earlier = call.connection.last_write
         call.connection.last_write = call
-        if request.after is not None and (earlier is None or earlier.message_id != request.after or earlier.is_refused):
+        follows_earlier = earlier is not None and earlier.message_id == request.after and not earlier.is_refused
+        if request.after is not None and not follows_earlier:
             call.refuse(UNAVAILABLE, "the request that this one is to follow has failed")
             return
         if self._failures:
