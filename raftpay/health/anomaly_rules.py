@@ -66,13 +66,15 @@ def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) 
     """Return the slow nodes and their evidence. The tree judges each node, and then each link between healthy nodes."""
     suspects = {}
     for node in moment.nodes:
-        if cause := model.decide(signals := window.of_node(node.name)):
+        signals = window.of_node(node.name)
+        if cause := model.decide(signals):
             suspects[Suspect(node.name, cause)] = SuspectEvidence(signals)
-    if len(suspects) == len(moment.nodes) and len({verdict.cause for verdict in suspects}) == 1:
-        verdict, grounds = suspects.popitem()
+    causes = {suspect.cause for suspect in suspects}
+    if len(suspects) == len(moment.nodes) and len(causes) == 1:
+        suspect, evidence = suspects.popitem()
         # All nodes have the same problem. Report only link problems here, and leave disks and CPUs to `slow_cluster`.
-        return {Suspect(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
-    blamed = {verdict.node for verdict in suspects}
+        return {Suspect(None, suspect.cause): evidence} if suspect.cause in _LINK_CAUSES else {}
+    blamed = {suspect.node for suspect in suspects}
     rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
     for ends, signals in rest.items():
         cause = model.decide(signals)
@@ -181,7 +183,8 @@ def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect,
     node = next(node for node in moment.nodes if node.name == verdict.node)
     own = window.own[node.name]
     others = window.others_of(node.name)
-    past = measure_node(before) if len(before := moment.past(node, since_s - 1)) > 3 else None
+    before = moment.past(node, since_s - 1)
+    past = measure_node(before) if len(before) > 3 else None
     if verdict.cause is Cause.STARVED_CPU:
         was = "" if past is None else f", and it was {past.stalled:.0%} before"
         theirs = typical(other.stalled for other in others)
@@ -228,7 +231,8 @@ def _describe_round_trips(
 
 def _paying(moment: ClusterMoment, first_s: float, last_s: float) -> list[Sample]:
     """Return the samples of this period in which a leader committed requests."""
-    return [sample for node in moment.nodes for sample in node.between(first_s, last_s) if sample.commits]
+    samples = [sample for node in moment.nodes for sample in node.between(first_s, last_s)]
+    return [sample for sample in samples if sample.commits]
 
 
 def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:

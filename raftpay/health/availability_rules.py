@@ -49,9 +49,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
     """Report missing nodes and a missing leader, however brief. The caller filters out short absences by `since_s`."""
     silent = [node for node in moment.nodes if not moment.is_up(node)]
     down = [node for node in silent if _is_down(moment, node)]
-    voter_count = sum(node.is_voter for node in moment.nodes)
-    # The cluster survives the loss of this many more voters. Below 0, a majority is down.
-    margin = (voter_count - 1) // 2 - sum(node.is_voter for node in down)
+    margin = _failure_margin(moment, down)
     # A node that runs but does not answer us could be the leader.
     may_have_hidden_leader = margin >= 0 and len(silent) > len(down)
     awaited = awaited_voters(moment.statuses)
@@ -69,6 +67,12 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
         effect = "Payments go on."
     for node in down:
         yield _node_down(moment, node, effect)
+
+
+def _failure_margin(moment: ClusterMoment, down: Sequence[ObservedNode]) -> int:
+    """Return how many more voters the cluster can lose. The result is negative if a majority is down."""
+    voter_count = sum(node.is_voter for node in moment.nodes)
+    return (voter_count - 1) // 2 - sum(node.is_voter for node in down)
 
 
 def _answering_only_peers(moment: ClusterMoment, silent: Sequence[ObservedNode]) -> Iterator[Finding]:
@@ -98,8 +102,7 @@ def _node_down(moment: ClusterMoment, node: ObservedNode, effect: str) -> Findin
 
 def awaited_voters(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
     """Return the voters that are catching up, if the elected leader has no majority without them. Otherwise []."""
-    elected = [status for status in statuses if status.role == "leader" and status.has_quorum]
-    leader = max(elected, key=attrgetter("term"), default=None)
+    leader = _elected_leader(statuses)
     if leader is None:
         return []
     other_voters = [peer for peer in leader.peers if peer.is_voter]
@@ -111,6 +114,12 @@ def awaited_voters(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
     voter_count = 1 + len(other_voters)
     storing_count = 1 + len(connected) - len(awaited)
     return [] if 2 * storing_count > voter_count else awaited
+
+
+def _elected_leader(statuses: Sequence[NodeStatus]) -> NodeStatus | None:
+    """Return the leader of the highest term, even if it is not ready to serve requests yet."""
+    elected = [status for status in statuses if status.role == "leader" and status.has_quorum]
+    return max(elected, key=attrgetter("term"), default=None)
 
 
 def _waiting_for_catch_up(moment: ClusterMoment, awaited: Sequence[NodeStatus]) -> Finding:
@@ -176,7 +185,9 @@ def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
     for other in moment.others(node):
         status = moment.status(other)
         sample = moment.latest(other)
-        if status is None or not any(peer.name == node.name and peer.connected for peer in status.peers):
+        if status is None:
+            continue
+        if not any(peer.name == node.name and peer.connected for peer in status.peers):
             continue
         # The peer is connected. Also require recent replies, unless the peer has no measurements or follows this node.
         if sample is None or status.leader == node.name or sample.peers.get(node.name, PeerSample()).replies:

@@ -59,17 +59,12 @@ def diagnose_cluster(
     pending = _within_grace(absences, time_s, grace_s)
     findings = [absence for absence in absences if absence not in pending]
 
-    down = {absence.node for absence in absences if absence.cause is Cause.NODE_DOWN}
-    slow = list(slow_nodes(moment, model or default_model(), lasting))
-    slow = [finding for finding in slow if finding.node not in down]
+    slow = _without_down_nodes(slow_nodes(moment, model or default_model(), lasting), absences)
     findings += slow or slow_cluster(moment)
     for rule in _RULES:
         findings += rule(moment)
 
-    # A node that is slow, or short of disk space, lags for that reason.
-    explained = {finding.node for finding in slow}
-    explained |= {finding.node for finding in findings if finding.cause is Cause.DISK_FILLING}
-    findings += [finding for finding in availability_rules.find_lagging(moment) if finding.node not in explained]
+    findings += _unexplained_lags(moment, slow, findings)
     findings += _new_among(availability_rules.find_self_reported(moment), findings)
 
     findings = _worth_showing(findings)
@@ -89,6 +84,18 @@ def _within_grace(absences: Sequence[Finding], time_s: float, grace_s: float) ->
     if any(absence.cause is Cause.NODE_DOWN and absence.effect == STOPPED for absence in absences):
         return []
     return [absence for absence in absences if time_s - (absence.since_s or 0.0) < grace_s]
+
+
+def _without_down_nodes(findings: Iterable[Finding], absences: Iterable[Finding]) -> list[Finding]:
+    down = {absence.node for absence in absences if absence.cause is Cause.NODE_DOWN}
+    return [finding for finding in findings if finding.node not in down]
+
+
+def _unexplained_lags(moment: ClusterMoment, slow: Iterable[Finding], known: Iterable[Finding]) -> list[Finding]:
+    """Report the nodes that lag, except those that are slow or short of disk space, and lag for that reason."""
+    explained = {finding.node for finding in slow}
+    explained |= {finding.node for finding in known if finding.cause is Cause.DISK_FILLING}
+    return [finding for finding in availability_rules.find_lagging(moment) if finding.node not in explained]
 
 
 def _new_among(candidates: Iterable[Finding], known: Iterable[Finding]) -> list[Finding]:

@@ -19,7 +19,8 @@ _OLD_COPIES: Final = (
 
 def election_advice(moment: ClusterMoment, *, has_majority: bool) -> str:
     """Return the advice for a cluster without a leader. `has_majority` says that most voters are up."""
-    statuses = [status for node in moment.nodes if not node.is_spare and (status := moment.status(node))]
+    without_spares = [node for node in moment.nodes if not node.is_spare]
+    statuses = list(filter(None, map(moment.status, without_spares)))
     waiting = [status for status in statuses if status.waits_for]
     # A node that has no `members_index` is new, or is being rebuilt.
     if waiting and not any(status.members_index for status in statuses):

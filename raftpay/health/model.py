@@ -118,7 +118,8 @@ class SignalWindow:
         A high percentile is used because fsync times vary widely on a busy machine. If half of the other nodes have
         fast disks and half slow ones, this node's own past fsync times decide the baseline.
         """
-        if not (known := [own.fsync_high_s for own in self.others_of(name) if own.fsync_high_s is not None]):
+        known = [other.fsync_high_s for other in self.others_of(name) if other.fsync_high_s is not None]
+        if not known:
             return None
         fast_s = median_low(known)
         slow_s = median_high(known)
@@ -128,7 +129,8 @@ class SignalWindow:
         past = sorted(
             sample.fsync_s for sample in self._moment.past(node)[-SAMPLES_MAX::3] if sample.fsync_s is not None
         )
-        return min(slow_s, max(2 * fast_s, past[len(past) // 4] if past else 0.0))
+        lower_quartile_s = past[len(past) // 4] if past else 0.0
+        return min(slow_s, max(2 * fast_s, lower_quartile_s))
 
     def expected_s(self, ends: tuple[str, str]) -> float:
         """Return the round trip time that a link should have: normally its own best of the last hours.
@@ -136,7 +138,9 @@ class SignalWindow:
         For a link within a zone, the fastest current link within any zone is the baseline, if that is faster still.
         """
         link = self.links[ends]
-        alike = [other.round_trip_s for other in self.links.values() if link.is_local and other.is_local]
+        if not link.is_local:
+            return link.usual_s
+        alike = [other.round_trip_s for other in self.links.values() if other.is_local]
         return min([link.usual_s, *alike])
 
     def of_node(self, name: str) -> Signals:
@@ -178,11 +182,9 @@ def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
         repeats = min(round(sample.span_s), int(WINDOW_S)) or 1
         seconds += [sample] * repeats
     fsyncs = sorted(fsync_s for fsync_s in map(_fsync_s, seconds) if fsync_s is not None)
-    return NodeMeasurements(
-        fsync_s=typical(fsyncs),
-        fsync_high_s=fsyncs[(len(fsyncs) - 1) * 3 // 4] if fsyncs else None,
-        stalled=typical(sample.stalled for sample in seconds) or 0.0,
-    )
+    upper_quartile_s = fsyncs[(len(fsyncs) - 1) * 3 // 4] if fsyncs else None
+    stalled = typical(sample.stalled for sample in seconds) or 0.0
+    return NodeMeasurements(fsync_s=typical(fsyncs), fsync_high_s=upper_quartile_s, stalled=stalled)
 
 
 def _fsync_s(sample: Sample) -> float | None:

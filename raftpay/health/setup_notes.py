@@ -35,10 +35,13 @@ def margin_notes(voters: Collection[str], statuses: Sequence[NodeStatus]) -> lis
             f"One more failure stops payments, if it hits the only voter that waits for no history: "
             f"{possible_leaders[0]}. Do not stop it until another node is ready."
         ]
-    if len(able) != majority or len(voters) == len(statuses) == 1:
+    is_lone_node = len(voters) == len(statuses) == 1
+    if len(able) != majority or is_lone_node:
         return []
     names = ", ".join(status.name for status in able)
-    has_others = len(able) < max(len(voters), sum(not status.is_spare for status in statuses))
+    # A voter that is down or behind, or a learner, may soon count for the majority.
+    answering_count = sum(not status.is_spare for status in statuses)
+    has_others = len(able) < max(len(voters), answering_count)
     advice = "Stop none until another node is ready" if has_others else "Add a node with `raftpay member add`"
     return [f"One more failure stops payments, which need every one of these nodes: {names}. {advice}."]
 
