@@ -101,8 +101,8 @@ def report_limit(settings: CliSettings, client: Client) -> str:
 def fetch_up_to(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
     """Run a paged query, and return its first `limit` items and whether there are more."""
     items = ask(msgspec.structs.replace(query, limit=min(limit + 1, QUERY_LIMIT_MAX)))
-    found = [*islice(items, min(limit + 1, sys.maxsize))]
-    return found[:limit], len(found) > limit
+    fetched = [*islice(items, min(limit + 1, sys.maxsize))]
+    return fetched[:limit], len(fetched) > limit
 
 
 def record_json(record: Record) -> dict[str, Any]:

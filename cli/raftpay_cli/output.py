@@ -153,8 +153,8 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
     return _NOT_IN_JSON.sub(_json_escape, json.dumps(value, indent=indent, ensure_ascii=not is_unicode))
 
 
-def _json_escape(found: re.Match[str]) -> str:
-    return found[0] if printable(found[0]) == found[0] else json.dumps(found[0])[1:-1]
+def _json_escape(match: re.Match[str]) -> str:
+    return match[0] if printable(match[0]) == match[0] else json.dumps(match[0])[1:-1]
 
 
 # The option --format of a command that can print CSV. The command receives it as the parameter `is_csv`.

@@ -53,10 +53,10 @@ def list_access(settings: CliSettings) -> int:
     it sees. After a restart its record may be an hour behind, and a node with a new data directory has none.
     """
     with open_client(settings) as client:
-        found = client.list_access()
-        if found and not settings.is_local:
-            found = _with_uses_on_all_nodes(client, found)
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_access_table(found)])
+        entries = client.list_access()
+        if entries and not settings.is_local:
+            entries = _with_uses_on_all_nodes(client, entries)
+    emit(msgspec.to_builtins(entries), is_json=settings.is_json, table=lambda: [_access_table(entries)])
     return ExitCode.OK
 
 
@@ -75,8 +75,8 @@ def _with_uses_on_all_nodes(client: Client, entries: list[AccessInfo]) -> list[A
 def _parse_expiry(_context: click.Context, _parameter: click.Parameter, text: str | None) -> datetime | None:
     if text is None:
         return None
-    if found := re.fullmatch(r"([1-9][0-9]{0,4})([shd])", text):
-        return datetime.now(UTC) + timedelta(seconds=int(found[1]) * _UNITS_S[found[2]])
+    if match := re.fullmatch(r"([1-9][0-9]{0,4})([shd])", text):
+        return datetime.now(UTC) + timedelta(seconds=int(match[1]) * _UNITS_S[match[2]])
     try:
         return datetime.fromtimestamp(parse_time_ns(text) // 10**9, UTC)
     except click.BadParameter as error:

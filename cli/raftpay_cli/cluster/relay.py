@@ -38,7 +38,7 @@ class RelayGroup(DefaultCommandGroup):
 
         If the first argument names both a subcommand and a valid relay file, run that file.
         """
-        sizes = {one.opts[0]: 1 if getattr(one, "is_flag", False) else 2 for one in self.params}
+        sizes = {option.opts[0]: 1 if getattr(option, "is_flag", False) else 2 for option in self.params}
         at = 0
         while at < len(args) and args[at].partition("=")[0] in sizes:
             at += sizes.get(args[at], 1)

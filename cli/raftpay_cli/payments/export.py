@@ -152,7 +152,8 @@ def _backup(
     cluster_id = ids[0] if settings.config is None else settings.cluster().cluster_id
     history = backups.history(cluster_id, bootstrap_id, is_whole=False)
     report_damage(backups)
-    for warning in other_ledgers([one for one in histories if one.cluster_id == cluster_id], {history.bootstrap_id}):
+    of_cluster = [other for other in histories if other.cluster_id == cluster_id]
+    for warning in other_ledgers(of_cluster, {history.bootstrap_id}):
         say(warning)
     say(f"Rebuilding the ledger of {cluster_id} up to entry {history.end:,}")
     return backup_source(backups, history, say)

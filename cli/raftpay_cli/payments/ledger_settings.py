@@ -139,11 +139,11 @@ def set_offset(settings: CliSettings, offset: str) -> int:
     value dates do not change, so a past refund can end up dated one day before its payment. Once a period is closed,
     the offset cannot change. Needs the role controller.
     """
-    found = re.fullmatch(r"[+-](?P<hours>[0-9]{2}):(?P<minutes>[0-5][0-9])", offset)
-    if found is None or offset[1:] > "14:00":
+    match = re.fullmatch(r"[+-](?P<hours>[0-9]{2}):(?P<minutes>[0-5][0-9])", offset)
+    if match is None or offset[1:] > "14:00":
         raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")
     with open_client(settings, follows_switch=True) as client:
-        minutes = 60 * int(found["hours"]) + int(found["minutes"])
+        minutes = 60 * int(match["hours"]) + int(match["minutes"])
         if offset.startswith("-"):
             minutes = -minutes
         before = client.period()

@@ -189,17 +189,17 @@ def statement(
         if form == "camt.053":
             # Read the statement's timestamp before its balances, so that they include everything up to that time.
             now_ns = client.clock().time
-        found = Statement(client, account, time_range)
+        report = Statement(client, account, time_range)
         finality = statement_finality(lock, time_range)
         if settings.is_json:
-            _write_json(found, time_range, finality)
+            _write_json(report, time_range, finality)
         elif form == "text":
-            _write_text(found, time_range)
+            _write_text(report, time_range)
         elif form == "csv":
-            _write_csv(found, time_range)
+            _write_csv(report, time_range)
         else:
-            _write_camt(found, now_ns)
-    if write_error_of(sys.stdout) is None and (mismatch := _mismatch(found)):
+            _write_camt(report, now_ns)
+    if write_error_of(sys.stdout) is None and (mismatch := _mismatch(report)):
         print_error(mismatch)
         return ExitCode.REFUSED
     if not settings.is_json:
@@ -218,54 +218,54 @@ def _write_notice(lock: PeriodLock, finality: Finality, form: str) -> None:
         say(notice)
 
 
-def _mismatch(found: Statement) -> str:
+def _mismatch(report: Statement) -> str:
     """Return an error message if a fully read statement does not add up to its closing balance, or else ""."""
-    debits, credits_ = found.difference()
+    debits, credits_ = report.difference()
     if not debits and not credits_:
         return ""
     return (
-        f"the statement of {found.account.id} does not add up: opening balance and lines exceed the closing balance by "
-        f"{debits} minor units of debits and {credits_} of credits, expected 0. If transfers with past dates were "
+        f"the statement of {report.account.id} does not add up: opening balance and lines exceed the closing balance "
+        f"by {debits} minor units of debits and {credits_} of credits, expected 0. If transfers with past dates were "
         "imported just now, run it again; otherwise the ledger is corrupt: run `raftpay check --deep`"
     )
 
 
-def _pages_while_read(found: Statement) -> Iterator[list[StatementLine]]:
+def _pages_while_read(report: Statement) -> Iterator[list[StatementLine]]:
     """Iterate over the statement's pages, but stop early once stdout fails, for example because the pipe was closed."""
-    return takewhile(lambda _: write_error_of(sys.stdout) is None, found.pages())
+    return takewhile(lambda _: write_error_of(sys.stdout) is None, report.pages())
 
 
-def _write_csv(found: Statement, time_range: Period) -> None:
-    places = decimals(found.account.currency)
-    lines = chain.from_iterable(_pages_while_read(found))
+def _write_csv(report: Statement, time_range: Period) -> None:
+    places = decimals(report.account.currency)
+    lines = chain.from_iterable(_pages_while_read(report))
     emit_csv(line_columns(time_range), (line_cells(line, time_range, places) for line in lines))
 
 
-def _write_camt(found: Statement, now_ns: int) -> None:
+def _write_camt(report: Statement, now_ns: int) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")
-    units = {found.account.currency: decimals(found.account.currency)}
-    _write(camt_head(found, units, now_ns=now_ns))
-    for lines in _pages_while_read(found):
-        _write(camt_entries(lines, found.period, units))
+    units = {report.account.currency: decimals(report.account.currency)}
+    _write(camt_head(report, units, now_ns=now_ns))
+    for lines in _pages_while_read(report):
+        _write(camt_entries(lines, report.period, units))
     _write(camt.TAIL)
 
 
-def _write_json(found: Statement, time_range: Period, finality: Finality) -> None:
+def _write_json(report: Statement, time_range: Period, finality: Finality) -> None:
     """Stream the statement to stdout as one JSON document, with each statement line on its own line of text."""
-    account = found.account
+    account = report.account
     head = {"account": account.id, "currency": account.currency, "from": time_range.first, "to": _end(time_range)}
-    _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
+    _write(json_text({**head, "opening": _balances(report.opening)})[:-1] + ', "lines": [')
     separator = "\n"
-    for lines in _pages_while_read(found):
+    for lines in _pages_while_read(report):
         _write(separator + ",\n".join(json_text(_line_json(line, time_range)) for line in lines))
         separator = ",\n"
     tail = {
-        "line_count": found.line_count,
-        "debits": found.debits,
-        "credits": found.credits,
-        "closing": _balances(found.closing),
-        "is_good": not _mismatch(found),
+        "line_count": report.line_count,
+        "debits": report.debits,
+        "credits": report.credits,
+        "closing": _balances(report.closing),
+        "is_good": not _mismatch(report),
         **finality._asdict(),
     }
     _write("\n], " + json_text(tail)[1:] + "\n")
@@ -289,36 +289,36 @@ def _balances(record: BalanceRecord) -> dict[str, Any]:
     return {"balance": record.balance, **msgspec.structs.asdict(record)}
 
 
-def _write_text(found: Statement, time_range: Period) -> None:
-    account = found.account
-    currency = found.account.currency
+def _write_text(report: Statement, time_range: Period) -> None:
+    account = report.account
+    currency = report.account.currency
     begin = format_time_s(time_range.first) if time_range.first else "its opening"
     if _end(time_range):
         end = f"before {format_time_s(time_range.last + 1)}"
-    elif found.closing.timestamp < time_range.first:
-        end = f"now, last changed {format_time_s(found.closing.timestamp)}"
+    elif report.closing.timestamp < time_range.first:
+        end = f"now, last changed {format_time_s(report.closing.timestamp)}"
     else:
-        end = f"its last change, {format_time_s(found.closing.timestamp)}"
+        end = f"its last change, {format_time_s(report.closing.timestamp)}"
     span = f"from {begin} to {end}, UTC"
     when = "time (UTC)"
     if time_range.days:
         span = f"by value date, from {time_range.days[0] or 'the first'} through {time_range.days[1] or 'today'}"
         when = "value date"
     _write(f"Statement of {account.id}, {currency}, {span}\n\n")
-    opening = format_amount(found.opening.balance, currency)
-    out = format_amount(found.closing.debits_posted - found.opening.debits_posted, currency)
-    in_ = format_amount(found.closing.credits_posted - found.opening.credits_posted, currency)
-    closing = format_amount(found.closing.balance, currency)
+    opening = format_amount(report.opening.balance, currency)
+    out = format_amount(report.closing.debits_posted - report.opening.debits_posted, currency)
+    in_ = format_amount(report.closing.credits_posted - report.opening.credits_posted, currency)
+    closing = format_amount(report.closing.balance, currency)
     # Leave room for the totals, which are written last.
     widths = [0, len(out), len(in_), len(closing), 0, 0, 0, 0]
     rows = [[when, "out", "in", "balance", "transfer", "with", "kind", "code", "reference"]]
     rows.append(["", "", "", opening, "opening balance"])
-    for lines in _pages_while_read(found):
+    for lines in _pages_while_read(report):
         _write_rows([*rows, *(_cells(line, time_range) for line in lines)], widths)
         rows = []
-    totals = (format_amount(found.debits, currency), format_amount(found.credits, currency))
+    totals = (format_amount(report.debits, currency), format_amount(report.credits, currency))
     _write_rows([*rows, ["", *totals, closing, "totals, closing balance"]], widths)
-    _write(f"\n{found.line_count} {'line' if found.line_count == 1 else 'lines'}.{_reserved(found, currency)}\n")
+    _write(f"\n{report.line_count} {'line' if report.line_count == 1 else 'lines'}.{_reserved(report, currency)}\n")
 
 
 def _cells(line: StatementLine, time_range: Period) -> list[str]:
@@ -350,9 +350,9 @@ def _write_rows(rows: list[list[str]], widths: list[int]) -> None:
     _write("".join(lines))
 
 
-def _reserved(found: Statement, currency: str) -> str:
+def _reserved(report: Statement, currency: str) -> str:
     """Return a sentence on the amounts that are reserved by holds at the statement's end, or "" if there are none."""
-    closing = found.closing
+    closing = report.closing
     if not closing.debits_pending and not closing.credits_pending:
         return ""
     out, in_ = (format_amount(amount, currency) for amount in (closing.debits_pending, closing.credits_pending))

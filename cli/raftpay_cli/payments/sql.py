@@ -32,8 +32,8 @@ _MEMORY_BYTES_MIN: Final = 64 * 10**6
 
 
 def _parse_size(_context: click.Context, _option: click.Parameter, text: str) -> int:
-    found = _SIZE.fullmatch(text.upper())
-    size_bytes = int(float(found[1]) * _UNITS[found[2] + found[3]]) if found else 0
+    match = _SIZE.fullmatch(text.upper())
+    size_bytes = int(float(match[1]) * _UNITS[match[2] + match[3]]) if match else 0
     if size_bytes < _MEMORY_BYTES_MIN:
         raise click.BadParameter(f"found {text!r}, expected a size of at least 64MB, such as 500MB or 8GB")
     return size_bytes

@@ -38,11 +38,11 @@ def holds(settings: CliSettings, account_id: str | None, limit: int) -> int:
     with open_client(settings, follows_switch=True) as client:
         if account_id is not None and client.lookup_accounts([account_id]) == [None]:
             return report_not_found("account", account_id, settings)
-        found, has_more = fetch_up_to(client.iter_open_holds, HoldsQuery(account_id or ""), limit)
+        fetched, has_more = fetch_up_to(client.iter_open_holds, HoldsQuery(account_id or ""), limit)
         prefix = "" if account_id else report_limit(settings, client)
     # Remove duplicates, because a hold that changed while we were paging can appear on two pages.
-    records = [*{one.id: one for one in found}.values()]
-    value = {"holds": [record_json(one) for one in records], "has_more": has_more, "limited_to": prefix}
+    records = [*{hold.id: hold for hold in fetched}.values()]
+    value = {"holds": [record_json(hold) for hold in records], "has_more": has_more, "limited_to": prefix}
     emit(value, is_json=settings.is_json, table=lambda: [_holds_table(records) if records else "No hold is open."])
     if has_more:
         say(f"There are more than {limit}: raise --limit.")
@@ -52,10 +52,10 @@ def holds(settings: CliSettings, account_id: str | None, limit: int) -> int:
 def _holds_table(records: list[TransferRecord]) -> Table:
     numbers = ["captured", "remaining"]
     shown = table("hold", "from", "to", *numbers, "expires (UTC)", right=numbers, whole=["expires (UTC)"])
-    for one in records:
-        amounts = format_amount(one.captured or 0, one.currency), format_money(one.remaining or 0, one.currency)
-        expires = format_time_s(one.expires_at) if one.expires_at else "never"
-        shown.add_row(one.id, one.debit_account, one.credit_account, *amounts, expires)
+    for hold in records:
+        amounts = format_amount(hold.captured or 0, hold.currency), format_money(hold.remaining or 0, hold.currency)
+        expires = format_time_s(hold.expires_at) if hold.expires_at else "never"
+        shown.add_row(hold.id, hold.debit_account, hold.credit_account, *amounts, expires)
     return shown
 
 
@@ -133,8 +133,8 @@ def _lines(client: Client, query: AccountQuery) -> Iterator[HistoryLine]:
 def _page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
     page = client.account_balances(query)
     ids = [change.transfer_id for change in page.items if change.transfer_id]
-    found = dict(zip(ids, client.lookup_transfers(ids), strict=True)) if ids else {}
-    return Page([(change, found.get(change.transfer_id)) for change in page.items], page.cursor)
+    by_id = dict(zip(ids, client.lookup_transfers(ids), strict=True)) if ids else {}
+    return Page([(change, by_id.get(change.transfer_id)) for change in page.items], page.cursor)
 
 
 def _line_json(line: HistoryLine) -> dict[str, Any]:
@@ -238,26 +238,30 @@ def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[Tra
 def steps_table(records: list[TransferRecord]) -> Table:
     """Return a table of transfers. Pass holds in their current state, as `lookup_transfers` returns them."""
     shown = table("time (UTC)", "transfer", "from", "to", "amount", "details", right=["amount"], whole=["time (UTC)"])
-    for one in records:
-        day = f"value date {one.value_date}" if one.value_date else ""
-        forced = "forced" if one.flags & TransferFlag.FORCED else ""
-        details = "  ".join(filter(None, [_step_kind(one), forced, day, one.reference, format_metadata(one.metadata)]))
-        amount = "" if one.flags & TransferFlag.ADJUST else format_money(one.amount, one.currency)
-        shown.add_row(format_time_s(one.timestamp), one.id, one.debit_account, one.credit_account, amount, details)
+    for record in records:
+        day = f"value date {record.value_date}" if record.value_date else ""
+        forced = "forced" if record.flags & TransferFlag.FORCED else ""
+        details = "  ".join(
+            filter(None, [_step_kind(record), forced, day, record.reference, format_metadata(record.metadata)])
+        )
+        amount = "" if record.flags & TransferFlag.ADJUST else format_money(record.amount, record.currency)
+        shown.add_row(
+            format_time_s(record.timestamp), record.id, record.debit_account, record.credit_account, amount, details
+        )
     return shown
 
 
-def _step_kind(one: TransferRecord) -> str:
-    if one.flags & TransferFlag.ADJUST:
-        return f"adjusts {one.hold_id} to {format_money(one.hold_total, one.currency)}"
-    if one.target_id:
-        if not one.hold_id:
+def _step_kind(record: TransferRecord) -> str:
+    if record.flags & TransferFlag.ADJUST:
+        return f"adjusts {record.hold_id} to {format_money(record.hold_total, record.currency)}"
+    if record.target_id:
+        if not record.hold_id:
             kind = "reversal"
-        elif one.flags & TransferFlag.POST_PENDING:
+        elif record.flags & TransferFlag.POST_PENDING:
             kind = "post"
         else:
             kind = "void"
-        return f"{kind} of {one.hold_id or one.target_id}"
-    sums = {"captured": one.captured, "remaining": one.remaining}
-    parts = (f"{format_money(minor, one.currency)} {name}" for name, minor in sums.items() if minor)
-    return ", ".join([one.pending_status, *parts]) if one.pending_status else ""
+        return f"{kind} of {record.hold_id or record.target_id}"
+    sums = {"captured": record.captured, "remaining": record.remaining}
+    parts = (f"{format_money(minor, record.currency)} {name}" for name, minor in sums.items() if minor)
+    return ", ".join([record.pending_status, *parts]) if record.pending_status else ""

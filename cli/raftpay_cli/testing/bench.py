@@ -44,8 +44,8 @@ def _latencies(result: BenchResult) -> Table:
     shown = table("load", *columns, right=columns)
     for run in result.runs:
         latency = run.latency_ms
-        found = (latency.p50, latency.p90, latency.p99, latency.p999, latency.max)
-        shown.add_row(run.title, f"{run.done_per_s:,.0f}", *map(_digits, found))
+        percentiles = (latency.p50, latency.p90, latency.p99, latency.p999, latency.max)
+        shown.add_row(run.title, f"{run.done_per_s:,.0f}", *map(_digits, percentiles))
     return shown
 
 
@@ -261,13 +261,13 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
     """
     old = read_result(before)
     new = read_result(after)
-    found = list(differences(old, new))
+    changes = list(differences(old, new))
     others = list(other_settings(old, new))
     value = {
-        "differences": [{**msgspec.to_builtins(one), "is_real": one.is_real} for one in found],
+        "differences": [{**msgspec.to_builtins(difference), "is_real": difference.is_real} for difference in changes],
         "other_settings": others,
     }
-    emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(found, others))
+    emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(changes, others))
     return ExitCode.OK
 
 
@@ -297,7 +297,7 @@ async def _status(place: LoadTarget) -> NodeStatus:
         return await client.status()
 
 
-def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
+def _warning(status: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
     """Describe what the benchmark will add to which cluster, so that the user can notice a wrong cluster in time.
 
     `paying_s` is how long the benchmark will make transfers.
@@ -305,9 +305,10 @@ def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | No
     count = "as many transfers as it can" if rate is None else f"{rate:,g} transfers a second"
     transfers = f", and makes {count} between them for {paying_s:g} seconds" if paying_s else ""
     return (
-        f"The cluster {found.cluster_id} has {found.accounts:,} accounts and {found.transfers:,} transfers. The bench "
-        f"opens up to {accounts:,} accounts {PREFIX}… in the currency {CURRENCY}{transfers}. They stay in the ledger "
-        f"for ever; a transfer takes about {_TRANSFER_BYTES} bytes on every node. Meanwhile real payments are slower."
+        f"The cluster {status.cluster_id} has {status.accounts:,} accounts and {status.transfers:,} transfers. The "
+        f"bench opens up to {accounts:,} accounts {PREFIX}… in the currency {CURRENCY}{transfers}. They stay in the "
+        f"ledger for ever; a transfer takes about {_TRANSFER_BYTES} bytes on every node. Meanwhile real payments are "
+        "slower."
     )
 
 

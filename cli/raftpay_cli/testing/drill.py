@@ -572,22 +572,22 @@ def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Pa
 def list_drills(settings: CliSettings, out: Path | None) -> int:
     """Show all drills so far, oldest first."""
     folder = _folder(settings, out)
-    found = read_drill_history(folder)
-    value = [{"report": str(path), **msgspec.to_builtins(one)} for path, one in found.items()]
-    emit(value, is_json=settings.is_json, table=lambda: [_past_drills_table(found)])
-    if not found:
+    drills = read_drill_history(folder)
+    value = [{"report": str(path), **msgspec.to_builtins(past)} for path, past in drills.items()]
+    emit(value, is_json=settings.is_json, table=lambda: [_past_drills_table(drills)])
+    if not drills:
         say(f"There is no report in {folder}.")
-    return ExitCode.OK if found else ExitCode.REFUSED
+    return ExitCode.OK if drills else ExitCode.REFUSED
 
 
 def _past_drills_table(drills: Mapping[Path, PastDrill]) -> Table:
     numbers = ["without payments", "lost"]
     shown = table("began (UTC)", "drill", "cluster", "", *numbers, "report", right=numbers, whole=["began (UTC)"])
-    for path, one in drills.items():
-        verdict = styled_word("ok") if one.is_good else Text("FAILED", style="bold red")
-        began = one.began_at[:19].replace("T", " ")
-        cluster = one.cluster_id if one.is_live else "made for it"
-        shown.add_row(began, one.drill, cluster, verdict, outage(one), lost_count(one), str(path.parent))
+    for path, past in drills.items():
+        verdict = styled_word("ok") if past.is_good else Text("FAILED", style="bold red")
+        began = past.began_at[:19].replace("T", " ")
+        cluster = past.cluster_id if past.is_live else "made for it"
+        shown.add_row(began, past.drill, cluster, verdict, outage(past), lost_count(past), str(path.parent))
     return shown
 
 
