@@ -41,7 +41,7 @@ class LineFormatter(logging.Formatter):
             line += f" traceback={json.dumps(self.formatException(record.exc_info))}"
         if line.isprintable():
             return line
-        return "".join(one if one.isprintable() else repr(one)[1:-1] for one in line)
+        return "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
 
 
 class JsonFormatter(logging.Formatter):

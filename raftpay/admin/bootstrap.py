@@ -62,7 +62,7 @@ def bootstrap_cluster(
 
 def _identify(config: ClusterConfig, addresses: Sequence[str], certificate: Path | None) -> dict[str, str]:
     """Return the addresses at which a node answers, by its name. Raises ConfigError for a node of another cluster."""
-    found = {}
+    by_name = {}
     for address in addresses:
         if (status := probe(address, certificate=certificate)) is None:
             continue
@@ -71,8 +71,8 @@ def _identify(config: ClusterConfig, addresses: Sequence[str], certificate: Path
                 f"--address {address}: found a node of {status.cluster_id}, expected one of {config.cluster_id}. "
                 "Give that cluster's file with --config"
             )
-        found[status.name] = address
-    return found
+        by_name[status.name] = address
+    return by_name
 
 
 def _own_statuses(

@@ -74,13 +74,13 @@ class ClusterSurvey:
 
     def data_directories(self, in_file: Mapping[str, Path]) -> dict[str, Path]:
         """Return each member's data directory as the node reports it, or from the cluster file if the node is down."""
-        found = {}
+        directories = {}
         for node in self.nodes:
             if node.is_member and node.status is not None:
-                found[node.name] = Path(node.status.data_directory)
+                directories[node.name] = Path(node.status.data_directory)
             elif node.is_member and node.name in in_file:
-                found[node.name] = in_file[node.name]
-        return found
+                directories[node.name] = in_file[node.name]
+        return directories
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,8 +194,8 @@ def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Pa
         if status is None:
             return _Answer(None, problem=_NO_ANSWER)
         if cluster_id is not None and status.cluster_id != cluster_id:
-            found = f"the node there belongs to the cluster {status.cluster_id}, not to {cluster_id}"
-            return _Answer(None, problem=found, is_foreign=True)
+            problem = f"the node there belongs to the cluster {status.cluster_id}, not to {cluster_id}"
+            return _Answer(None, problem=problem, is_foreign=True)
         members = ask(address, Operations.members, Request(), timeout_s=timeout_s, certificate=certificate)
         return _Answer(status, members or _NOBODY)
     except ProtocolError as error:
@@ -212,7 +212,7 @@ def _unless_foreign(answer: _Answer, given: Sequence[_Answer]) -> _Answer:
     if answer.status is None:
         return answer
     node = welcome_of(answer.status)
-    for own in filter(None, (one.status for one in given)):
+    for own in filter(None, (known.status for known in given)):
         is_same_ledger = not node.founding_id or own.founding_id in {node.founding_id, *filter(None, node.ancestors)}
         if is_same_ledger and own.cluster_id == answer.status.cluster_id:
             return answer
@@ -249,11 +249,11 @@ def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -
     there later. Raises ConfigError if payments could end up in two different ledgers.
     """
     statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
-    found = []
+    reachable = []
     for cluster in choose_clusters({address: status for address, status in statuses.items() if status}):
-        found += reachable_addresses({address: address for address in cluster}, certificate=certificate)
+        reachable += reachable_addresses({address: address for address in cluster}, certificate=certificate)
     later = [address for address in given if _may_become_standby(statuses[address])]
-    return list(dict.fromkeys([*found, *later]))
+    return list(dict.fromkeys([*reachable, *later]))
 
 
 def _may_become_standby(status: NodeStatus | None) -> bool:

@@ -55,7 +55,7 @@ class SiteRejoin:
 
         Raises the same errors as `look`, and OutcomeUnknown, after which the command should be run again.
         """
-        live, index = min((one.live, one.index) for one in states.values())
+        live, index = min((state.live, state.index) for state in states.values())
         if not (new_id := self._begun(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
             members = encode_members(first_members(self._config))
@@ -80,9 +80,9 @@ class SiteRejoin:
 
         It can be resumed if a node already runs as part of that standby, and a majority of the voters have its data.
         """
-        running = {one.founding_id for one in states.values() if one.is_standby}
+        running = {state.founding_id for state in states.values() if state.is_standby}
         voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
-        have = Counter(new_id for one in voters for new_id in {one.founding_id, one.ready} & running)
+        have = Counter(new_id for state in voters for new_id in {state.founding_id, state.ready} & running)
         return next((new_id for new_id, count in have.items() if 2 * count > len(voters)), 0)
 
     def _ask_all(self, asked: Rejoin) -> States:

@@ -448,12 +448,12 @@ def _name(folder: str, number: int) -> str:
 def _newest_step(store: ObjectStore) -> ExportStep | None:
     """Return the newest record in `_steps/`, or None. Raises Rejected if the store has tables but no such record."""
     # List the tables first. A concurrent export writes its record before its files, so each file seen has a record.
-    found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
-    found = [name for name in found if not name.endswith(_EMPTY)]
+    files = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
+    files = [name for name in files if not name.endswith(_EMPTY)]
     step = _newest(store, _STEPS)
-    if step is None and found:
+    if step is None and files:
         raise Rejected(
-            f"the target has {found[0]}, but no {_STEPS}/ that says which rows are exported. {_ELSEWHERE}, or put "
+            f"the target has {files[0]}, but no {_STEPS}/ that says which rows are exported. {_ELSEWHERE}, or put "
             f"{_STEPS}/ back"
         )
     return step

@@ -146,15 +146,24 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
     """Create the table `segments`, with a row for each manifest."""
     numbers = ("number", "first_row", "rows", "failed", "accounts", "time")
     lines = [
-        (one.number, one.rows.first, one.rows.count, one.failed.count, one.accounts.count, one.time)
-        for one in manifests
+        (
+            manifest.number,
+            manifest.rows.first,
+            manifest.rows.count,
+            manifest.failed.count,
+            manifest.accounts.count,
+            manifest.time,
+        )
+        for manifest in manifests
     ]
     columns = dict(zip(numbers, np.array(lines, np.int64).reshape(-1, len(numbers)).T.copy(), strict=True))
     for name in numbers[:-1]:
         # Programs rely on these columns being INTEGER for as long as their values fit.
         if columns[name].max(initial=0) < 2**31:
             columns[name] = columns[name].astype(np.int32)
-    connection.register("rows_to_load", columns | {"digest": np.array([one.digest.hex() for one in manifests], object)})
+    connection.register(
+        "rows_to_load", columns | {"digest": np.array([manifest.digest.hex() for manifest in manifests], object)}
+    )
     connection.execute(
         "CREATE TABLE segments AS SELECT * REPLACE (make_timestamp_ns(time) AS time, digest::VARCHAR AS digest) "
         "FROM rows_to_load"
@@ -164,9 +173,9 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
 
 def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
     """Return DuckDB's syntax tree of the query. Raises QueryError unless the query is a single read-only SELECT."""
-    found = ", ".join(statement.type.name for statement in connection.extract_statements(query))
-    if found != "SELECT":
-        raise QueryError(f"expected one SELECT, found {found or 'nothing'}: history is read-only")
+    kinds = ", ".join(statement.type.name for statement in connection.extract_statements(query))
+    if kinds != "SELECT":
+        raise QueryError(f"expected one SELECT, found {kinds or 'nothing'}: history is read-only")
     tree: dict[str, Value] = json.loads(
         connection.execute("SELECT json_serialize_sql(?::VARCHAR)", [query]).fetchall()[0][0]
     )

@@ -170,7 +170,8 @@ def _json(text: str) -> str:
 
 def _named(number: str, names: Iterable[IntEnum]) -> str:
     """Return SQL that maps the column `number` to the names of an enum. The value 0 means unknown, and becomes NULL."""
-    return f"CASE {number} {' '.join(f'WHEN {one.value} THEN {quoted(one.name.lower())}' for one in names if one)} END"
+    cases = " ".join(f"WHEN {member.value} THEN {quoted(member.name.lower())}" for member in names if member)
+    return f"CASE {number} {cases} END"
 
 
 def _notes() -> Iterator[str]:

@@ -76,10 +76,10 @@ def load_matching_config(
         )
     if base_port is not None:
         expected = [f"{LOOPBACK}:{base_port + 101 + number}" for number in range(len(config.nodes))]
-        found = [node.client for node in config.nodes.values()]
-        if found != expected:
+        addresses = [node.client for node in config.nodes.values()]
+        if addresses != expected:
             raise ConfigError(
-                f"{path} has the client addresses {', '.join(found)}, not those of base port {base_port}: "
+                f"{path} has the client addresses {', '.join(addresses)}, not those of base port {base_port}: "
                 "leave the base port out, edit the file while the cluster is down, or choose another directory"
             )
     return config

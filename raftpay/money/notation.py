@@ -90,18 +90,18 @@ def split_amount(text: str) -> WrittenAmount | None:
         return None
     text = text.translate(_ALIKE).strip()
     is_bracketed = text.startswith("(") and text.endswith(")")
-    found = _AMOUNT.fullmatch(text[1:-1].strip() if is_bracketed else text)
-    if found is None or (found["before"] and found["after"]):
+    match = _AMOUNT.fullmatch(text[1:-1].strip() if is_bracketed else text)
+    if match is None or (match["before"] and match["after"]):
         return None
-    number = found["number"]
-    unit = found["before"] or found["after"] or ""
+    number = match["number"]
+    unit = match["before"] or match["after"] or ""
     # An unknown currency symbol makes the text invalid. That includes "EUR." in "EUR.50", which could mean 50 or 0.50.
     if unit and not currencies_of(unit):
         return None
-    if found["dash"]:
-        number += found["dash"][0] + "0"
+    if match["dash"]:
+        number += match["dash"][0] + "0"
     readings = _readings_of(number)
-    is_negative = is_bracketed or "-" in (found["sign"], found["inner"], found["last"])
+    is_negative = is_bracketed or "-" in (match["sign"], match["inner"], match["last"])
     return WrittenAmount(readings, unit, is_negative) if readings else None
 
 

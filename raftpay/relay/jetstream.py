@@ -66,34 +66,34 @@ def _credentials_in(path: Path) -> Options:
     The file contains a JWT and a base32 seed. The decoded seed is two type bytes, an Ed25519 key and a checksum.
     """
     try:
-        found = _CREDENTIALS.search(path.read_text("utf-8", errors="replace"))
+        match = _CREDENTIALS.search(path.read_text("utf-8", errors="replace"))
     except OSError as error:
         raise ConfigError(f"credentials_file: {path} cannot be read: {error.strerror}") from error
-    if found is None:
+    if match is None:
         raise ConfigError(f"credentials_file: expected a user's JWT and seed in {path}, as from `nsc generate creds`")
-    key = Ed25519PrivateKey.from_private_bytes(base64.b32decode(f"{found[2]}======")[2:34])
-    return {"user_jwt_cb": found[1].encode, "signature_cb": lambda nonce: base64.b64encode(key.sign(nonce.encode()))}
+    key = Ed25519PrivateKey.from_private_bytes(base64.b32decode(f"{match[2]}======")[2:34])
+    return {"user_jwt_cb": match[1].encode, "signature_cb": lambda nonce: base64.b64encode(key.sign(nonce.encode()))}
 
 
 def _connect_options(server: str) -> list[Options]:
     """Return the sets of connect options to try for a URL. A password with % is tried both decoded and as written."""
-    found = _SERVER.fullmatch(server)
-    if found is None:
+    match = _SERVER.fullmatch(server)
+    if match is None:
         raise ConfigError("url: expected nats://HOST:PORT or tls://HOST:PORT; several are separated by commas")
-    words = tuple(found[2].split(":", 1)) if found[2] else ()
+    words = tuple(match[2].split(":", 1)) if match[2] else ()
     keys = ("user", "password") if words[1:] else ("token",)
     logins = dict.fromkeys((tuple(map(unquote, words)), words))
-    return [{"servers": found[1] + found[3], **dict(zip(keys, login, strict=False))} for login in logins]
+    return [{"servers": match[1] + match[3], **dict(zip(keys, login, strict=False))} for login in logins]
 
 
 async def _with_addresses(way: Options) -> Options:
     """Replace a server's name with its addresses. The library would give DNS only its two seconds for connecting."""
-    found = _NAMED_SERVER.fullmatch(way["servers"])
-    if found is None or not is_name(found["host"]):
+    match = _NAMED_SERVER.fullmatch(way["servers"])
+    if match is None or not is_name(match["host"]):
         return way
-    hosts = [f"[{one}]" if ":" in one else one for one in await resolve_patiently(found["host"])]
-    servers = [found["scheme"] + host + found["rest"] for host in hosts]
-    return way | {"servers": servers, "tls_hostname": found["host"], "dont_randomize": True}
+    hosts = [f"[{address}]" if ":" in address else address for address in await resolve_patiently(match["host"])]
+    servers = [match["scheme"] + host + match["rest"] for host in hosts]
+    return way | {"servers": servers, "tls_hostname": match["host"], "dont_randomize": True}
 
 
 def _stream_subjects(prefixes: Sequence[str]) -> list[str]:
@@ -163,15 +163,17 @@ class NatsConnection:
         if name is None:
             return
         try:
-            found = (await streams.stream_info(name)).config.num_replicas or 1
+            stream_replicas = (await streams.stream_info(name)).config.num_replicas or 1
         except nats.js.errors.NotFoundError:
             subjects = _stream_subjects(self._subjects)
             window_s = self._endpoint.duplicate_window_s or _DUPLICATE_WINDOW_DEFAULT_S
             await streams.add_stream(name=name, subjects=subjects, duplicate_window=window_s, num_replicas=replicas)
         else:
-            if found < replicas:
+            if stream_replicas < replicas:
                 advice = f"run `nats stream edit {name} --replicas {replicas}`"
-                raise DeliveryError(f"replicas of the stream {name}: found {found}, expected {replicas}; {advice}")
+                raise DeliveryError(
+                    f"replicas of the stream {name}: found {stream_replicas}, expected {replicas}; {advice}"
+                )
 
     async def try_confirm_own(self, stream: str) -> bool:
         """Return whether it is known to be safe to send several events to the stream at once. The answer is cached."""

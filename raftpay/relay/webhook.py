@@ -41,12 +41,14 @@ class _Resolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        found = []
+        results = []
         for address in await resolve_patiently(host):
             own_family = family_of(address)
             if family in (socket.AF_UNSPEC, own_family):
-                found.append(ResolveResult(hostname=host, host=address, port=port, family=own_family, proto=0, flags=0))
-        return found
+                results.append(
+                    ResolveResult(hostname=host, host=address, port=port, family=own_family, proto=0, flags=0)
+                )
+        return results
 
     async def close(self) -> None:
         """Do nothing, because the lookups belong to the whole process."""
