@@ -12,9 +12,9 @@ from raftpay.config import parse, render_local
 from raftpay.failover.arming import ArmingState
 from raftpay.failover.host_restore import HostRestore
 from raftpay.payment_files import Layout, PayOptions
+from raftpay.payment_files.checking import copy_of
 from raftpay.payment_files.fingerprints import FileFingerprint
 from raftpay.payment_files.formats import source_of
-from raftpay.payment_files.intake import copy_of
 from raftpay.payment_files.iso20022.message import IsoMessage
 from raftpay.payment_files.register import FileRun, recorded_name
 from raftpay.protocol import LedgerClock

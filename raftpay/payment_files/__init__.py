@@ -1,7 +1,7 @@
 """Sends files of payments or accounts to the ledger, each line of a file once, even if processes are killed.
 
 - formats/ and iso20022/ parse a file, forms.py turns its lines into transfers or accounts, and lines.py batches them.
-  spool.py stores all batches before the first is sent.
+  checking.py validates all lines, and spool.py stores all batches before the first is sent.
 - intake.py decides whether the file, or a part of it, was paid before. It consults the register of files that is kept
   in the ledger (register.py), earlier versions of the file (versions.py), other recent files (overlap.py), and what
   older releases did (older_releases.py). run_names.py has the key and the older files of a --run name.

@@ -31,9 +31,10 @@ from raftpay.payment_files.fingerprints import RowsFingerprint, Sketch, normal_r
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.forms import Form
 from raftpay.payment_files.ids import digest
-from raftpay.payment_files.overlap import RecentFile, RecentFiles
+from raftpay.payment_files.recent_files import RecentFile, RecentFiles
 from raftpay.payment_files.register import FileRegister, FileRun
 from raftpay.payment_files.spool import CheckedBatches
+from raftpay.payment_files.takeovers import Takeovers
 
 # Up to this many disputed rows are tried in every combination. More are tried in groups of rows that look alike.
 _SINGLE_ROWS_MAX: Final = 6
@@ -65,6 +66,19 @@ class CopySearch:
         has_all_history = await self._register.has_all_history()
         if has_all_history and (same := _comparable(await self._register.runs_with_note("rows", rows.digest), own)):
             return same[0]
+        similar = await self._runs_with_fitting_sketch(checked, has_all_history=has_all_history)
+        similar = _comparable(similar, own)
+        # A file that was too short for these lines and a header is no copy, such as last month's with a line less.
+        similar = [run for run in similar if run.lines > rows.row_count - self._source.skipped_count]
+        for run in similar[:_COMPARED_RUNS_MAX]:
+            if await self._paid_details(run) <= self._own_details:
+                return run
+        return None
+
+    async def _runs_with_fitting_sketch(
+        self, checked: CheckedBatches | None, *, has_all_history: bool
+    ) -> list[FileRun]:
+        """Return the runs whose sketch is that of some reading of this file, newest first."""
         if checked is None or self._source.disputed:
             with_all, with_fewer = await self._possible_sketches()
         else:
@@ -77,13 +91,7 @@ class CopySearch:
         for run in await self._register.runs_with_sketch(with_fewer):
             if not await self._register.has_left_out_only_totals(run):
                 similar.append(run)
-        similar = _comparable(sorted(similar, key=lambda run: -run.begun_at), own)
-        # A file that was too short for these lines and a header is no copy, such as last month's with a line less.
-        similar = [run for run in similar if run.lines > rows.row_count - self._source.skipped_count]
-        for run in similar[:_COMPARED_RUNS_MAX]:
-            if await self._paid_details(run) <= self._own_details:
-                return run
-        return None
+        return sorted(similar, key=lambda run: -run.begun_at)
 
     async def find_unsettled(self, own: FileRun, sketch: Sketch) -> list[RecentFile]:
         """Return the unsettled files of which this one may be a corrected copy, and the file that its name once copied.
@@ -92,7 +100,7 @@ class CopySearch:
         wages of February and March.
         """
         if await self._register.has_all_history():
-            runs = await self._register.unsettled_runs(sketch)
+            runs = await Takeovers(self._register).unsettled_runs(sketch)
         else:
             # These stand in for the searches that `find` then omits, so old and corrected files count too.
             runs = [run for run in await self._register.runs_with_marks(self._marks) if not run.done_at]
@@ -148,8 +156,11 @@ class CopySearch:
 
 def _comparable(runs: Iterable[FileRun], own: FileRun) -> list[FileRun]:
     """Return the runs of other files without ids. With --run the payments are new, except to runs of that name."""
-    others = [run for run in runs if run.family != own.family and not run.has_ids]
-    return [run for run in others if not own.name or run.is_named(own.name)]
+    others = [run for run in runs if run.family != own.family]
+    without_ids = [run for run in others if not run.has_ids]
+    if not own.name:
+        return without_ids
+    return [run for run in without_ids if run.is_named(own.name)]
 
 
 def _choices(groups: list[set[int]]) -> Iterator[set[int]]:

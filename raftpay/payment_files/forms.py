@@ -43,6 +43,8 @@ KEY: Final = "key."
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
 _ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
 _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
+_CODE_DIGITS: Final = re.compile("[0-9]{1,5}").fullmatch
+_TIMEOUT_DIGITS: Final = re.compile("[0-9]{1,9}").fullmatch
 _WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
 # An accounts file may set only these flags. `linked` and `imported` would not work, since the file is sent in batches.
 ACCOUNT_FLAGS: Final = {
@@ -334,7 +336,7 @@ def read_amount(
 
 def read_code(text: str, result: Result) -> int:
     found = text.strip() or "0"
-    if not (found.isascii() and found.isdigit() and len(found) <= 5 and int(found) <= CODE_MAX):
+    if not _CODE_DIGITS(found) or int(found) > CODE_MAX:
         refuse(result, f"code is {found[:40]!r}: expected a whole number from 0 to {CODE_MAX}")
     return int(found)
 
@@ -351,7 +353,7 @@ def _pending(fields: Mapping[str, str]) -> dict[str, object] | None:
     if word not in _WORDS:
         raise malformed(f"pending is {word[:40]!r}: expected true or false, or nothing for false")
     timeout = fields.get("timeout_s", "").strip() or "0"
-    if not (timeout.isascii() and timeout.isdigit() and len(timeout) <= 9 and int(timeout) <= TIMEOUT_S_MAX):
+    if not _TIMEOUT_DIGITS(timeout) or int(timeout) > TIMEOUT_S_MAX:
         raise malformed(f"timeout_s is {timeout[:40]!r}: expected whole seconds from 0 (never) to {TIMEOUT_S_MAX}")
     if int(timeout) and not _WORDS[word]:
         result = CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER

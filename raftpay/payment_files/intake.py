@@ -41,33 +41,32 @@ files' unpaid lines are spent, so that a delayed request for one of those files 
 A file of accounts needs no run, since each account has an id. An ISO 20022 message is recognised by its MsgId instead.
 """
 
-import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import chain
 from typing import Final, cast
 
 import msgspec
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, OutcomeUnknown
-from raftpay.ledger import Transfer, TransferRecord
-from raftpay.payment_files.confirmation import check_confirmed, check_leading_zeros, is_number
+from raftpay.ledger import Transfer
+from raftpay.payment_files.checking import MalformedError, check_lines, form_of
+from raftpay.payment_files.confirmation import check_confirmed
 from raftpay.payment_files.copies import CopySearch
 from raftpay.payment_files.fingerprints import FileFingerprint, OriginalFile, RowsFingerprint
 from raftpay.payment_files.formats import source_of
 from raftpay.payment_files.formats.source import LineSource
-from raftpay.payment_files.forms import AccountForm, Form, MakeId, PaymentForm
-from raftpay.payment_files.ids import LegacyIds, SeenIds, content_of, contents_of
+from raftpay.payment_files.ids import contents_of
 from raftpay.payment_files.iso20022.source import MessageSource
+from raftpay.payment_files.leading_zeros import check_leading_zeros, is_number
 from raftpay.payment_files.lines import LineBatch
 from raftpay.payment_files.older_releases import OlderReleases
-from raftpay.payment_files.options import Noun, PayOptions
-from raftpay.payment_files.overlap import Overlap, OverlapSearch, RecentFile, RecentFiles, lookup_payments
+from raftpay.payment_files.options import Noun
+from raftpay.payment_files.overlap import Overlap, OverlapSearch
+from raftpay.payment_files.paid_rows import mark_paid_rows
+from raftpay.payment_files.recent_files import RecentFile, RecentFiles
 from raftpay.payment_files.register import (
-    ITEMS_PER_REQUEST,
     FileRegister,
     FileRun,
     before_payments,
@@ -75,8 +74,7 @@ from raftpay.payment_files.register import (
     recorded_name,
 )
 from raftpay.payment_files.run_names import RunName
-from raftpay.payment_files.spool import CheckedBatches, FileCopy, copy_file
-from raftpay.payment_files.summary import Summary
+from raftpay.payment_files.spool import CheckedBatches
 from raftpay.payment_files.versions import (
     EarlierPayments,
     FileVersion,
@@ -92,10 +90,6 @@ from raftpay.protocol import LedgerClock
 _RACES_MAX: Final = 20
 
 
-class _MalformedError(ConfigError):
-    """The file has malformed lines, and --skip-malformed was not given."""
-
-
 @dataclass(frozen=True, slots=True)
 class PreparedFile:
     """A file that has been validated and recorded in the ledger, and whose batches are ready to be sent."""
@@ -109,27 +103,6 @@ class PreparedFile:
     is_resumed: bool = False
 
 
-def form_of(
-    options: PayOptions,
-    run: str = "",
-    make_id: MakeId | None = None,
-    number: Callable[[int], int] = int,
-) -> Form:
-    """Return the parser for the file's rows. `number` maps a line number to the number in that line's generated id."""
-    own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
-    if options.noun is Noun.ACCOUNTS:
-        return AccountForm(own_currencies, options.exponents)
-    if options.is_lenient and not run:
-        # The file is only being validated. Lenient mode allows empty id fields, so they get placeholder ids.
-        make_id = LegacyIds("").id_of
-    has_key = bool(options.layout.key_columns)
-    return PaymentForm(run, own_currencies, options.exponents, make_id, number, has_key=has_key)
-
-
-def copy_of(options: PayOptions) -> FileCopy:
-    return copy_file(options.path, options.report_path.parent)
-
-
 async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> PreparedFile:
     """Validate the whole file, store its batches in a temporary file, and record in the ledger that its payment begins.
 
@@ -137,7 +110,7 @@ async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Calla
     command has sent no payment, but an earlier command may have paid some or all of the file.
     """
     if source.options.noun is Noun.ACCOUNTS:
-        return PreparedFile(await _check(source, form_of(source.options)))
+        return PreparedFile(await check_lines(source, form_of(source.options)))
     if isinstance(source, MessageSource):
         return await _prepare_message(source, client)
     if source.options.clock is None:
@@ -159,9 +132,9 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
     if source.options.clock is None:
         # The cluster has not yet told us its time. Validate by this machine's clock first, so that errors are reported
         # at once and a status report can be written even if the cluster never answers.
-        (await _check(source, form_of(source.options))).close()
+        (await check_lines(source, form_of(source.options))).close()
         source.restart(await _clock_of(client))
-    checked = await _check(source, form_of(source.options))
+    checked = await check_lines(source, form_of(source.options))
     try:
         await source.begin(client)
     except BaseException:
@@ -172,7 +145,7 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
 
 async def _prepare_keyed(source: LineSource, client: AsyncClient) -> PreparedFile:
     """Validate a table with --key, and record its run. It is compared with no other file."""
-    checked = await _check(source, form_of(source.options), on_batch=lambda _: None)
+    checked = await check_lines(source, form_of(source.options), on_batch=lambda _: None)
     try:
         for _ in range(_RACES_MAX):
             if prepared := await _try_begin_keyed(source, checked, client):
@@ -204,65 +177,6 @@ async def _try_begin_keyed(source: LineSource, checked: CheckedBatches, client: 
 
 def _too_many_races(file_name: str) -> OutcomeUnknown:
     return OutcomeUnknown(f"nothing was sent now: the ledger does not record the start of {file_name}")
-
-
-async def _check(source: LineSource, form: Form, on_batch: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
-    """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines unless told to skip.
-
-    `on_batch` is called with each batch of payments before the batch is stored, and may change the payments' ids.
-    """
-    options = source.options
-    checked = CheckedBatches(options.noun, options.report_path.parent)
-    malformed = Summary()
-    seen = SeenIds()
-    try:
-        for batch in source.batches(form):
-            if on_batch is not None:
-                on_batch(batch)
-                checked.sketch.add(cast("list[Transfer]", batch.events))
-            checked.add(batch)
-            if source.has_ids and options.noun is Noun.PAYMENTS:
-                seen.add(event.id for event in batch.events)
-            malformed.count_rejections(batch.rejections)
-            # Yield to the event loop, so that a long file does not delay Ctrl-C.
-            await asyncio.sleep(0)
-        if malformed.rejected and not (options.skips_malformed or source.is_message):
-            first = malformed.first_rejections[0]
-            lines = "1 malformed line" if malformed.rejected == 1 else f"{malformed.rejected:,} malformed lines"
-            raise _MalformedError(
-                f"{options.path} has {lines}, and nothing was sent. The first is line "
-                f"{first.line}: {first.reason}. `--check` lists them; --skip-malformed sends the others. "
-                "If you correct a file that may be partly paid, keep its name, by which it is recognised"
-            )
-        if seen.is_repeated():
-            refuse_repeated(checked, options)
-    except BaseException:
-        checked.close()
-        raise
-    checked.malformed = malformed.rejected
-    checked.made_ids = form.made_ids
-    return checked
-
-
-def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
-    """Raise ConfigError if two lines have the same id or key. The ledger would pay one, and report both as paid."""
-    lines: dict[str, int] = {}
-    for batch in batches:
-        for event, line in zip(batch.events, batch.lines, strict=True):
-            first = lines.setdefault(event.id, line)
-            if first == line:
-                continue
-            if options.layout.key_columns:
-                raise ConfigError(
-                    f"{options.path}: lines {first} and {line} have the same key, and nothing was sent. Blanks, case "
-                    "and leading zeros do not count. If both mean one payment, remove one of them. If they are two, "
-                    "give the one that is not paid yet a key of its own, such as 1017/2, and keep that key in every "
-                    "later file under this --run name"
-                )
-            raise ConfigError(
-                f"{options.path}: lines {first} and {line} have the same id, {event.id}, and nothing was sent. "
-                "If both mean one payment, remove one of them. Only if they are two, give each its own id"
-            )
 
 
 class _PaymentIntake:
@@ -336,22 +250,26 @@ class _PaymentIntake:
         if run.is_over and not self._options.is_lenient:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
         if is_resumed or earlier or run.listed:
-            self._paid = await self._register.paid(run) if run.listed else {}
-            # Spend this run's ids for the lines that other files have paid, or release 0.1.0 would pay them again.
-            await self._register.record((own_id, "paid by another file") for own_id in self._paid)
-            difference = await self._compare(choice, is_final=True)
-            if difference.gone and difference.unpaid:
-                # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
-                self._check_answer(earlier, difference, Overlap())
+            await self._settle_ids(choice)
         first_run = earlier[0] if earlier else run
         since = first_run.since if run.has_ids else 0
         return PreparedFile(self._checked[-1], run, since, is_resumed)
+
+    async def _settle_ids(self, choice: RunChoice) -> None:
+        """Parse the file for the last time, now that its run has begun, and give each paid line its payment's id."""
+        self._paid = await self._register.paid(choice.run) if choice.run.listed else {}
+        # Spend this run's ids for the lines that other files have paid, or release 0.1.0 would pay them again.
+        await self._register.record((own_id, "paid by another file") for own_id in self._paid)
+        difference = await self._compare(choice, is_final=True)
+        if difference.gone and difference.unpaid:
+            # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
+            self._check_answer(choice.earlier, difference, Overlap())
 
     async def _begin(self, choice: RunChoice) -> RunChoice | None:
         """Compare the file with earlier payments, and record that its run begins. Return None to be tried again."""
         try:
             difference = await self._compare(choice, is_final=False)
-        except _MalformedError as error:
+        except MalformedError as error:
             if await self._older.adopts(choice, VersionDifference(), None, self._min_hashes):
                 return None
             if not choice.run.has_ids and (copied := await self._find_copied(choice.run, None)):
@@ -370,18 +288,23 @@ class _PaymentIntake:
         if choice.run.has_ids:
             return await self._begin_with_ids(choice, difference, is_original=is_original)
         similar_runs = await self._register.runs_like([*self._min_hashes, *self._older.marks()])
-        run = choice.run
         as_copy = choose_run(similar_runs, self._version, run_name=self._run_name)
         if as_copy.run.begun_at:
             # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
             return None
-        # This file may be a renamed copy of a recent similar file if it has no earlier versions of its own,
-        # and treating it as that file would change the run that pays it.
-        is_copy = similar_runs and not choice.earlier and as_copy.run != run and (as_copy.earlier or run.number == 1)
-        if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(similar_runs[-1])):
+        if similar_runs and await self._is_renamed_version(choice, as_copy, similar_runs[-1]):
             self._history = similar_runs
             return await self._begin(as_copy)
         return await self._begin_without_ids(choice, difference, repeats=bool(similar_runs), is_original=is_original)
+
+    async def _is_renamed_version(self, choice: RunChoice, as_copy: RunChoice, similar_run: FileRun) -> bool:
+        """Return whether to treat this file as a version of a recent similar file, and so to pay it by `as_copy`."""
+        if choice.earlier or as_copy.run == choice.run:
+            return False
+        is_unknown_file = choice.run.number == 1
+        if not (as_copy.earlier or is_unknown_file):
+            return False
+        return bool(self._run_name) or await self._older.is_known_by_min_hashes(similar_run)
 
     async def _begin_with_ids(
         self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
@@ -438,15 +361,8 @@ class _PaymentIntake:
         """
         run = choice.run
         earlier = choice.earlier
-        since = earlier[-1].replaced_at if earlier else 0
-        recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
         checked = self._checked[-1]
-        for file in await self._copy_search().find_unsettled(run, checked.sketch):
-            recent.files[file.run.family] = file
-        if copied := await self._find_copied(run, checked):
-            # The copied file has the same lines, so use this file's sketch for it, even if it sent only some lines.
-            versions = await recent.versions(copied)
-            recent.files[copied.family] = RecentFile(versions[-1], checked.sketch)
+        recent = await self._older_files_to_compare(choice)
         comparison = OverlapSearch(recent, checked, choice, self._options)
         run_name = RunName(self._register, run.name)
         if run.name:
@@ -464,10 +380,9 @@ class _PaymentIntake:
             overlap = await comparison.overlap()
             await self._ask(choice, difference, overlap, repeats=repeats)
             if overlap.unfinished:
-                await comparison.take_over(overlap.unfinished)
-                for name in (other.file for other in overlap.unfinished if not other.replaced_at):
-                    self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")
                 before = overlap
+                await self._take_over(comparison, before.unfinished)
+                # A late request of those files may have paid a line before its id was spent.
                 overlap = await comparison.overlap()
                 if (overlap.paid, overlap.altered) != (before.paid, before.altered):
                     await self._ask(choice, difference, overlap, repeats=repeats)
@@ -476,6 +391,25 @@ class _PaymentIntake:
             entries = [await run_name.next_entry(run, checked.sketch)] if run.name else []
             if begun := await self._register.begin(listed, [*records, *turn, *entries]):
                 return RunChoice(begun, earlier)
+
+    async def _older_files_to_compare(self, choice: RunChoice) -> RecentFiles:
+        """Return a RecentFiles that has read nothing yet, but has the files of which this one may be a copy."""
+        since = choice.earlier[-1].replaced_at if choice.earlier else 0
+        recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
+        checked = self._checked[-1]
+        for file in await self._copy_search().find_unsettled(choice.run, checked.sketch):
+            recent.files[file.run.family] = file
+        if copied := await self._find_copied(choice.run, checked):
+            # The copied file has the same lines, so use this file's sketch for it, even if it sent only some lines.
+            versions = await recent.versions(copied)
+            recent.files[copied.family] = RecentFile(versions[-1], checked.sketch)
+        return recent
+
+    async def _take_over(self, comparison: OverlapSearch, runs: Sequence[FileRun]) -> None:
+        await comparison.take_over(runs)
+        for run in runs:
+            if not run.replaced_at:
+                self._on_notice(f"this file takes over from {run.file}. Run that again if it has other unpaid lines")
 
     @cached_property
     def _rows(self) -> RowsFingerprint:
@@ -500,7 +434,8 @@ class _PaymentIntake:
         if choice.earlier and overlap.paid:
             self._paid = overlap.paid
             difference = await self._compare(choice, is_final=False)
-        if choice.earlier or overlap.is_in_doubt or (overlap.related and self._options.rest):
+        answers_overlap = overlap.related and self._options.rest
+        if choice.earlier or overlap.is_in_doubt or answers_overlap:
             self._check_answer(choice.earlier, difference, overlap)
         else:
             self._check_new(repeats=repeats)
@@ -575,7 +510,7 @@ class _PaymentIntake:
         """
         self._source = await self._choose_parser(choice)
         if self._source is self._given and not self._original:
-            await self._mark_paid_rows(choice)
+            await mark_paid_rows(self._given, choice, self._paid, self._client, self._register)
         difference = await self._compare_versions(choice, is_final=is_final)
         if self._version.has_ids:
             paid = await self._older.paid_ids(self._source)
@@ -585,44 +520,6 @@ class _PaymentIntake:
                 self._paid = paid
                 return await self._compare_versions(choice, is_final=is_final)
         return difference
-
-    async def _mark_paid_rows(self, choice: RunChoice) -> None:
-        """Read a total or doubtful row as a payment if the chosen run or an earlier version has paid it.
-
-        An earlier release may have paid such a row. A user who was told that the row was not sent would pay it again.
-        """
-        source = self._given
-        sendable = set(chain(*source.disputed)).intersection(source.left_out)
-        if not (sendable and (choice.run.begun_at or choice.earlier)):
-            return
-        deadline_s = self._options.patience_s
-        form = form_of(self._options, choice.run.prefix, number=lambda line: line + source.shift)
-        rows = {
-            line: payment
-            for line, payment in source.widest_reading().read(form)
-            if line in sendable and isinstance(payment, Transfer)
-        }
-        # A subtotal of one line can have that line's content and id, and must not be matched with its payment.
-        unique = set(map(content_of, rows.values()))
-        own_ids = {row.id for row in rows.values()}
-        for _, event in source.read(form):
-            if isinstance(event, Transfer):
-                unique.discard(content_of(event))
-                own_ids.discard(event.id)
-        rows = {line: row for line, row in rows.items() if row.id in own_ids}
-        with closing(EarlierPayments(self._options.exponents, has_ids=source.has_ids)) as earlier:
-            await earlier.read(self._client, self._register, choice.earlier, deadline_s=deadline_s, is_final=False)
-            taken = {line: earlier.take(line, row) for line, row in rows.items() if content_of(row) in unique}
-        ids = [self._paid.get(row.id) or taken.get(line) or row.id for line, row in rows.items()]
-        found = list[TransferRecord | None]()
-        for first in range(0, len(ids), ITEMS_PER_REQUEST):
-            found += await lookup_payments(self._client, ids[first : first + ITEMS_PER_REQUEST], deadline_s)
-        paid_lines = [
-            line
-            for (line, row), record in zip(rows.items(), found, strict=True)
-            if record and (row.id in self._paid or content_of(record) == content_of(row))
-        ]
-        source.mark_paid(paid_lines)
 
     async def _choose_parser(self, choice: RunChoice) -> LineSource:
         return self._given if self._original else await self._older.reading(choice)
@@ -657,7 +554,7 @@ class _PaymentIntake:
         numbers = self._original.numbers() if self._original else None
         # A copy of `_original` takes that file's line numbers, so that its payments get the same ids.
         number = (lambda _: next(numbers)) if numbers else shift.__add__
-        checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._on_batch)
+        checked = await check_lines(self._source, form_of(self._options, run.prefix, make_id, number), self._on_batch)
         self._checked.append(checked)
 
     def _on_batch(self, batch: LineBatch) -> None:

@@ -26,7 +26,7 @@ from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.forms import Form, MakeId, PaymentForm
 from raftpay.payment_files.ids import LegacyIds, content_of, contents_of, digest
 from raftpay.payment_files.lines import LineBatch
-from raftpay.payment_files.overlap import lookup_payments
+from raftpay.payment_files.recent_files import lookup_payments
 from raftpay.payment_files.register import (
     FILES,
     ITEMS_PER_REQUEST,
@@ -127,7 +127,9 @@ class LegacyAdoption:
         for name in self._names:
             ids = LegacyIds(name, self._line_count)
             events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
-            derived = map(ids.id_of, (each for each in events if not each.id) if self._has_ids else events)
+            if self._has_ids:
+                events = (event for event in events if not event.id)
+            derived = map(ids.id_of, events)
             while some := list(islice(derived, ITEMS_PER_REQUEST)):
                 with before_payments():
                     found = await self._client.lookup_transfers(some)
@@ -170,7 +172,8 @@ class LegacyAdoption:
         begun = await self._register.begin(run)
         # If every line was already sent, record that too. A file with an id column has to be sent again instead,
         # because only the ledger's answers show whether its ids were used for different payments.
-        if begun is not None and progress.paid and not (progress.unsent or self._has_ids):
+        is_all_sent = progress.paid and not progress.unsent
+        if begun is not None and is_all_sent and not self._has_ids:
             has_refused = progress.refused > 0 or any(batch.rejections for batch in read())
             with before_payments():
                 await self._register.finish(begun, has_refused=has_refused, has_pending=progress.has_pending)
@@ -280,7 +283,8 @@ class OlderReleases:
         """
         given = self._given
         before = self._given.legacy_reading()
-        if not (before and given.has_ids and (given.is_read_differently or source is not given)):
+        may_differ = given.is_read_differently or source is not given
+        if not (before and given.has_ids and may_differ):
             return {}
         ids = dict[str, str]()
         changed = self._changed(before)
@@ -331,11 +335,7 @@ class OlderReleases:
         Raises ConfigError if the user must confirm that first. `checked` is None if malformed lines were found.
         """
         has_ids = self._given.has_ids
-        is_lenient = self._options.is_lenient
-        # The first build generated ids only for lines without one, so skip the search if every line has an id. An empty
-        # id counts as malformed today, but that build may have paid the line.
-        may_lack_ids = has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient
-        if not may_lack_ids:
+        if not self._may_lack_ids(checked):
             return False
         read: ReadBatches = self._read_leniently
         if checked is not None and not (checked.malformed or self._given.is_read_differently):
@@ -343,21 +343,33 @@ class OlderReleases:
         progress = await self._adoption.find(read)
         if progress is None:
             return False
-        if difference.paid and not has_ids:
-            if not all(run.adopted for run in choice.earlier):
-                # The current ids have already paid some lines, and switching to the old ids would pay those again.
-                if progress.paid and not any(map(self._adoption.is_own, choice.earlier)):
-                    option = shlex.join(["--run", progress.name])
-                    self.hint = f"{progress.sentence}. If that was this file: {option} pays only what it left."
-                return False
-            if progress.paid <= difference.paid and not is_lenient:
-                # The recorded versions cover all these payments, and comparing with them also reveals edited lines.
-                return False
+        if difference.paid and not has_ids and self._must_keep_versions(choice, difference, progress):
+            return False
         await self._adoption.check(progress, choice.run)
         if not has_ids:
             # The result is not needed. The call notes which hashes in `marks` are new, so that they get recorded.
             await self._register.runs_like(marks)
         await self._adoption.adopt(progress, choice.run, read)
+        return True
+
+    def _may_lack_ids(self, checked: CheckedBatches | None) -> bool:
+        """Return whether the first build may have made ids for this file. It did so only for lines without one.
+
+        An empty id counts as malformed today, but that build may have paid the line.
+        """
+        if checked is None:
+            return self._given.has_ids
+        return bool(checked.malformed or checked.made_ids or self._options.is_lenient)
+
+    def _must_keep_versions(self, choice: RunChoice, difference: VersionDifference, progress: LegacyProgress) -> bool:
+        """Return whether to go on from recorded versions that have paid some lines. This may set `hint`."""
+        if all(run.adopted for run in choice.earlier):
+            # If they cover all payments of the first build, comparing with them also reveals edited lines.
+            return progress.paid <= difference.paid and not self._options.is_lenient
+        # The current ids have already paid some lines, and switching to the old ids would pay those again.
+        if progress.paid and not any(map(self._adoption.is_own, choice.earlier)):
+            option = shlex.join(["--run", progress.name])
+            self.hint = f"{progress.sentence}. If that was this file: {option} pays only what it left."
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
@@ -367,10 +379,16 @@ class OlderReleases:
         under the other name, and `number` is the number for the second run.
         """
         is_lenient = self._options.is_lenient
-        if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
+        is_adopted_under_another_name = run.adopted and not self._adoption.is_own(run)
+        if not is_adopted_under_another_name:
+            return False
+        if not (run.through_at or is_lenient):
             return False
         progress = await self._adoption.find(self._read_leniently)
-        if progress is None or not (is_lenient or (progress.unsent and self._adoption.was_interrupted(progress))):
+        if progress is None:
+            return False
+        was_interrupted = progress.unsent and self._adoption.was_interrupted(progress)
+        if not (was_interrupted or is_lenient):
             return False
         duplicate = replace(run, number=number, name=recorded_name(self._options.run), file=self._given.name)
         await self._adoption.adopt(progress, duplicate, self._read_leniently)

@@ -24,7 +24,7 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     name:NAME:copy              -> HISTORY:N    the run that a file of this name was first found to copy, since 0.11.0
     file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
     file:HISTORY:N:by:KEY       -> TAKEOVER     one such record for each file that did so, since 0.11.0
-    file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin
+    file:KEY:successor          -> HISTORY N IS_COPY   the run that this file was about to begin, see takeovers.py
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
     name:RUN_NAME:key           -> KEY or ""    the --key with which a --run name was first used, see run_names.py
@@ -80,14 +80,13 @@ _HAS_HASH: Final = re.compile("~[0-9a-f]{12}$").search
 _RUNS_PER_REQUEST: Final = 200
 # One request looks up this many payments, or writes this many records.
 ITEMS_PER_REQUEST: Final = 2000
-DAY_NS: Final = 24 * 3600 * 10**9
+HOUR_NS: Final = 3600 * 10**9
+DAY_NS: Final = 24 * HOUR_NS
 # Duplicates are sought in the files of this many days, today included. Under a week, so weekly wages count as new.
 RECENT_DAYS: Final = 6
 # A file with skipped or refused lines is recognised for this many days if it comes back corrected.
 UNSETTLED_DAYS: Final = 90
-_TAKEOVER: Final = "takeover of a file"
-_TAKEOVER_ID: Final = "file:{}:by:.+"
-_REFUSED: Final = "refused"
+REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _NUMBERED: Final = ":numbered"
 NAMED: Final = ":named"
@@ -192,7 +191,7 @@ class FileRun:
         return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
 
 
-class _Hit(NamedTuple):
+class RunHit(NamedTuple):
     """A record that a search has found, and the run to which it belongs."""
 
     history: str
@@ -202,28 +201,6 @@ class _Hit(NamedTuple):
     @property
     def prefix(self) -> str:
         return f"{self.history}:{self.number}"
-
-
-class _Successor(NamedTuple):
-    """A file that has taken over the unpaid lines of a run."""
-
-    # The file's runs since then, oldest first. There are none if it was stopped before it began.
-    versions: list[FileRun]
-    # Whether the file has at least half of that run's lines, and so counts as a corrected copy.
-    is_copy: bool
-
-    @property
-    def ended_at(self) -> int:
-        """The last ledger time at which the file had every line answered, or 0."""
-        return max((run.through_at for run in self.versions), default=0)
-
-
-def _is_latest_stopped(successors: Sequence[_Successor]) -> bool:
-    """Return whether the first of these files has not ended, unless it was taken over and another has ended since."""
-    if not successors or successors[0].ended_at:
-        return False
-    ended_at = max(each.ended_at for each in successors)
-    return not any(0 < run.replaced_at < ended_at for run in successors[0].versions[-1:])
 
 
 def recorded_name(run_name: str) -> str:
@@ -261,25 +238,31 @@ def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[Tra
     has_ids, _, key = ids.partition(":")
     adopted, _, listed = key.partition("+")
     name, _, file = names.partition("/")
+    has_refused = through is not None and through.reference == REFUSED and done is None
+    has_pending = done is not None and done.reference == _PENDING
     return FileRun(
-        history,
-        number,
-        content,
-        int(lines),
-        has_ids == "1",
-        int(base),
-        name,
-        file,
+        history=history,
+        number=number,
+        content=content,
+        lines=int(lines),
+        has_ids=has_ids == "1",
+        base=int(base),
+        name=name,
+        file=file,
         begun_at=begun.timestamp,
-        through_at=through.timestamp if through else 0,
-        done_at=done.timestamp if done else 0,
-        has_refused=through is not None and through.reference == _REFUSED and done is None,
-        has_pending=done is not None and done.reference == _PENDING,
+        through_at=_time_of(through),
+        done_at=_time_of(done),
+        has_refused=has_refused,
+        has_pending=has_pending,
         adopted=adopted,
         listed=listed,
         sketch=sketch.reference if sketch else "",
-        replaced_at=replaced.timestamp if replaced and not done else 0,
+        replaced_at=0 if done else _time_of(replaced),
     )
+
+
+def _time_of(record: TransferRecord | None) -> int:
+    return record.timestamp if record else 0
 
 
 def _line_ids(run: FileRun) -> Iterator[str]:
@@ -289,6 +272,11 @@ def _line_ids(run: FileRun) -> Iterator[str]:
 def run_record(payment_id: str) -> str:
     """Return the id of the register record for the file that generated `payment_id`. Arbitrary for any other id."""
     return _RUN + payment_id.rpartition(":")[0]
+
+
+def is_payment(record: TransferRecord | None) -> bool:
+    """Return whether a lookup has found a real transfer, and not nothing or a record of the register."""
+    return record is not None and record.debit_account != FILES
 
 
 def is_run(record: TransferRecord) -> bool:
@@ -354,6 +342,11 @@ class FileRegister:
         """The current day by the ledger's clock, in days since 1970. Call `runs_like` first, which fetches the time."""
         return self._now_ns // DAY_NS
 
+    @property
+    def now_ns(self) -> int:
+        """The ledger's time. Call `runs_like` first, which fetches it."""
+        return self._now_ns
+
     async def runs(self) -> list[FileRun]:
         """Return the runs of this file, oldest first. The list is empty if neither its bytes nor its name are known."""
         self._missing.clear()
@@ -380,7 +373,9 @@ class FileRegister:
         """
         age_ns = self._now_ns - run.begun_at
         is_missing_some = not run.through_at or run.has_refused
-        return (is_missing_some and age_ns < DAY_NS // 2) or (run.name != "" and age_ns < DAY_NS // 24)
+        if is_missing_some and age_ns < DAY_NS // 2:
+            return True
+        return run.name != "" and age_ns < HOUR_NS
 
     async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[FileRun]:
         """Return a file's runs, finding the file by the first of the record ids `pointers` that exists in the ledger.
@@ -504,25 +499,35 @@ class FileRegister:
 
     async def runs_with_note(self, kind: str, text: str, *, time_from: int = 0) -> list[FileRun]:
         """Return the latest runs whose record file:HISTORY:N:KIND has this text, newest first and without progress."""
-        hits = await self._search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
+        hits = await self.search(f"file:{{}}:{kind}", text, time_from=time_from, count_max=_RUNS_PER_REQUEST)
         begun = await self.lookup([f"run:{hit.prefix}" for hit in hits])
         return [run_of(hit.history, hit.number, record) for hit, record in zip(hits, begun, strict=True) if record]
 
-    async def _search(self, pattern: str, text: str, *, time_from: int, count_max: int | None = None) -> list[_Hit]:
+    async def search(self, pattern: str, text: str, *, time_from: int, count_max: int | None = None) -> list[RunHit]:
         """Return the records with this text whose id matches `pattern`, newest first.
 
         In the regular expression `pattern`, {} stands for HISTORY:N. The ledger indexes references.
         """
         query = TransferQuery(reference=text, time_from=time_from, limit=_RUNS_PER_REQUEST, newest_first=True)
-        hits = list[_Hit]()
+        hits = list[RunHit]()
         with before_payments():
             async for record in self._client.iter_transfers(query):
                 found = re.fullmatch(pattern.format("([0-9a-f]+):([0-9]+)"), record.id)
                 if found and record.debit_account == FILES:
-                    hits.append(_Hit(found[1], int(found[2]), record.id))
+                    hits.append(RunHit(found[1], int(found[2]), record.id))
                 if len(hits) == count_max:
                     break
         return hits
+
+    async def first_run_after(self, time_ns: int, *, within_ns: int) -> list[FileRun]:
+        """Return the first run that began in this stretch of time and its file's later versions, or an empty list."""
+        query = AccountQuery(FILES, time_from=time_ns, time_to=time_ns + within_ns)
+        with before_payments():
+            async for record in self._client.iter_account_transfers(query):
+                if is_run(record):
+                    history, number = record.id.removeprefix(_RUN).split(":")
+                    return await self.versions_from(history, int(number))
+        return []
 
     async def runs_with_marks(self, marks: Iterable[str]) -> list[FileRun]:
         """Return the runs of the files of any age that have a payment with one of these hashes, without a search."""
@@ -533,92 +538,10 @@ class FileRegister:
         histories = {record.reference for record in await self.lookup(pointers) if record}
         return [run for history in sorted(histories) for run in await self.runs_of(history)]
 
-    async def record_takeover(self, run: FileRun, successor: FileRun, *, is_copy: bool) -> None:
-        """Record that the run `successor`, which has not begun yet, takes over the unpaid lines of `run`."""
-        # A run that an earlier release had settled is settled again when this successor has ended.
-        is_copy |= run.replaced_at > 0 and not await self._takeovers(run)
-        text = f"{successor.history} {successor.number} {is_copy:d}"
-        key = digest(text)[:12]
-        notes = [(f"file:{key}:successor", text), (f"file:{run.prefix}:by:{key}", _TAKEOVER)]
-        await self.record([(run.replaced_record_id, ""), *notes])
-
-    async def unsettled_runs(self, sketch: Sketch) -> list[FileRun]:
-        """Return the runs that may come back corrected and may share payments with `sketch`.
-
-        A run counts for UNSETTLED_DAYS if it has skipped or refused lines, or if its latest successor was stopped.
-        It is settled when a corrected copy has run to its end. Call `runs_like` first, which fetches the time.
-        """
-        since = max(self._now_ns - UNSETTLED_DAYS * DAY_NS, 0)
-        refusals = await self._search("through:{}", _REFUSED, time_from=since)
-        takeovers = await self._search(_TAKEOVER_ID, _TAKEOVER, time_from=since)
-        refused = {hit.history for hit in refusals}
-        taken_over = {hit.prefix for hit in takeovers}
-        histories = await self._histories_sharing([*refusals, *takeovers], sketch)
-        latest = {run.family: run for history in sorted(histories) for run in await self.runs_of(history)}
-        unsettled = []
-        for run in (run for run in latest.values() if not run.done_at):
-            successors = await self._successors(run)
-            is_settled = any(each.is_copy and each.ended_at for each in successors)
-            # Releases up to 0.10.0 recorded no successor, so theirs counts as a corrected copy that has ended.
-            is_settled |= run.replaced_at > 0 and not successors
-            has_refused = run.history in refused and max(run.begun_at, run.through_at) > since
-            if not is_settled and (has_refused or (run.prefix in taken_over and _is_latest_stopped(successors))):
-                unsettled.append(run)
-        return unsettled
-
-    async def all_successors(self, runs: Sequence[FileRun]) -> list[FileRun]:
-        """Return the runs of the files that have taken over from one of `runs`, or from such a file."""
-        chain = list(runs)
-        for earlier in chain:
-            for successor in await self._successors(earlier) or await self._unrecorded_successor(earlier):
-                known = {each.prefix for each in chain}
-                chain += [run for run in successor.versions if run.prefix not in known]
-        return chain[len(runs) :]
-
-    async def _unrecorded_successor(self, run: FileRun) -> list[_Successor]:
-        """Return the file that began next after the run's takeover. Releases up to 0.10.0 recorded nothing else."""
-        if not run.replaced_at:
-            return []
-        query = AccountQuery(FILES, time_from=run.replaced_at, time_to=run.replaced_at + DAY_NS // 24)
-        with before_payments():
-            async for record in self._client.iter_account_transfers(query):
-                if is_run(record):
-                    history, number = record.id.removeprefix(_RUN).split(":")
-                    return [_Successor(await self._versions_from(history, int(number)), is_copy=True)]
-        return []
-
-    async def _successors(self, run: FileRun) -> list[_Successor]:
-        """Return the files that have taken over from the run, newest first."""
-        keys = [hit.record_id.rpartition(":")[2] for hit in await self._takeovers(run)]
-        found = await self.lookup([f"file:{key}:successor" for key in keys])
-        return [
-            _Successor(await self._versions_from(history, int(number)), is_copy == "1")
-            for history, number, is_copy in (record.reference.split(" ") for record in found if record)
-        ]
-
-    async def _versions_from(self, history: str, number: int) -> list[FileRun]:
+    async def versions_from(self, history: str, number: int) -> list[FileRun]:
         """Return the run with this number and the later runs of the same file, or none if that run has not begun."""
         runs = (await self.runs_of(history))[number - 1 :]
         return [run for run in runs if run.base == runs[0].base]
-
-    async def _takeovers(self, run: FileRun) -> list[_Hit]:
-        """Search for the records of the run's takeovers. That needs the history since the first takeover."""
-        hits = await self._search(_TAKEOVER_ID, _TAKEOVER, time_from=run.replaced_at) if run.replaced_at else []
-        return [hit for hit in hits if hit.prefix == run.prefix]
-
-    async def _histories_sharing(self, hits: Sequence[_Hit], sketch: Sketch) -> set[str]:
-        """Return the histories of the runs that share one of their first payments with `sketch`.
-
-        Only the start of each run's sketch is read, because whole sketches may be large.
-        """
-        notes = await self.lookup([f"file:{hit.prefix}:sketch" for hit in hits])
-        sketched = [(hit.history, note.reference) for hit, note in zip(hits, notes, strict=True) if note]
-        pieces = await self.lookup([f"ids:{name}:sketch:1" for _, name in sketched])
-        starts = [Sketch.decode_start(piece.reference if piece else "") for piece in pieces]
-        shared = sketch.shared_with(starts)
-        return {
-            history for (history, _), start in zip(sketched, starts, strict=True) if shared.intersection(start.keys)
-        }
 
     async def numbered_runs(self) -> tuple[list[FileRun], list[str]]:
         """Return the unfinished runs of today and yesterday whose ids are numbers, and the ids of the next entries.
@@ -637,8 +560,8 @@ class FileRegister:
         through = await self.lookup([f"through:{prefix}" for prefix in begun])
         unfinished = {prefix for prefix, record in zip(begun, through, strict=True) if record is None}
         histories = sorted({prefix.partition(":")[0] for prefix in unfinished})
-        runs = [run for history in histories for run in await self.runs_of(history) if run.prefix in unfinished]
-        return runs, next_ids
+        runs = [run for history in histories for run in await self.runs_of(history)]
+        return [run for run in runs if run.prefix in unfinished], next_ids
 
     async def record_copy(self, run: FileRun) -> None:
         """Record that this file copies the run, so that the next days' files and this one's edits are compared too."""
@@ -651,7 +574,7 @@ class FileRegister:
         if found is None:
             return []
         history, number = found.reference.split(":")
-        return (await self._versions_from(history, int(number)))[:1]
+        return (await self.versions_from(history, int(number)))[:1]
 
     async def reads_dialects(self, run: FileRun) -> bool:
         """Return whether the run uses the current CSV parser. Files begun by releases up to 0.2.0 keep the old one."""
@@ -674,7 +597,7 @@ class FileRegister:
     async def _list(self, prefix: str) -> AsyncIterator[list[str]]:
         for first in count(1, _RUNS_PER_REQUEST):
             found = await self.lookup([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
-            given = (each for record in found if record is not None for each in record.reference.split(" "))
+            given = (item for record in filter(None, found) for item in record.reference.split(" "))
             while some := list(islice(given, ITEMS_PER_REQUEST)):
                 yield some
             if found[-1] is None:
@@ -690,7 +613,7 @@ class FileRegister:
 
         Raises ClientError, for instance if the ledger was restored meanwhile and may have lost some of the payments.
         """
-        notes = [register_record(f"through:{run.history}:{run.number}", _REFUSED if has_refused else "")]
+        notes = [register_record(f"through:{run.history}:{run.number}", REFUSED if has_refused else "")]
         if not has_refused:
             notes.append(register_record(f"done:{run.history}:{run.number}", _PENDING if has_pending else ""))
         await self._client.create_transfers(notes)
@@ -719,7 +642,7 @@ class FileRegister:
             for first in range(0, len(ids), ITEMS_PER_REQUEST):
                 found += await self._client.lookup_transfers(ids[first : first + ITEMS_PER_REQUEST])
         # Ignore transfers that are not register records, since an ordinary payment may happen to have such an id.
-        return [record if record is not None and record.debit_account == FILES else None for record in found]
+        return [None if is_payment(record) else record for record in found]
 
     async def _write(self, notes: Sequence[Transfer]) -> None:
         with before_payments():

@@ -20,16 +20,17 @@ from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.futures import cancel_and_wait
 from raftpay.ledger.flags import PENDING
 from raftpay.money.units import FIXED, Units
+from raftpay.payment_files.checking import copy_of, form_of, refuse_repeated
 from raftpay.payment_files.formats import source_of
 from raftpay.payment_files.formats.source import LineSource
 from raftpay.payment_files.forms import PaymentForm
 from raftpay.payment_files.ids import SeenIds
-from raftpay.payment_files.intake import PreparedFile, copy_of, form_of, prepare_file, refuse_repeated
+from raftpay.payment_files.intake import PreparedFile, prepare_file
 from raftpay.payment_files.iso20022 import status
 from raftpay.payment_files.iso20022.source import MessageSource
 from raftpay.payment_files.lines import LineBatch, Rejection
 from raftpay.payment_files.options import Noun, PayOptions
-from raftpay.payment_files.register import FileRegister, data_loss_error, is_restored
+from raftpay.payment_files.register import FileRegister, FileRun, data_loss_error, is_restored
 from raftpay.payment_files.report import RejectionReport
 from raftpay.payment_files.submitter import MESSAGE, WorkerSetup
 from raftpay.payment_files.summary import Acknowledgement, Summary
@@ -274,37 +275,41 @@ class PayRun:
                 self._report.close()
 
     async def _pay(self, opened: PreparedFile, client: AsyncClient) -> None:
-        summary = self.summary
-        run = opened.run
-        summary.made_ids = opened.batches.made_ids
-        is_lenient = self._options.is_lenient
-        if run is not None:
-            summary.file = run.file
-            summary.has_ids = run.has_ids
-            summary.is_adopted = bool(run.adopted)
-            summary.begun_at = run.begun_at
-            summary.done_at = run.done_at
-            if run.is_over and not is_lenient:
-                summary.ending = "done_before"
-                # Remove any old report, because the lines that it lists may have been paid from another machine since.
-                self._close_report(is_whole=True)
-                return
+        self.summary.made_ids = opened.batches.made_ids
+        if opened.run is not None:
+            await self._pay_table(opened, opened.run, client)
+            return
         await self._work(opened)
         if self._message is not None:
             await self._end_message(self._message, client)
-            return
-        if run is not None:
-            # This command is a repeat if an earlier one paid every line, or had every line answered and some are still
-            # rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
-            was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
-            summary.is_repeat = was_through and not summary.created and not self._options.is_retry
-            if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
-                summary.ending = "done_before"
-        if run is not None and summary.ending == "done":
-            register = FileRegister(client, content=run.content, name=run.file)
-            await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
-        elif summary.ending == "done" and summary.workers_replaced:
+        elif self.summary.ending == "done" and self.summary.workers_replaced:
             await self._check_accounts(opened, client)
+
+    async def _pay_table(self, opened: PreparedFile, run: FileRun, client: AsyncClient) -> None:
+        summary = self.summary
+        is_lenient = self._options.is_lenient
+        summary.file = run.file
+        summary.has_ids = run.has_ids
+        summary.is_adopted = bool(run.adopted)
+        summary.begun_at = run.begun_at
+        summary.done_at = run.done_at
+        if run.is_over and not is_lenient:
+            summary.ending = "done_before"
+            # Remove any old report, because the lines that it lists may have been paid from another machine since.
+            self._close_report(is_whole=True)
+            return
+        await self._work(opened)
+        # This command is a repeat if an earlier one paid every line, or had every line answered and some are still
+        # rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
+        was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
+        summary.is_repeat = was_through and not summary.created and not self._options.is_retry
+        if summary.ending != "done":
+            return
+        if summary.is_repeat and not (summary.rejected or is_lenient):
+            summary.ending = "done_before"
+            return
+        register = FileRegister(client, content=run.content, name=run.file)
+        await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
 
     async def _warn_of_open_loss(self, client: AsyncClient) -> None:
         """A line may be refused only because a recovery has lost its funding, and have been paid before that loss."""
@@ -374,7 +379,8 @@ class PayRun:
         summary.may_have_happened = self._pool.may_have_happened or is_resumed
         summary.trouble = self._pool.trouble_at_end
         self._close_report(is_whole=ending is PoolEnding.DONE)
-        if ending is PoolEnding.REFUSED and not (summary.created or summary.exists or summary.may_have_happened):
+        may_be_in_ledger = summary.created or summary.exists or summary.may_have_happened
+        if ending is PoolEnding.REFUSED and not may_be_in_ledger:
             raise ConfigError(f"nothing was sent to the ledger: the cluster refused {summary.trouble}")
 
     def _close_report(self, *, is_whole: bool) -> None:

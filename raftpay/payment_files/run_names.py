@@ -17,7 +17,7 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import REFERENCE_LENGTH_MAX, Transfer, TransferRecord
 from raftpay.payment_files.fingerprints import Sketch, normal_reference
 from raftpay.payment_files.ids import digest
-from raftpay.payment_files.overlap import RecentFile, RecentFiles
+from raftpay.payment_files.recent_files import RecentFile, RecentFiles
 from raftpay.payment_files.register import ITEMS_PER_REQUEST, NAMED, FileRegister, FileRun, name_key, recorded_name
 from raftpay.payment_files.spool import CheckedBatches
 

@@ -28,6 +28,7 @@ from raftpay.payment_files.register import (
     FileRegister,
     FileRun,
     before_payments,
+    is_payment,
     register_record,
 )
 from raftpay.payment_files.submitter import PaymentSubmitter, id_probe
@@ -59,17 +60,25 @@ def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: st
 
     `history` has all known runs of the file, oldest first. `run_name` is the value of --run.
     """
-    if run_name:
-        known = [run for run in history if run.is_named(run_name)]
-    else:
-        known = [run for run in history if run.content == version.content] or list(history)
-    versions = [run for run in history if known and run.base == known[-1].base]
+    versions = _versions_of(history, version, run_name)
     if versions and versions[-1].content == version.content and not _has_lost_ids(versions[-1]):
         return RunChoice(versions[-1], versions[:-1])
     run = next_run(history, version, run_name=run_name)
     if versions:
         run = replace(run, base=versions[-1].base, name=versions[-1].name)
     return RunChoice(run, versions)
+
+
+def _versions_of(history: Sequence[FileRun], version: FileVersion, run_name: str) -> list[FileRun]:
+    """Return the runs of `history` that this file continues. They are found by name, else by bytes, else by age."""
+    if run_name:
+        known = [run for run in history if run.is_named(run_name)]
+    else:
+        with_same_bytes = [run for run in history if run.content == version.content]
+        known = with_same_bytes or list(history)
+    if not known:
+        return []
+    return [run for run in history if run.base == known[-1].base]
 
 
 def next_run(history: Sequence[FileRun], version: FileVersion, *, run_name: str) -> FileRun:
@@ -206,18 +215,24 @@ class EarlierPayments:
                 with before_payments():
                     _, current_ids = await submitter.pay(asked, deadline_s=deadline_s)
                     found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
-                rows = []
-                for payment_id, record in zip(ids, found, strict=True):
-                    # Skip bookkeeping records, and payments made before this file was begun: neither paid its lines.
-                    if record is not None and record.debit_account != FILES and record.timestamp > since:
-                        given = payment_id if run.has_ids else ""
-                        text = describe_payment(record, given, self._exponents)
-                        rows.append((line, given, content_of(record), record.id, text))
-                    line += 1
-                self._database.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
-                if run.has_ids:
-                    unpaid = [(given,) for given, record in zip(ids, found, strict=True) if record is None]
-                    self._database.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
+                self._store(run, ids, found, first_line=line, since=since)
+                line += len(ids)
+
+    def _store(
+        self, run: FileRun, ids: Sequence[str], records: Sequence[TransferRecord | None], *, first_line: int, since: int
+    ) -> None:
+        """Store what the ledger has for the `ids` of some lines that follow each other."""
+        rows = []
+        for line, (payment_id, record) in enumerate(zip(ids, records, strict=True), first_line):
+            # Skip bookkeeping records, and payments made before this file was begun: neither paid its lines.
+            if record is not None and record.debit_account != FILES and record.timestamp > since:
+                given = payment_id if run.has_ids else ""
+                text = describe_payment(record, given, self._exponents)
+                rows.append((line, given, content_of(record), record.id, text))
+        self._database.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
+        if run.has_ids:
+            unpaid = [(given,) for given, record in zip(ids, records, strict=True) if record is None]
+            self._database.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
 
     async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
         """Use up the unpaid ids that earlier versions had and this one lacks, so that a late request cannot pay them.
@@ -232,7 +247,7 @@ class EarlierPayments:
             with before_payments():
                 _, current_ids = await submitter.pay(notes, deadline_s=deadline_s)
                 found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
-            if any(record is not None and record.debit_account != FILES for record in found):
+            if any(map(is_payment, found)):
                 return False
         return True
 
@@ -297,11 +312,9 @@ class EarlierPayments:
         gone = self._database.execute(
             "SELECT rowid, line, text FROM payment WHERE taken = 0 ORDER BY line LIMIT ?", (2 * SHOWN_MAX,)
         )
-        shown = [
-            *altered,
-            *(f"line {line} before, paid and gone: {text}" for rowid, line, text in gone if rowid not in self._altered),
-            *(f"line {line}, not paid: {text}" for line, text in sorted(unpaid)),
-        ]
+        shown = list(altered)
+        shown += (f"line {line} before, paid and gone: {text}" for row, line, text in gone if row not in self._altered)
+        shown += (f"line {line}, not paid: {text}" for line, text in sorted(unpaid))
         more = difference.unpaid + difference.gone - len(altered) - len(shown[:SHOWN_MAX])
         difference.shown = [*shown[:SHOWN_MAX], *([f"and {more:,} more"] if more else [])]
         return difference

@@ -4,8 +4,8 @@ import tempfile
 from pathlib import Path
 
 from raftpay.payment_files import PayOptions
+from raftpay.payment_files.checking import copy_of, form_of
 from raftpay.payment_files.formats import source_of
-from raftpay.payment_files.intake import copy_of, form_of
 
 
 def read(data, **options):

@@ -12,6 +12,7 @@ from raftpay.payment_files.formats import totals
 from raftpay.payment_files.formats.row_rule import Verdict
 from raftpay.payment_files.formats.wrong_totals import WrongTotalWatch
 from raftpay.payment_files.register import FileRegister
+from raftpay.payment_files.takeovers import Takeovers
 from tests.payment_files.back_office import DAY_NS, HEADER, bills, paid, pay
 from tests.payment_files.scripted_node import Fate
 
@@ -55,9 +56,9 @@ def wait_for_history(office):
     assert office.pay(None) == 2
 
 
-async def record_only_replaced(register, run, *_, **__):
+async def record_only_replaced(takeovers, run, *_, **__):
     """Record a takeover as releases up to 0.10.0 did."""
-    await register.record([(run.replaced_record_id, "")])
+    await takeovers._register.record([(run.replaced_record_id, "")])
 
 
 def stop_after_payments(office, count, text):
@@ -386,7 +387,7 @@ def test_a_file_that_an_earlier_release_took_over_stays_settled(office, monkeypa
     pay(office, "june", lines, SKIP)
     pay(office, "corrected", lines.replace("open", "3.00"))
     with monkeypatch.context() as as_an_earlier_release:
-        as_an_earlier_release.setattr(FileRegister, "record_takeover", record_only_replaced)
+        as_an_earlier_release.setattr(Takeovers, "record", record_only_replaced)
         assert office.pay(None, *office.answer()) == 0
     if is_taken_over_again:
         assert pay(office, "late", "firm,ann,1.00,EUR,rent\nfirm,bob,9.00,EUR,oil\n") == 2
@@ -481,7 +482,7 @@ def test_a_correction_of_an_old_copy_does_not_pay_a_line_that_a_third_file_paid(
     office.fund()
     with monkeypatch.context() as patched:
         if is_paid_by_an_earlier_release:
-            patched.setattr(FileRegister, "record_takeover", record_only_replaced)
+            patched.setattr(Takeovers, "record", record_only_replaced)
         assert pay(office, "bill", "poor,ann,5.00,EUR,bill 5\n") == 0
     office.node.ahead_ns = 100 * DAY_NS
     assert pay_a_month_later(office, lines) == 2
@@ -538,7 +539,7 @@ def test_next_weeks_wage_does_not_count_for_the_open_line_of_a_replaced_file(off
     office.node.ahead_ns = 2 * DAY_NS
     with monkeypatch.context() as patched:
         if case == "paid by an earlier release":
-            patched.setattr(FileRegister, "record_takeover", record_only_replaced)
+            patched.setattr(Takeovers, "record", record_only_replaced)
         assert pay(office, "bill", bill) == 0
     office.node.ahead_ns = 7 * DAY_NS
     assert pay(office, "second", wages.replace("WEEK", "2")) == 0

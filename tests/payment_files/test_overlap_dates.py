@@ -4,7 +4,7 @@ from datetime import date
 
 import pytest
 
-from raftpay.payment_files.overlap import dates_in
+from raftpay.payment_files.dates import dates_in
 
 
 @pytest.mark.parametrize(

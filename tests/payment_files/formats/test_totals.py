@@ -7,8 +7,8 @@ import pytest
 
 from raftpay.errors import ConfigError
 from raftpay.payment_files import Layout, PayOptions
+from raftpay.payment_files.checking import copy_of, form_of
 from raftpay.payment_files.formats import source_of
-from raftpay.payment_files.intake import copy_of, form_of
 from tests.payment_files.back_office import HEADER
 from tests.payment_files.file_reader import read, rejections
 from tests.payment_files.formats.awkward_tables import GIVEN, AwkwardTable, Kind
