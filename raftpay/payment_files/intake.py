@@ -251,6 +251,8 @@ class _PaymentIntake:
             return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), run)
         if is_resumed or earlier or run.listed:
             await self._settle_ids(choice)
+        if is_resumed:
+            await self._older.check_skipped_invoices(run, self._checked[-1])
         first_run = earlier[0] if earlier else run
         since = first_run.since if run.has_ids else 0
         return PreparedFile(self._checked[-1], run, since, is_resumed)
@@ -323,9 +325,11 @@ class _PaymentIntake:
         turn = await self._check_numbered_ids(run)
         await self._register.record_ids(run, (event.id for batch in checked for event in batch.events))
         records = await self._prepare_records(run, is_original=is_original)
+        run_name = RunName(self._register, run.name)
+        turn += await run_name.next_entry(run, checked.sketch)
         while not (begun := await self._register.begin(run, [*records, *turn])):
             tried_turn = turn
-            turn = await self._check_numbered_ids(run)
+            turn = await self._check_numbered_ids(run) + await run_name.next_entry(run, checked.sketch)
             if turn == tried_turn:
                 return None
         return RunChoice(begun, earlier)
@@ -365,8 +369,7 @@ class _PaymentIntake:
         recent = await self._older_files_to_compare(choice)
         comparison = OverlapSearch(recent, checked, choice, self._options)
         run_name = RunName(self._register, run.name)
-        if run.name:
-            comparison.add_namesakes(await run_name.find_old_namesakes(run, checked, recent))
+        namesakes = await run_name.find_old_namesakes(run, checked, recent)
         turn = None
         records = None
         while True:
@@ -377,6 +380,8 @@ class _PaymentIntake:
             if recent.turn == turn or is_overtaken:
                 return None
             turn = recent.turn
+            # This follows `read`, so that a file with a recent version is compared by that version's checksums.
+            comparison.add_namesakes(namesakes)
             overlap = await comparison.overlap()
             await self._ask(choice, difference, overlap, repeats=repeats)
             if overlap.unfinished:
@@ -388,8 +393,8 @@ class _PaymentIntake:
                     await self._ask(choice, difference, overlap, repeats=repeats)
             records = records or await self._prepare_records(run, is_original=is_original)
             listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
-            entries = [await run_name.next_entry(run, checked.sketch)] if run.name else []
-            if begun := await self._register.begin(listed, [*records, *turn, *entries]):
+            entry = await run_name.next_entry(run, checked.sketch)
+            if begun := await self._register.begin(listed, [*records, *turn, *entry]):
                 return RunChoice(begun, earlier)
 
     async def _older_files_to_compare(self, choice: RunChoice) -> RecentFiles:

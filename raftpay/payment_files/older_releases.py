@@ -5,6 +5,7 @@
 | the first build | recorded no files in the ledger, and derived ids from the content of the lines (`LegacyIds`) |
 | up to 0.2.0 | read only one dialect of CSV, and took ="101" literally as an id (`LineSource.legacy_reading`) |
 | up to 0.3.0 | stored no checksum of each payment (`Sketch`), and recognised a copy only by its `MinHashes` |
+| 0.11.0 | took a second invoice of a firm such as "Total Energies" for a wrong total (`LineSource.further_invoices`) |
 
 To find what the first build has paid, its ids are computed and looked up. If some exist, its work is *adopted*: the
 file is recorded in the ledger and sent with those same ids. So no line is paid twice, even if an old request is still
@@ -13,7 +14,7 @@ in flight.
 
 import shlex
 import unicodedata
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice
@@ -310,6 +311,27 @@ class OlderReleases:
             if isinstance(then, Transfer) and isinstance(now, Transfer):  # noqa: SIM102 - too long for one line
                 if (then.id, content_of(then)) != (now.id, content_of(now)):
                     yield then, now
+
+    async def check_skipped_invoices(self, run: FileRun, checked: CheckedBatches) -> None:
+        """Raise ConfigError if resuming `run` would pay a row that 0.11.0 has skipped as a possible total.
+
+        The user was told that the row was not sent, and may have paid it in another file since.
+        """
+        invoices = self._given.further_invoices
+        if run.has_ids or not invoices:
+            return
+        recorded = await self._register.sketch(run)
+        if recorded is None:
+            return
+        unrecorded = Counter(checked.sketch.keys) - Counter(recorded.keys)
+        lines = chain.from_iterable(batch.lines for batch in checked)
+        for line, key in zip(lines, checked.sketch.keys, strict=True):
+            if line in invoices and key in unrecorded:
+                raise ConfigError(
+                    f"{self._options.path}, line {line} was skipped when this file was first run, and is read as a "
+                    "payment now. Nothing was sent. Delete each skipped line that you have paid in another file. If "
+                    "there is none, add an empty line at the end. Then run the command again: it lists what is left"
+                )
 
     def marks(self) -> MinHashes:
         """Return the smallest hashes of the payments as older releases parsed them; none if today's parser agrees."""

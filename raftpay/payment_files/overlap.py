@@ -154,7 +154,8 @@ class OverlapSearch:
         self._shared = set[int]()
         # The `FileRun.family` of each *taker*: a file that has taken over from a compared file.
         self._takers = set[tuple[str, int]]()
-        # The `FileRun.family` of each older file that has this file's --run name and one of its lines.
+        # The `FileRun.family` of each older file that has this file's --run name and one of its lines, and of
+        # those that took over from such a file.
         self._namesakes = set[tuple[str, int]]()
         # The unpaid lines that were also in the file's previous version, counted by checksum. They are skipped, because
         # they were compared with other files when that version began.
@@ -251,14 +252,17 @@ class OverlapSearch:
             return
         # Only a copy brings in old takers. Otherwise one standing line could bring in last week's wages.
         is_copy = own.repeats(file.sketch) if is_old else 2 * same_count >= len(own.keys)
+        is_namesake = file.run.family in self._namesakes
         # The latest version of each file must come first.
         for taker in reversed(await self._takeovers.all_takers(await recent.versions(file.run))):
-            if not is_copy and taker.family not in recent.files:
+            if not (is_copy or is_namesake or taker.family in recent.files):
                 continue
             sketch = await recent.sketch_of(taker)
             if own.count_same(sketch):
                 recent.files.setdefault(taker.family, RecentFile(taker, sketch))
                 self._takers.add(taker.family)
+                if is_namesake:
+                    self._namesakes.add(taker.family)
 
     def _is_comparable(self, other: FileRun) -> bool:
         # --run declares the payments to be new, except to the files of that name and to their takers.

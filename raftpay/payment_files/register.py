@@ -28,7 +28,7 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
     ids:DAYHASH:numbered:1, 2 … -> HISTORY:N    the day's runs of files whose ids are numbers, see `numbered_runs`
     name:RUN_NAME:key           -> KEY or ""    the --key with which a --run name was first used, see run_names.py
-    ids:RUN_NAME:named:1, 2 …   -> HISTORY N SKETCH PIECES   the runs without ids under that name, since 0.12.0
+    ids:RUN_NAME:named:1, 2 …   -> HISTORY N SKETCH PIECES   the runs without a key under that name, since 0.12.0
 
 A new kind of record must reuse one of these prefixes, since nodes protect only those (server/writes/account_scope.py).
 A prefix protects an id only if at least 24 hexadecimal digits follow it.

@@ -1,10 +1,12 @@
-"""What the ledger records about a --run name: the name's key, and the files without ids that were paid under it.
+"""What the ledger records about a --run name: the name's key, and the files that were paid under it.
 
 The first run under a name records its --key, or that it has none. Another key would give the same lines other ids, so
 a name keeps its key.
 
-Each run of a file without ids adds an entry to its name's list, in the same step in which the run begins. So a later
-file finds these runs by lookups alone, at any age. Releases up to 0.11.0 wrote neither kind of record.
+Each run without a key adds an entry to its name's list, in the same step in which the run begins. So a later file
+without ids finds these runs by lookups alone, at any age.
+
+Releases up to 0.11.0 wrote neither kind of record.
 """
 
 from collections import Counter
@@ -84,6 +86,8 @@ class RunName:
 
         `own` is the run that would pay those lines. Call this once, and before `next_entry`.
         """
+        if not self._name:
+            return []
         entries = [entry for entry in await self._read_new_entries() if entry.begun_at < recent.first_ns]
         namesakes = dict[tuple[str, int], RecentFile]()
         histories = dict[str, list[FileRun]]()
@@ -102,12 +106,17 @@ class RunName:
                 namesakes[family] = RecentFile(versions[-1], theirs)
         return list(namesakes.values())
 
-    async def next_entry(self, run: FileRun, sketch: Sketch) -> tuple[str, str]:
-        """Return the (id, text) record that adds `run` to the list. If another run takes that id first, ask again."""
+    async def next_entry(self, run: FileRun, sketch: Sketch) -> list[tuple[str, str]]:
+        """Return the (id, text) record that adds `run` to the list, or nothing if the name is empty.
+
+        If another run takes that id first, call this again.
+        """
+        if not self._name:
+            return []
         await self._read_new_entries()
         text = sketch.encode()
         piece_count = ceil(len(text) / REFERENCE_LENGTH_MAX)
-        return self._entry_id(self._last_number + 1), f"{run.history} {run.number} {digest(text)} {piece_count}"
+        return [(self._entry_id(self._last_number + 1), f"{run.history} {run.number} {digest(text)} {piece_count}")]
 
     def _entry_id(self, number: int) -> str:
         return f"ids:{self._digest}{NAMED}:{number}"

@@ -174,12 +174,6 @@ def test_a_column_can_be_both_the_key_and_a_field():
     assert [payment.id] == ids(TOP + "r-7,firm,bob,2,EUR,\n", run="bills")
 
 
-def test_ids_that_begin_anew_in_each_period_can_be_the_key(office):
-    assert office.pay("id," + HEADER + ANN, "--key", "id", "--run", "2026-12") == 0
-    assert office.pay(None, "--key", "id", "--run", "2027-01") == 0
-    assert office.has("ann") == [200]
-
-
 def workbook(tmp_path, number_format):
     with xlsxwriter.Workbook(tmp_path / "wages.xlsx") as book:
         sheet = book.add_worksheet()
@@ -210,7 +204,8 @@ def test_a_key_that_a_workbook_shows_as_another_one_is_malformed(tmp_path, proce
         (TOP + ANN, ["--key", "Nummer", "--run", "a"], "--key Nummer, but the header has only Nr, debit_account"),
         (TOP + ANN, ["--key", "amount", "--run", "a"], "a corrected amount would be paid again"),
         ("Nr," + TOP + "1," + ANN, KEYED, "a name that no other column has"),
-        ("id," + TOP + "a," + ANN, KEYED, "has a column of ids"),
+        ("id," + TOP + "a," + ANN, KEYED, "remove or rename that column instead"),
+        ("id," + HEADER + ANN, ["--key", "id", "--run", "a"], "has a column of ids"),
         ("<?xml version='1.0'?><Document/>", KEYED, "--run, --key and --rest are for tables"),
     ],
 )

@@ -97,3 +97,34 @@ def test_a_row_that_an_earlier_release_has_paid_and_that_is_doubtful_now_does_no
 
     assert office.pay() == 0
     assert office.has("ann", "bob") == [25, 10]
+
+
+def test_a_file_with_further_invoices_is_resumed(office):
+    lines = "poor,ann,5,EUR,Rent\nfirm,bob,60,EUR,Total Energies 1\nfirm,bob,700,EUR,Total Energies 2\n"
+    assert pay(office, "bills", lines) == 1
+    office.fund()
+
+    assert office.pay(None, "--retry-refused") == 0
+    assert paid(office) == [5, 60, 700]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("was_paid_apart", [False, True])
+def test_an_invoice_that_0_11_0_has_skipped_is_not_paid_by_a_rerun_without_a_question(office, tmp_path, was_paid_apart):
+    invoice = "firm,bob,700,EUR,Total Energies 2\n"
+    text = HEADER + "firm,ann,500,EUR,Rent\nfirm,bob,60,EUR,Total Energies 1\n" + invoice
+    office.path.write_text(text)
+    (tmp_path / "rest.csv").write_text(HEADER + invoice)
+    names = [office.path.name, "rest.csv"] if was_paid_apart else [office.path.name]
+    commands = [f"--address {office.node.address} pay {name} {SKIP}" for name in names]
+    unpack(Release("cf39f39"), tmp_path / "old").run(tmp_path, ["commands", commands])
+    assert office.has("bob") == [760 if was_paid_apart else 60]
+
+    assert office.pay(None, SKIP, "--retry-refused") == 2
+    assert "line 4 was skipped when this file was first run" in office.said
+    assert office.pay(text + "\n") == 2
+    if was_paid_apart:
+        assert "nothing is left to pay" in office.said
+    else:
+        assert office.pay(None, *office.answer()) == 0
+    assert office.has("ann", "bob") == [500, 760]

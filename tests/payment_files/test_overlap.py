@@ -128,8 +128,8 @@ def test_a_version_is_compared_with_the_other_runs_of_its_name(office):
 
 def test_a_further_run_does_not_lose_its_unpaid_lines_to_the_first(office):
     pay(office, "wages", bills(1, 3))
-    office.node.script = lambda _: Fate.UNAVAILABLE
-    office.pay(None, "--run", "bonus", "--patience", "0.3")
+    office.node.script = lambda _: Fate.INVALID
+    office.pay(None, "--run", "bonus")
     office.node.script = lambda _: Fate.ANSWER
     pay(office, "wages", bills(1, 4))
 

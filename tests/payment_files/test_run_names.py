@@ -6,7 +6,7 @@ from raftpay.ledger import Transfer
 from raftpay.payment_files.fingerprints import Sketch
 from raftpay.payment_files.register import FileRegister
 from raftpay.payment_files.run_names import RunName
-from tests.payment_files.back_office import DAY_NS, bills, paid, pay
+from tests.payment_files.back_office import DAY_NS, HEADER, bills, paid, pay
 
 JANUARY = ("--run", "2027-01")
 FEBRUARY = ("--run", "2027-02")
@@ -55,6 +55,39 @@ def test_an_old_refused_line_is_taken_over_so_that_a_retry_cannot_pay_it_again(o
     assert office.pay(None, *JANUARY, *office.answer()) == 0
     assert pay(office, "wages", None, *JANUARY, "--retry-refused") == 2
     assert paid(office) == [1, 2, 3, 50]
+
+
+def test_a_line_that_was_taken_over_from_an_old_file_of_the_name_is_found(office):
+    owed = "poor,bob,50,EUR,Wage\n"
+    pay(office, "wages", bills(100, 300, "Wage") + owed, *JANUARY)
+    office.fund()
+    assert pay(office, "fix", owed) == 0
+    office.node.ahead_ns = 10 * DAY_NS
+
+    assert pay(office, "more", owed + bills(1, 6), *JANUARY) == 2
+    assert "line 2, paid by fix.csv" in office.said
+
+
+def test_an_old_file_with_a_recent_version_is_compared_by_that_version(office):
+    shared = "firm,cho,900,EUR,Invoice 17\n"
+    first, second = bills(100, 300) + shared, bills(1, 6) + shared
+    pay(office, "first", first, *JANUARY)
+    pay(office, "second", second, *JANUARY)
+    assert office.pay(None, *JANUARY, *office.answer()) == 0
+    office.node.ahead_ns = 10 * DAY_NS
+    pay(office, "first", first + REFUND, *JANUARY)
+    assert office.pay(None, *JANUARY, *office.answer()) == 0
+
+    assert pay(office, "second", second + REFUND, *JANUARY) == 2
+    assert "Payments already made: 7; left: 0;" in office.said
+
+
+def test_an_export_that_has_lost_its_ids_is_compared_with_the_old_file_of_its_name(office):
+    office.pay("id," + HEADER + "w1,firm,ann,1,EUR,Wage\nw2,firm,ann,2,EUR,Wage\n", *JANUARY)
+    office.node.ahead_ns = 30 * DAY_NS
+
+    assert pay(office, "export", bills(1, 4, "Wage"), *JANUARY) == 2
+    assert "Payments already made: 2; left: 1." in office.said
 
 
 def test_a_name_is_found_although_the_file_has_the_bytes_of_another_month(office):
@@ -124,7 +157,7 @@ def test_a_run_that_an_earlier_release_recorded_is_still_found_for_six_days(offi
         return []
 
     async def no_entry(*_):
-        return "file:unrelated", ""
+        return []
 
     with monkeypatch.context() as patched:
         patched.setattr(RunName, "check_key", no_key_record)

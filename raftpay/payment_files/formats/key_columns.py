@@ -20,9 +20,6 @@ class KeyColumns:
         self._headings = [columns.names[by_name[name]].strip() for name in self.names]
         self._fields = [KEY + name for name in self.names]
         self._ids = KeyedIds(options.run)
-        if columns.places.get("id") in places:
-            # The user says that these ids are unique only under one --run name.
-            del columns.places["id"]
         columns.places |= {KEY + name: place for name, place in by_name.items()}
 
     @property

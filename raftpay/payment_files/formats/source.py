@@ -28,6 +28,8 @@ class LineSource(ABC):
     left_out: Collection[int] = ()
     # The part of `left_out` that is left out only because it may be a wrong total. Release 0.10.0 paid these rows.
     suspects: Collection[int] = ()
+    # The payments with the label of the payment above. Release 0.11.0 took some of them for wrong totals.
+    further_invoices: Collection[int] = ()
     # The number of totals and notes below the header.
     skipped_count = 0
     # The line numbers of the rows that one release may pay and another leave out, in groups of rows that look alike.

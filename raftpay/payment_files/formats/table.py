@@ -118,7 +118,7 @@ class TableSource(LineSource):
         if self.has_ids:
             raise ConfigError(
                 f"{self.options.path} has a column of ids, which identify its payments already. Leave out --key. "
-                "If the ids begin anew in each period, name their column with --key"
+                "But if some of these payments were made with --key, remove or rename that column instead"
             )
         self.has_ids = True
         self.key_names = key.names
@@ -129,6 +129,7 @@ class TableSource(LineSource):
         verdicts = self._verdicts
         self.left_out = {*verdicts.totals, *verdicts.doubtful}
         self.suspects = verdicts.suspects
+        self.further_invoices = verdicts.further_invoices
         self.skipped_count = len(verdicts.skipped)
         self.understood += verdicts.described()
 

@@ -54,6 +54,8 @@ class RowVerdicts:
     doubtful: dict[int, str] = field(default_factory=dict)
     # The doubtful rows that row_rule.py takes for payments, but that may be wrong totals. Release 0.10.0 paid them.
     suspects: set[int] = field(default_factory=set)
+    # The payments with the label of the payment above. Release 0.11.0 took some of them for wrong totals.
+    further_invoices: set[int] = field(default_factory=set)
     # The payments that only their amounts or accounts tell from totals. These are sent, and pointed out.
     lookalikes: list[int] = field(default_factory=list)
     # Describes the first total that is wrong, for which the file must be refused.
@@ -196,6 +198,11 @@ class RowJudge:
 
     def _add_lookalike(self, row: TableRow, look: Look, facts: Facts, amount: Decimal) -> None:
         currency = self._currency(row.fields)
+        if look.stem == self._looks.stem_of_ordinary_row(self._ordinary_above):
+            # The row rule has passed the row already, so this label cannot excuse a total that adds up.
+            facts = facts._replace(place=Place.REPEATED)
+        if facts.place is Place.REPEATED:
+            self._verdicts.further_invoices.add(row.line)
         is_suspect = self._watch.may_be_total(facts, amount, currency)
         if is_suspect:
             self._unconfirmed[currency][row.line] = _doubt(look, facts)
@@ -244,8 +251,6 @@ class RowJudge:
         is_checked = self._survey.last_amount_line > self._survey.last_payable_line and not self._has_malformed_amount
         if look.is_total_or_firm and self._survey.is_framed and not is_checked:
             return Place.FRAMED
-        if look.stem == self._looks.stem_of_ordinary_row(self._ordinary_above):
-            return Place.REPEATED
         if look.stem in self._paid_labels:
             return Place.REPEATED if self._paid_labels[look.stem] == self._payments else Place.OTHER
         # One payment with a reference does not yet make the next one stand out for having none.

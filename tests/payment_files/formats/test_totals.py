@@ -83,7 +83,6 @@ def euros(rows):
         ("credit_account,reference,amount / ann,Total Fuels 17,5 / ann,Total Fuels 18,5", [5, 5]),
         ("debit_account,amount / total,1 / total,1", [1, 1]),
         (BOTH_ACCOUNTS + "firm,ann,2,Rent / firm,oil,21,Total Energies 7 / firm,oil,31,Total Energies 8", [2, 21, 31]),
-        (BOTH_ACCOUNTS + "firm,ann,2,Rent / firm,oil,21,Total Energies 7 / firm,oil,21,Total Energies 8", [2, 21, 21]),
     ],
 )
 def test_a_payment_that_only_resembles_a_total_is_paid(rows, paid):
@@ -127,6 +126,7 @@ def test_a_clear_total_or_title_is_left_out_without_a_question(rows):
         ("credit_account,amount / ann,5 / suma,5", "move it to the top"),
         ("name,credit_account,amount / Ann,ann,5 / Total Hygiene,,5", "fill in the id, account or currency"),
         ("credit_account,reference,amount / ann,,5 / bob,,1 / bob,,2 / bob,Bob Total,3", "it is a total, remove it"),
+        (BOTH_ACCOUNTS + "firm,ann,20,Total pay / firm,bob,15,Total pay / firm,bob,35,Total pay", "adds up lines"),
         ("p1,1.00 / id,amount / p2,2.00", "line 1 is above the header"),
         ("ann,2026 / credit_account,amount / bob,2.00", "line 1 is above the header"),
     ],

@@ -95,6 +95,7 @@ class Firm:
         # By `Debt.purpose`: the payments, and the most that there ever were beyond the debts.
         self._payments = Counter()
         self._excess = Counter()
+        self._changed_purposes = set()
         self.bank.open_accounts(self._accounts)
 
     def debts_of(self, month):
@@ -145,6 +146,7 @@ class Firm:
     def change_wage(self, months_back, pick):
         wage = self.debts_of(self.month_before(months_back))[pick % self.habits.staff_count]
         wage.cents += 37
+        self._changed_purposes.add(wage.purpose)
         self.diary.append(f"the wage of emp{wage.employee} for {period(wage.month)} changes")
 
     def owe_more(self, months_back, pick, is_twin):
@@ -174,6 +176,10 @@ class Firm:
     @property
     def double_count(self):
         return self._excess.total()
+
+    @property
+    def has_paid_an_unchanged_debt_twice(self):
+        return bool(self._excess.keys() - self._changed_purposes)
 
     @property
     def payment_count(self):

@@ -4,8 +4,9 @@
 
 This plays fresh sequences for each way of paying (clerk.py), and exits with 1 if a promise is broken:
 
-- A clerk who gives ids, a key or the period's name pays nobody twice.
-- With such a clerk, no debt stays unpaid in silence, unless it is one of two equal debts.
+- A clerk who gives ids or a key, or keeps one file under the period's name, pays nobody twice.
+- A clerk who gives only the period's name pays a debt twice only after its amount has changed, as the manual warns.
+- With all of these, no debt stays unpaid in silence, unless it is one of two equal debts.
 - A clerk who gives none of these pays twice in no more sequences than with release 0.11.0.
 """
 
@@ -26,7 +27,7 @@ from tests.payment_files.payroll.clerk import Clerk, Task, Way
 from tests.payment_files.payroll.firm import Firm, Habits, Trouble
 from tests.releases.table import PRESENT, Release, unpack
 
-EXACT_WAYS = [way for way in Way if way is not Way.UNNAMED]
+PROMISED_WAYS = [way for way in Way if way is not Way.UNNAMED]
 # The release with which the guessing was frozen.
 FROZEN = Release("cf39f39")
 
@@ -95,12 +96,17 @@ async def _live(dice, firm, clerk):
 class Tally(NamedTuple):
     """What some sequences came to."""
 
-    # The seeds of the sequences with a double payment, and of those in which a debt without a twin was left in silence.
+    # The seeds of the sequences with a double payment, and of those with one for a debt whose amount never changed.
     paid_twice: list[int]
+    paid_twice_unchanged: list[int]
+    # The seeds of the sequences in which a debt without a twin was left unpaid in silence.
     left_unpaid: list[int]
     debt_count: int
     payment_count: int
     question_count: int
+
+    def seeds_against_promise(self, way):
+        return self.left_unpaid + (self.paid_twice_unchanged if way is Way.NAMED else self.paid_twice)
 
 
 def play(seed, way, *, is_trusting=False):
@@ -115,18 +121,21 @@ def play(seed, way, *, is_trusting=False):
 
 def tally(seeds, way, *, is_trusting=False):
     paid_twice = []
+    paid_twice_unchanged = []
     left_unpaid = []
     debt_count = payment_count = question_count = 0
     for seed in seeds:
         firm, clerk = play(seed, way, is_trusting=is_trusting)
         if firm.double_count:
             paid_twice.append(seed)
+        if firm.has_paid_an_unchanged_debt_twice:
+            paid_twice_unchanged.append(seed)
         if not all(map(firm.has_twins, firm.silently_unpaid())):
             left_unpaid.append(seed)
         debt_count += len(firm.debts)
         payment_count += firm.payment_count
         question_count += clerk.question_count
-    return Tally(paid_twice, left_unpaid, debt_count, payment_count, question_count)
+    return Tally(paid_twice, paid_twice_unchanged, left_unpaid, debt_count, payment_count, question_count)
 
 
 def tally_of_frozen_release(seeds):
@@ -144,7 +153,7 @@ def _judge(seeds, way):
     found = tally(seeds, way)
     sys.stdout.write(f"{way.value}, from seed {seeds.start}: {found}\n")
     if way is not Way.UNNAMED:
-        return not (found.paid_twice or found.left_unpaid)
+        return not found.seeds_against_promise(way)
     before = tally_of_frozen_release(seeds)
     sys.stdout.write(f"{len(found.paid_twice)} sequences pay twice, and {len(before.paid_twice)} with 0.11.0\n")
     return len(found.paid_twice) <= len(before.paid_twice)

@@ -4,7 +4,7 @@ import pytest
 
 from raftpay.payment_files.overlap import OverlapSearch
 from tests.payment_files.payroll.clerk import Way
-from tests.payment_files.payroll.sequences import EXACT_WAYS, tally, tally_of_frozen_release
+from tests.payment_files.payroll.sequences import PROMISED_WAYS, tally, tally_of_frozen_release
 
 pytestmark = pytest.mark.medium
 
@@ -13,11 +13,11 @@ MANY = range(1001, 1101)
 
 
 @pytest.mark.parametrize("seeds", [pytest.param(FEW, id="few"), pytest.param(MANY, id="many", marks=pytest.mark.long)])
-@pytest.mark.parametrize("way", EXACT_WAYS)
+@pytest.mark.parametrize("way", PROMISED_WAYS)
 def test_a_clerk_who_says_what_identifies_her_payments_pays_nobody_twice(way, seeds):
     found = tally(seeds, way)
 
-    assert (found.paid_twice, found.left_unpaid) == ([], [])
+    assert found.seeds_against_promise(way) == []
     assert found.payment_count > 0.95 * found.debt_count
     assert found.question_count > 0
 
@@ -37,4 +37,4 @@ def test_a_clerk_who_gives_no_name_pays_twice_no_more_often_than_when_the_guessi
 def test_the_oracle_notices_if_old_files_of_a_name_are_not_compared(monkeypatch):
     monkeypatch.setattr(OverlapSearch, "add_namesakes", lambda *_: None)
 
-    assert tally(FEW, Way.NAMED).paid_twice
+    assert tally(FEW, Way.NAMED).paid_twice_unchanged
