@@ -6,8 +6,8 @@ import pytest
 
 from raftpay.errors import ConfigError
 from raftpay.payment_files import Layout, PayOptions
+from raftpay.payment_files.checking import copy_of
 from raftpay.payment_files.formats import source_of
-from raftpay.payment_files.intake import copy_of
 from raftpay.payment_files.options import Noun
 from tests.payment_files.file_reader import events, read, rejections
 
