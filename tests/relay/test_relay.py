@@ -162,7 +162,8 @@ async def test_a_reload_changes_the_secret_and_a_stop_waits_for_the_request_in_f
                 (tmp_path / "secret").write_text(secret)
                 running.reload()
             await until(lambda: running.followers[0].next_sender is None)
-            await pay(client, "in-flight")
+            # The run with real timers shares this cluster, and a retry would make no event.
+            await pay(client, f"in-flight-{tmp_path.name}")
             await until(lambda: shop.requests)
 
         assert (await wait_state(cluster, "slow", "absent"))["cursor"] == shop.taken[0]["cursor"]
