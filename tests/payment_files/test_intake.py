@@ -626,9 +626,9 @@ def test_the_commands_of_the_page_do_what_it_says(
     processes, office: Office, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     page = (Path(__file__).parents[2] / "docs" / "payment-files" / "pay.md").read_text()
-    lines = [
-        line for block in re.findall(r"^```\n(.*?)^```$", page, re.DOTALL | re.MULTILINE) for line in block.splitlines()
-    ]
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    # test_keys.py follows the blocks that name a language.
+    lines = [line for language, block in blocks if not language for line in block.splitlines()]
     monkeypatch.chdir(tmp_path)
     office.path.write_text(SALARIES)
 
