@@ -99,7 +99,8 @@ class TableSource(LineSource):
         meaning = self.options.layout.meaning
         id_at = columns.places.get("id")
         # Drop an empty column of ids if it has another program's name, such as PayPal's optional "Reference ID".
-        if id_at is not None and not self._survey.has_ids and column_key(columns.names[id_at]) != "id":
+        may_lack_ids = "id" not in columns.form.required and not self._survey.has_ids
+        if id_at is not None and may_lack_ids and column_key(columns.names[id_at]) != "id":
             del columns.places["id"]
         self.has_ids = "id" in columns.places
         self.shift = int(columns.line == 0)

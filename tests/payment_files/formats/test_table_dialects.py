@@ -229,6 +229,12 @@ def test_a_workbook_has_the_digits_that_it_shows_and_the_rows_that_it_numbers(pr
     ]
 
 
+def test_accounts_whose_column_of_ids_is_empty_under_another_name_are_malformed():
+    (rejection,) = rejections(read(b"IBAN,currency\n,EUR\n", noun=Noun.ACCOUNTS))
+
+    assert (rejection.line, rejection.result) == (2, "id_invalid")
+
+
 def test_an_overdraft_limit_limits_the_account_also_if_it_is_zero():
     data = b"Account;Currency;Overdraft limit\na;eur;0,00\nb;EUR;1.500,00\nc;EUR;\nTotal;;1.500,00\n"
 
