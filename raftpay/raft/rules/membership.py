@@ -314,6 +314,10 @@ class Membership:
         members = self._log.configurations.members
         return not members or peer in members
 
+    def is_majority_without_self(self, names: Iterable[str]) -> bool:
+        """Return whether the named peers alone are a majority of the voters."""
+        return len(self._counted_peers.intersection(names)) > self._voters_count // 2
+
     def is_majority_with_self(self, names: Iterable[str]) -> bool:
         """Return whether the named peers, plus this node if it is a voter, are a majority of the voters."""
         count = len(self._counted_peers.intersection(names))

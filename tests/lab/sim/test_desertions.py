@@ -56,6 +56,20 @@ def test_a_follower_that_keeps_falling_behind_a_thin_uplink_deserts_too(seed):
         check_that_one_election_ends_the_stall(cluster)
 
 
+@pytest.mark.parametrize("fault", ["L:hung", "L~A:cut"])
+def test_a_follower_with_a_backlog_deserts_if_the_other_follower_can_send_that(fault):
+    """B gets 40 KB a second of about 100, so after a minute its backlog would need 90 seconds."""
+    with paying_cluster() as cluster:
+        roles = cluster.roles
+        cluster.conditions.thin(roles["L"].name, roles["B"].name, 40_000)
+        cluster.begin_client(lambda client: cluster.keep_paying(client, 0.4, size=10, metadata=BULK_METADATA))
+        cluster.wait(60)
+        assert roles["L"].process.raft.last_index - roles["B"].process.raft.last_index > 50
+        cluster.impose(Fault.parse(fault), roles)
+
+        check_that_one_election_ends_the_stall(cluster)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_follower_that_pauses_now_and_then_still_replaces_a_stalled_leader(seed):
     with paying_cluster(seed=seed) as cluster:
