@@ -38,13 +38,16 @@ def test_a_switch_and_a_promotion_lose_nothing_until_an_admin_ends_the_mode(proc
         west.start()
         SiteRejoin(west.config, None, 60).wait_following()
 
-        assert "nothing is missing" in run(west, "standby switch --yes")
+        said = run(west, "standby switch --yes")
+        assert ("nothing is missing" in said, "--target-lost" in said) == (True, False)
         assert "ledger_closed" in conditions(east)
         run(west, "transfer a b 1.00 --id t1")
         run(east, "standby rejoin")
         run(west, "transfer a b 1.00 --id t2")
         west.kill_all()
-        assert "nothing is missing" in run(east, "standby promote")
+        said = run(east, "standby promote")
+        assert "nothing is missing" in said
+        assert "That does not hold if the old cluster had gone on with another target" in said
         assert json.loads(run(east, "transfer a b 1.00 --id t2 --json"))["result"] == "exists"
 
         east.stop()

@@ -1,10 +1,18 @@
 """Decides whether a ledger that has just been opened may lack payments, for `open`, `standby switch` and `promote`."""
 
+from typing import Final
+
 from raftpay.admin.check import ANSWER_TIMEOUT_S
 from raftpay.client import Client
 from raftpay.protocol import EpochInfo, NodeStatus
 from raftpay_cli.output import format_time
 from raftpay_cli.settings import CliSettings
+
+# This follows an all-clear that rests on a synchronous backup. No target shows that its cluster has abandoned it.
+UNLESS_TARGET_WAS_ABANDONED: Final = (
+    "That does not hold if the old cluster had gone on with another target, after `raftpay backup synchronous "
+    "--target-lost`. In that case, take no payments here, and recover from that other target instead."
+)
 
 
 def newest_status(settings: CliSettings, client: Client) -> NodeStatus:

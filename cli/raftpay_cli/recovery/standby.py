@@ -25,7 +25,7 @@ from raftpay_cli.command import CliCommand, CliGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
-from raftpay_cli.recovery.missing_payments import loss_warning, newest_status
+from raftpay_cli.recovery.missing_payments import UNLESS_TARGET_WAS_ABANDONED, loss_warning, newest_status
 from raftpay_cli.settings import CliSettings
 
 # The deadline for a rejoin is at least this long, to allow for the live cluster's first backup and the nodes' restarts.
@@ -118,7 +118,7 @@ def switch(settings: CliSettings, yes: bool) -> int:
     for about a second. Both clusters must reach the backup target. The switch is refused if the standby lags too far
     behind.
     """
-    return _take_over(settings, accepts_loss=False, is_decided=yes)
+    return _take_over(settings, is_switch=True, accepts_loss=False, is_decided=yes)
 
 
 @standby.command()
@@ -140,7 +140,7 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
             "payments that were not backed up will be missing: see `raftpay standby status`, then add --accept-loss. "
             "If the other cluster runs, use `raftpay standby switch`"
         )
-    return _take_over(settings, accepts_loss=accept_loss, is_decided=True)
+    return _take_over(settings, is_switch=False, accepts_loss=accept_loss, is_decided=True)
 
 
 @standby.command()
@@ -210,7 +210,7 @@ def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool)
     return ExitCode.OK
 
 
-def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -> int:
+def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, is_decided: bool) -> int:
     before = _leader(settings)
     if (
         before.epoch.is_open
@@ -236,6 +236,8 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
     emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_epoch_facts(epoch))])
     if warning is None:
         say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
+        if not is_switch:
+            say(UNLESS_TARGET_WAS_ABANDONED)
         say("To make the other cluster its standby, run `raftpay standby rejoin` with that cluster's file.")
     else:
         say(

@@ -17,7 +17,7 @@ from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
-from raftpay_cli.recovery.missing_payments import loss_warning, newest_status
+from raftpay_cli.recovery.missing_payments import UNLESS_TARGET_WAS_ABANDONED, loss_warning, newest_status
 from raftpay_cli.recovery.standby import DEADLINE_S_MIN
 from raftpay_cli.settings import CliSettings
 
@@ -61,6 +61,7 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
         say(warning)
     elif opened.lineage != found.epoch.lineage:
         say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
+        say(UNLESS_TARGET_WAS_ABANDONED)
     if not opened.is_admitted:
         first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
         say(f"Gateways refuse writes until you run `raftpay admit`.{first}")
