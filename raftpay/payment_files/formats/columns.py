@@ -132,8 +132,8 @@ class ColumnMapping:
     names: Sequence[str] = ()
     # The rows above the header.
     titles: Sequence[TableRow] = ()
-    problem: str = ""
     # Why the row is unusable, or "".
+    problem: str = ""
     # Maps raftpay's name for a column, such as "amount", to the column's index in a row.
     places: dict[str, int] = field(default_factory=dict)
     # Maps a column to the value that --set gives it on every line.
