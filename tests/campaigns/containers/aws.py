@@ -1,4 +1,4 @@
-"""Stands in for STS and S3. The bucket serves only those who have shown a service account's real token to STS."""
+"""Stands in for STS and S3. STS gives credentials only to those who show it a service account's real token."""
 
 import secrets
 import ssl
@@ -18,7 +18,7 @@ TRUSTED = "system:serviceaccount:pay:raftpay"
 
 
 class Aws(ThreadingHTTPServer):
-    """`refused` has the kinds of S3 requests that fail for now."""
+    """`sessions` has the credentials that the bucket accepts, and `refused` the kinds of requests that fail for now."""
 
     def __init__(self):
         super().__init__((HUB, 0), _Sts)
@@ -26,6 +26,7 @@ class Aws(ThreadingHTTPServer):
         context.load_cert_chain(images.authority() / "gateway-test.crt", images.authority() / "gateway-test.key")
         self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
         self.session = secrets.token_hex()
+        self.sessions = {self.session}
         self.refused = ()
         self.s3 = ScriptedS3(HUB).__enter__()
         self.s3.script = self._screen
@@ -39,8 +40,16 @@ class Aws(ThreadingHTTPServer):
             f"AWS_ENDPOINT_URL_STS=https://sts.example:{self.server_port}\nAWS_METADATA_ENDPOINT={DEAD_ENDPOINT}\n"
         )
 
+    def new_keys(self):
+        """Grant credentials that need no role, and return all variables for them."""
+        session = secrets.token_hex()
+        self.sessions.add(session)
+        endpoints = {"AWS_ENDPOINT_URL": self.s3.endpoint, "AWS_METADATA_ENDPOINT": DEAD_ENDPOINT}
+        keys = {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_SESSION_TOKEN": session}
+        return {"AWS_REGION": "none", "AWS_ALLOW_HTTP": "true", **endpoints, **keys}
+
     def _screen(self, request):
-        if request.headers.get("x-amz-security-token") != self.session:
+        if request.headers.get("x-amz-security-token") not in self.sessions:
             return error(403, "AccessDenied")
         return error(503, "ServiceUnavailable") if request.kind in self.refused else None
 

@@ -50,7 +50,7 @@ def upgrade_only_the_image():
 
 
 def update_files():
-    sh(block("./raftpay.sh restart"))
+    sh(block("--update .\nkubectl"))
     sh(block("--separate-secrets"))
     sh("git checkout-index --all --prefix=../clone/; cd ../clone; kubectl apply -k .")
     sh("kubectl -n pay rollout status deployment --timeout=10m")

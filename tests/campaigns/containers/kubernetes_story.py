@@ -12,6 +12,7 @@ from raftpay import __version__
 from raftpay.admin.discovery import survey_cluster
 from raftpay.config import load
 from raftpay_cli.exits import ExitCode
+from tests.campaigns.containers import restores
 from tests.campaigns.containers.aws import Aws
 from tests.campaigns.containers.lab import FOLDER, OWNER, ZONES, grant_namespace, report
 from tests.campaigns.containers.page import block, shell, wait_until
@@ -20,7 +21,7 @@ from tests.releases.table import RELEASES
 
 SITE = FOLDER / "pay"
 LAST_VERSION = RELEASES[-1].hold
-LABELS = {"main": "paris-a", "near": "paris-b", "far": "madrid-a"}
+LABELS = {"main": "paris-a", "near": "paris-b", "far": "madrid-a", "annex": "paris-a"}
 sh = partial(shell, SITE)
 
 
@@ -97,7 +98,7 @@ def upgrade():
     file.write_text(file.read_text().replace(LAST_VERSION, __version__) + block("requests/memory"))
     sh("printf '[limits]\\nconnections_max = 777\\n' >> cluster.toml")
     assert LAST_VERSION in sh("kubectl -n pay exec raftpay-n1-0 -- raftpay --version")
-    sh(block("./raftpay.sh restart"))
+    sh(block("--update .\nkubectl"))
     for node in config().nodes:
         said = sh(f"kubectl -n pay exec raftpay-{node}-0 -- sh -c 'raftpay --version; grep 777 cluster.toml'")
         assert f"{__version__} (ledger: compiled)" in said
@@ -237,47 +238,26 @@ def restore(shop, aws):
     # The other nodes get new, empty volumes by themselves. For this one the script must claim one.
     sh("kubectl -n pay scale statefulset raftpay-n3 --replicas=0")
     sh("kubectl -n pay delete pvc data-raftpay-n3-0 --ignore-not-found --wait=false")
-    sh(block("--name $node --force"))
-    restored = restore_all_nodes()
-    sh(block("./raftpay.sh access list"))
-    # They ask at a terminal.
-    for command in block("./raftpay.sh admit").splitlines():
-        sh(f"{command} --yes")
+    restored = restores.restore_all_nodes(SITE)
+    restores.start_and_open(SITE)
+    restores.admit(SITE)
     lost = shop.repeat_after(restored["time"] / 1e9)
     assert lost > 0
     report(f"the restore lost {lost} payments, all after the time that it reported")
     assert volume_sizes() == ["200Gi"] * 5
-    resume_relays()
+    restores.resume_relays(SITE)
     return lost
 
 
-def restore_all_nodes():
-    """Returns what they have restored."""
-    read_ticket = """
-        until ticket=$(grep -soP 'can begin now, with --join \\K.*' $logs/n1); do
-            kill -0 $! || { cat $logs/n1; exit 1; }
-            sleep 0.2
-        done
-    """
-    sh(block("restore_on n1", ("--from", "--json --from")) + read_ticket + block("TICKET", ("TICKET", "$ticket")))
-    (folder,) = SITE.glob("restore-*")
-    logs = [(folder / node).read_text() for node in config().nodes]
-    assert all("Restored into" in log for log in logs), logs
-    return json.JSONDecoder().raw_decode(logs[0], logs[0].index("\n{") + 1)[0]
-
-
-def resume_relays():
-    def stopping_event():
-        (endpoint,) = json.loads(sh("./raftpay.sh relay status --json || [ $? = 1 ]"))["endpoints"]
-        return endpoint["state"] == "stopped" and endpoint["event"]
-
-    sh(block("relay skip", ("CURSOR", wait_until(stopping_event, "the relays have noticed the loss"))))
-
-
 def replace_node():
-    # The zone has no third machine, so the old node must make room.
-    sh("kubectl -n pay scale statefulset raftpay-n2 --replicas=0")
-    sh(block("member replace", ("kubectl apply", "./raftpay.sh secrets; kubectl apply")))
+    """The new node gets a new zone. No machine is free, so that zone is the old node's machine, with a new label."""
+    machine = sh("kubectl -n pay get pod raftpay-n2-0 -o jsonpath={.spec.nodeName}")
+    sh(f"kubectl -n pay scale statefulset raftpay-n2 --replicas=0; {OWNER} label node {machine} room=annex")
+    file = SITE / "kubernetes/site.json"
+    file.write_text(file.read_text().replace('"zone_labels": {', '"zone_labels": {"annex": "room=annex",'))
+    secrets_first = ("kubectl apply", "./raftpay.sh secrets; kubectl apply")
+    sh(block("member replace", ("--with n6", "--with n6 --zone annex"), secrets_first))
+    assert sh("kubectl -n pay get pod raftpay-n6-0 -o jsonpath={.spec.nodeSelector.room}") == "annex"
     wait_until(lambda: survey().member_addresses.keys() == {"n1", "n3", "n4", "n5", "n6"}, "the old node is removed")
     sh(block("delete statefulset/"))
 

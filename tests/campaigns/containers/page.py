@@ -3,24 +3,30 @@
 import re
 import subprocess
 from functools import partial
-from pathlib import Path
 
 from tests import waiting
+from tests.manual import ROOT, blocks
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/operate/containers.md"
+PAGE = ROOT / "docs/operate/containers.md"
+SECRETS_PAGE = ROOT / "docs/operate/secrets.md"
 DEADLINE_S = 600
 
 
-def block(marker, *changes):
+def block(marker, *changes, page=PAGE):
     """The one block of the page that has this marker. Each change is a text, and what replaces it."""
-    blocks = re.findall(r"^```\w+\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
-    found = [text for text in blocks if marker in text]
-    assert len(found) == 1, f"{len(found)} blocks of {PAGE.name} have {marker!r}, and the test needs one"
+    found = [text for text in blocks(page, "sh", "yaml") if marker in text]
+    assert len(found) == 1, f"{len(found)} blocks of {page.name} have {marker!r}, and the test needs one"
     (text,) = found
     for old, new in changes:
         assert old in text, f"the block with {marker!r} no longer has {old!r}"
         text = text.replace(old, new)
     return text
+
+
+def row(beginning, page=PAGE):
+    """The pieces of code in the last cell of the one table row that begins so."""
+    (line,) = (line for line in page.read_text().splitlines() if line.startswith(f"| {beginning}"))
+    return [code.replace("\\|", "|") for code in re.findall(r"`([^`]+)`", line.rpartition(" | ")[2])]
 
 
 def shell(folder, script, *, code=0, **options):

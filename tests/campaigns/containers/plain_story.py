@@ -1,64 +1,153 @@
-"""The manifests of deploy/, and a generated site without zones that backs up to a folder. It runs in lab.sh."""
+"""A cluster begins with the manifests of deploy/, and moves into a generated site, while a shop pays. There its secrets
+are renewed, and it is recovered from a disk. A second site has no zones, and backs up to a folder. It runs in lab.sh.
+"""
 
 import re
 import shutil
 from functools import partial
 
 from raftpay import __version__
+from tests.campaigns.containers import renewals, restores
+from tests.campaigns.containers.aws import Aws
 from tests.campaigns.containers.lab import FOLDER, OWNER, grant_namespace
-from tests.campaigns.containers.page import block, shell
+from tests.campaigns.containers.page import block, row, shell
 from tests.campaigns.containers.shop import Shop
 from tests.campaigns.systemd.debian import ROOT
 
-SHARED_VOLUME = f"""
-apiVersion: v1
-kind: PersistentVolume
-metadata: {{name: shared}}
-spec: {{capacity: {{storage: 1Gi}}, accessModes: [ReadWriteMany], hostPath: {{path: {FOLDER}/shared}}}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {{name: shared}}
-spec: {{storageClassName: "", accessModes: [ReadWriteMany], resources: {{requests: {{storage: 1Gi}}}}}}
-"""
+PLAIN = FOLDER / "pay"
+GENERATED = FOLDER / "generated"
+BUCKET = "s3://pay-backup/pay"
+APPLICATION = "--webhook https://shop.example --token shop=payer"
+PODS = ["raftpay-0", "raftpay-1", "raftpay-2"]
+in_plain = partial(shell, PLAIN)
 
 
 def command_in_head(name):
     return "\n".join(re.findall(r"^#   (.*)", (ROOT / "deploy" / name).read_text(), re.MULTILINE))
 
 
-def plain_manifests():
-    site = FOLDER / "pay"
-    sh = partial(shell, site)
+def env_file(variables):
+    return "".join(f"{name}={value}\n" for name, value in variables.items())
+
+
+def install_plain_manifests():
     shell(FOLDER, grant_namespace("default"))
     shutil.copytree(ROOT / "deploy", FOLDER / "deploy")
-    more = "--gateway edge=raftpay-gateway.default.svc --relay edge --webhook https://shop.example --token shop=payer"
+    more = f"--gateway edge=raftpay-gateway.default.svc --relay edge {APPLICATION}"
     create = block("kubectl create configmap", ("--cluster pay", f"--cluster pay {more}"))
     assert "granted the tokens of shop, relay" in shell(FOLDER, create + block("tar c cluster.toml"))
-    shell(site / "edge/gateway", command_in_head("kubernetes-gateway.yaml").replace(" gateway.", " tls."))
-    shell(site / "edge/relay", command_in_head("kubernetes-relay.yaml"))
-    sh("kubectl apply -f ../deploy/kubernetes-gateway.yaml -f ../deploy/kubernetes-relay.yaml")
-    sh("kubectl rollout status deployment --timeout=10m")
-    shop = Shop(["https://raftpay-gateway.default.svc"], site)
-    with shop.during("a pod of the plain manifest is restarted"):
-        sh(block("kubectl delete pod raftpay-2"))
-        sh("kubectl exec raftpay-0 -- raftpay node ready --name raftpay-2 --deadline 600")
+    shell(PLAIN / "edge/gateway", command_in_head("kubernetes-gateway.yaml").replace(" gateway.", " tls."))
+    shell(PLAIN / "edge/relay", command_in_head("kubernetes-relay.yaml"))
+    in_plain("kubectl apply -f ../deploy/kubernetes-gateway.yaml -f ../deploy/kubernetes-relay.yaml")
+    in_plain("kubectl rollout status deployment --timeout=10m")
+
+
+def administer(command):
+    return in_plain(block("tar c cluster.toml", ("raftpay found", f"raftpay {command}")))
+
+
+def wait_for_pod(name):
+    in_plain(f"kubectl wait --for=create --for=condition=Ready --timeout=10m pod/{name}")
+
+
+def set_up_backups(aws):
+    add_key, add_variables, _, _, key_setting = row("[Set up backups]")
+    (as_update,) = row("Update the Secret")
+    (PLAIN / "aws.env").write_text(env_file(aws.new_keys()))
+    in_plain(f"raftpay backup key; {add_key}; {add_variables}")
+    with (PLAIN / "cluster.toml").open("a") as file:
+        file.write(f'\n[backup]\ntarget = "{BUCKET}"\n{key_setting}\n')
+    in_plain(f"kubectl create configmap raftpay --from-file=cluster.toml {as_update}")
+    restart = block("kubectl delete pod raftpay-2")
+    for turn in range(len(PODS)):
+        names = dict(zip(PODS, PODS[turn:] + PODS[:turn], strict=True))
+        in_plain(re.sub(r"raftpay-\d", lambda pod, names=names: names[pod[0]], restart))
+        wait_for_pod(names["raftpay-2"])
+    assert "shop" in administer("access list")
+
+
+def replace_disk():
+    _, delete_claim, delete_pod = row("Replace a damaged disk")
+    volume = "kubectl get pvc data-raftpay-2 -o jsonpath={.spec.volumeName}"
+    old_volume = in_plain(volume)
+    in_plain(f"{delete_claim}; {delete_pod}")
+    wait_for_pod("raftpay-2")
+    assert in_plain(volume) != old_volume
+
+
+def move_into_a_generated_site(shop, aws):
+    """No payment is lost, so the shop repeats none."""
+    stop_gateways, stop_the_rest = row("Restore")
+    in_plain(f"{stop_gateways}; kubectl wait --for=delete --timeout=10m pod -l app=raftpay-gateway")
+    administer("transfer a b 0 --wait-for-backup")
+    in_plain(stop_the_rest)
+    (FOLDER / "aws.env").write_text(env_file(aws.new_keys()))
+    zones = "--zone paris-a=n1 --zone paris-b=n2 --zone madrid-a=n3"
+    nodes = f"--node n1 --node n2 --node n3 {zones} --gateway n1 --relay n3"
+    options = f"--folder {GENERATED} --backup {BUCKET} --backup-env aws.env {nodes} {APPLICATION}"
+    shell(FOLDER, f"raftpay init --cluster pay --kubernetes --image raftpay:{__version__} {options}")
+    shell(GENERATED, block("../old/backup.key", ("../old", "../pay")))
+    shell(GENERATED, f"{grant_namespace('pay')}; kubectl apply -k .")
+    restores.restore_all_nodes(GENERATED)
+    restores.finish_a_planned_move(GENERATED)
+    shop.use_gateways(["https://raftpay-gateway.pay.svc"], GENERATED)
+
+
+def cluster_that_moves():
+    aws = Aws()
+    install_plain_manifests()
+    shop = Shop(["https://raftpay-gateway.default.svc"], PLAIN)
+    with shop.during("the plain manifests get a backup"):
+        set_up_backups(aws)
+    with shop.during("a disk of the plain manifests is replaced"):
+        replace_disk()
     shop.check_events()
-    sh("kubectl delete statefulset,deployment --all")
+    with shop.during("the cluster moves into a generated site"):
+        move_into_a_generated_site(shop, aws)
+    shop.check_events()
+    with shop.during("the relay's token is renewed"):
+        renewals.renew_relay_token(GENERATED)
+    with shop.during("the CAs and the bucket's credentials are replaced"):
+        credentials = renewals.replace_cas_and_credentials(GENERATED, aws)
+    with shop.during("a relay's file is changed in a site that is applied from git"):
+        shell(GENERATED, block("--separate-secrets"))
+        renewals.change_relay_from_git(GENERATED)
+    shop.check_events()
+    with shop.during("one disk is recovered, and another is reconciled"):
+        restores.recover_and_reconcile(GENERATED, shop, aws, credentials)
+    shop.paying.acquire()
+    shell(GENERATED, "kubectl -n pay delete statefulset,deployment --all")
+
+
+def shared_volume(name):
+    """Make a folder that the nodes may write, and return the manifests of its volume and claim."""
+    (FOLDER / name).mkdir()
+    shutil.chown(FOLDER / name, 10001)
+    return f"""
+apiVersion: v1
+kind: PersistentVolume
+metadata: {{name: {name}}}
+spec: {{capacity: {{storage: 1Gi}}, accessModes: [ReadWriteMany], hostPath: {{path: {FOLDER}/{name}}}}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {{name: {name}}}
+spec: {{storageClassName: "", accessModes: [ReadWriteMany], resources: {{requests: {{storage: 1Gi}}}}}}
+"""
 
 
 def site_with_a_shared_folder():
-    (FOLDER / "shared").mkdir()
-    shutil.chown(FOLDER / "shared", 10001)
     nodes = "--node a --node b --node c --spare d --gateway a --peer-port 8101 --client-port 8201 --metrics-port 8701"
     backup = "--backup file:///mnt/backup --backup-claim shared"
     shell(FOLDER, f"raftpay init --cluster small --kubernetes --image raftpay:{__version__} {nodes} {backup}")
     sh = partial(shell, FOLDER / "small")
-    sh(f"{grant_namespace('small')}; {OWNER} -n small create -f - <<< '{SHARED_VOLUME}'")
+    sh(f"{grant_namespace('small')}; {OWNER} -n small create -f - <<< '{shared_volume('shared')}'")
     sh(f"{OWNER} -n small create quota memory --hard=limits.memory=1Ti")
     with (FOLDER / "small/kustomization.yaml").open("a") as file:
         file.write(block("resources/limits"))
-    sh("kubectl apply -k .; ./raftpay.sh found --deadline 600; ./raftpay.sh restart d")
+    sh("kubectl apply -k .; ./raftpay.sh found --deadline 600")
+    sh(f"{OWNER} -n small create -f - <<< '{shared_volume('second')}'")
+    renewals.change_backup_keys(FOLDER / "small", "small", claim="second")
     sh(block("first-test", ("-n pay", "-n small")))
     # A node that was replaced while it ran must not count for the disruption budget.
     sh(block("member replace", ("n2", "a")))
@@ -66,5 +155,5 @@ def site_with_a_shared_folder():
 
 
 if __name__ == "__main__":
-    plain_manifests()
+    cluster_that_moves()
     site_with_a_shared_folder()

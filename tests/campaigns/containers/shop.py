@@ -27,9 +27,8 @@ class Shop:
     """`acknowledged` has the time of each payment's reply, by its id. Whoever holds `paying` pauses the shop."""
 
     def __init__(self, urls, site):
-        trust = ssl.create_default_context(cafile=site / "tls/gateways-ca.crt")
-        token = (site / "tls/shop.token").read_text().strip()
-        self._gateways = itertools.cycle([_ImpatientHttp(url, token, trust) for url in urls])
+        self._token = (site / "tls/shop.token").read_text().strip()
+        self.use_gateways(urls, site)
         secret = (site / "webhook.secret").read_text().strip()
         self._receiver = Receiver(HUB, images.authority() / "gateway-test.crt", secret)
         self.paying = threading.Lock()
@@ -39,6 +38,10 @@ class Shop:
         self._payer = threading.Thread(target=self._pay, daemon=True)
         self._payer.start()
         self.wait_for_payments()
+
+    def use_gateways(self, urls, site):
+        trust = ssl.create_default_context(cafile=site / "tls/gateways-ca.crt")
+        self._gateways = itertools.cycle([_ImpatientHttp(url, self._token, trust) for url in urls])
 
     def _request(self, method, path, body=None, **headers):
         """Repeats a request until its answer is final."""
