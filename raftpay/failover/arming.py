@@ -150,15 +150,21 @@ def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
 
     Returns a warning if a standby has already decided to take over, or else "". Raises StorageError and ConfigError.
     """
-    places = [config.backup.target if config.backup else "", config.standby.source if config.standby else ""]
-    urls = [url for url in dict.fromkeys(places) if url]
-    # Skip targets without a backup. They may be unmounted volumes, where no standby would see the pause.
-    stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]
-    if urls and not stores:
-        raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
-    records = [ArmingRecord(store, config.cluster_id) for store in stores]
+    records = [ArmingRecord(store, config.cluster_id) for store in _stores_with_backup(config)]
     before = [record.change(lambda old: replace(old, paused_until_ns=until_ns)) for record in records]
     decisions = [old.decision for old in before if old.decision]
     if decisions and until_ns:
         return f"Before this, {decisions[0]}. No pause undoes that."
     return ""
+
+
+def _stores_with_backup(config: ClusterConfig) -> list[ObjectStore]:
+    """Open the targets under [backup] and [standby] that have a backup. Raises StorageError if all of them lack one."""
+    target = config.backup.target if config.backup else ""
+    source = config.standby.source if config.standby else ""
+    urls = [url for url in dict.fromkeys([target, source]) if url]
+    # Skip targets without a backup. They may be unmounted volumes, where no standby would see the pause.
+    stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]
+    if urls and not stores:
+        raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
+    return stores

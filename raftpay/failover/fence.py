@@ -224,8 +224,9 @@ class Fence(ABC):
         polls while an entry waits for the synchronous backup: after a takeover, the closing entry waits forever.
         """
         is_unsure = self._succession in (Succession.UNKNOWN, Succession.UNREADABLE)
-        is_due = self._raft.role == LEADER or is_unsure or self._raft.gate.is_holding or self._prepares_to_lead()
-        return self._target.is_used and self._machine.epoch.is_open and is_due
+        needs_answer = self._raft.role == LEADER or is_unsure or self._raft.gate.is_holding
+        has_reason = needs_answer or self._prepares_to_lead()
+        return self._target.is_used and self._machine.epoch.is_open and has_reason
 
     def _must_poll_now(self) -> bool:
         # After a suspend or a jump of the wall clock, poll at once, so that payments do not wait for the next interval.

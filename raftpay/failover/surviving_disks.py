@@ -120,7 +120,11 @@ def _split_by_side(logs: dict[Path, RaftLog]) -> list[dict[Path, RaftLog]]:
                 break
         else:
             sides.append({path})
-    return [{path: log for path, log in logs.items() if path in side} for side in sides]
+
+    def logs_of(side: set[Path]) -> dict[Path, RaftLog]:
+        return {path: log for path, log in logs.items() if path in side}
+
+    return [logs_of(side) for side in sides]
 
 
 def _have_forked(log: RaftLog, other: RaftLog) -> bool:
