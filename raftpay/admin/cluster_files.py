@@ -388,20 +388,8 @@ class NewHost:
         if old not in by_name:
             raise ConfigError(f"{old} is not a member; the members are {', '.join(by_name)}")
         self._document = tomllib.loads(config.path.read_text(encoding="utf-8-sig"))
-        tables = {member.name: _table_of(member, self._document["nodes"]) for member in members}
-        places = {member.name: member.replaces for member in members if member.replaces}
-        if new is not None:
-            before = self._document["nodes"].get(new.name) if new.name in places else None
-            tables[new.name] = _successor_table(new, before or tables[old])
-            places[new.name] = old
-            _check_name(new.name, tables[new.name], by_name.get(new.name), old)
-        elif old in places.values():
-            raise ConfigError(f"{old} is being replaced already: see `raftpay member list`")
-        for successor, replaced in places.items():
-            is_voter = successor in by_name and by_name[successor].is_voter
-            tables[successor]["spare"] = by_name[replaced].is_spare and not is_voter
+        self._document["nodes"] = _tables_after_replacement(self._document["nodes"], by_name, old, new)
         name = old if new is None else new.name
-        self._document["nodes"] = {other: table for other, table in tables.items() if other not in places.values()}
         self._config = parse(_render_document(self._document), config.path)
         self._keys = _secrets(config)
         if name != old and (variables := config.path.parent / old / BACKUP_ENV_NAME).is_file():
@@ -442,6 +430,31 @@ class NewHost:
         except OSError as error:
             raise ConfigError(f"{path} cannot be updated: {error.strerror}. Fix that, and run this again") from error
         return before
+
+
+def _tables_after_replacement(
+    in_file: dict[str, Table], members: dict[str, MemberInfo], old: str, new: ReplacementNode | None
+) -> dict[str, Table]:
+    """Return the [nodes.NAME] tables as they will be once this replacement, and all that are under way, have ended.
+
+    `in_file` has the tables of the operator's file, and `members` has the members by name.
+    """
+    tables = {name: _table_of(member, in_file) for name, member in members.items()}
+    # This maps the name of each new node to the name of the member that it replaces.
+    replaces = {name: member.replaces for name, member in members.items() if member.replaces}
+    if new is not None:
+        earlier_table = in_file.get(new.name) if new.name in replaces else None
+        tables[new.name] = _successor_table(new, earlier_table or tables[old])
+        replaces[new.name] = old
+        _check_name(new.name, tables[new.name], members.get(new.name), old)
+    elif old in replaces.values():
+        raise ConfigError(f"{old} is being replaced already: see `raftpay member list`")
+    for successor, replaced in replaces.items():
+        is_voter = successor in members and members[successor].is_voter
+        tables[successor]["spare"] = members[replaced].is_spare and not is_voter
+    for replaced in replaces.values():
+        tables.pop(replaced, None)
+    return tables
 
 
 def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
@@ -494,8 +507,14 @@ def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> 
 def _secrets(config: ClusterConfig) -> dict[str, Path]:
     """Return the backup's key files, keyed by their names on the new host. Raises ConfigError if a key is missing."""
     places = {KEY_NAME: config.backup, IDENTITY_NAME: config.standby}
-    keys = {name: place.key for name, place in places.items() if place is not None and place.key is not None}
-    for path in (*keys.values(), *([] if config.tls is None else [config.tls.folder / f"{NODES_CA}.key"])):
+    keys = {}
+    for name, place in places.items():
+        if place is not None and place.key is not None:
+            keys[name] = place.key
+    needed = list(keys.values())
+    if config.tls is not None:
+        needed.append(config.tls.folder / f"{NODES_CA}.key")
+    for path in needed:
         if not path.is_file():
             raise ConfigError(
                 f"{path} is missing, and the new host's files cannot be made without it. Put it there, or use the "

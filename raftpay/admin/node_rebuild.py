@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftpay.admin.discovery import ClusterSurvey, survey_cluster
+from raftpay.admin.discovery import ClusterSurvey, SurveyedNode, survey_cluster
 from raftpay.admin.forked_peers import forked_peers
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError, LocalClusterError
@@ -113,11 +113,22 @@ def _unused(aside: Path) -> Path:
     return aside
 
 
+def _other_members(view: ClusterSurvey, name: str) -> list[SurveyedNode]:
+    members = [node for node in view.nodes if node.is_member]
+    return [member for member in members if member.name != name]
+
+
 def _has_other_history(view: ClusterSurvey, name: str) -> bool:
     """Return whether a member other than `name` has all history, at least up to the leader's snapshot."""
     assert view.leader is not None
-    others = (node.status for node in view.nodes if node.is_member and node.name != name)
-    return any(one and one.history is None and one.applied_index >= view.leader.snapshot_index for one in others)
+    for member in _other_members(view, name):
+        status = member.status
+        if status is None:
+            continue
+        is_fetching_history = status.history is not None
+        if not is_fetching_history and status.applied_index >= view.leader.snapshot_index:
+            return True
+    return False
 
 
 def _wait_served(config: ClusterConfig, name: str, within_s: float, through: Sequence[str]) -> None:
@@ -137,7 +148,7 @@ def _wait_served(config: ClusterConfig, name: str, within_s: float, through: Seq
             f"{name} may have the last copy of the history, because no other node that answers has all of it yet. "
             "Nothing was put aside: start it again, and wait until `raftpay node ready` succeeds for the others"
         )
-    others = [node for node in view.nodes if node.is_member and node.name != name]
+    others = _other_members(view, name)
     seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'up, but does not lead'}" for node in others)
     raise LocalClusterError(
         f"no other node led with a majority behind it within {within_s:g} s, so {name} could fetch nothing, and its "
