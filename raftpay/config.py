@@ -253,7 +253,9 @@ class ClusterConfig:
     @property
     def preferred_leaders(self) -> tuple[str, ...]:
         """Return the names of the nodes in `leader_zone`. The tuple is empty if no zone is preferred."""
-        return tuple(node.name for node in self.nodes.values() if self.leader_zone and node.zone == self.leader_zone)
+        if not self.leader_zone:
+            return ()
+        return tuple(node.name for node in self.nodes.values() if node.zone == self.leader_zone)
 
     @property
     def spares(self) -> tuple[str, ...]:
@@ -363,20 +365,22 @@ def render_local(
         "# Created by `raftpay up`. All other keys have their defaults: docs/reference/cluster-file.md lists them.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
-        *([f"leader_zone = {json.dumps(leader_zone)}"] if leader_zone else []),
-        *(["development = true  # One node is not fault tolerant."] if len(ports) == 1 else []),
     ]
+    if leader_zone:
+        lines.append(f"leader_zone = {json.dumps(leader_zone)}")
+    if len(ports) == 1:
+        lines.append("development = true  # One node is not fault tolerant.")
+    voter_count = len(ports) - spares
     for number, (peer, client) in enumerate(ports, start=1):
-        lines += [
-            "",
-            f"[nodes.n{number}]",
-            f'peer = "127.0.0.1:{peer}"',
-            f'client = "127.0.0.1:{client}"',
-            *(f'metrics = "127.0.0.1:{port}"' for port in metrics_ports[number - 1 : number]),
-            f'data = "n{number}"',
-            *([f"zone = {json.dumps(zones[f'n{number}'])}"] if zones else []),
-            *(["spare = true"] if number > len(ports) - spares else []),
-        ]
+        name = f"n{number}"
+        lines += ["", f"[nodes.{name}]", f'peer = "127.0.0.1:{peer}"', f'client = "127.0.0.1:{client}"']
+        if number <= len(metrics_ports):
+            lines.append(f'metrics = "127.0.0.1:{metrics_ports[number - 1]}"')
+        lines.append(f'data = "{name}"')
+        if zones:
+            lines.append(f"zone = {json.dumps(zones[name])}")
+        if number > voter_count:
+            lines.append("spare = true")
     text = "\n".join(lines) + "\n"
     parse(text, Path("new cluster.toml"))
     return text
@@ -386,7 +390,8 @@ def check_zones(nodes: Sequence[str], zones: Mapping[str, str], leader_zone: str
     """Raise ConfigError unless `zones` places all nodes of a new cluster or none, and `leader_zone` is one of them."""
     if unknown := [name for name in zones if name not in nodes]:
         raise ConfigError(f"--zone: there is no node {unknown[0]!r}; the nodes are {_listed(nodes)}")
-    if zones and (unplaced := [name for name in nodes if name not in zones]):
+    unplaced = [name for name in nodes if name not in zones]
+    if zones and unplaced:
         raise ConfigError(f"--zone: found no zone for {_listed(unplaced)}, expected one for every node")
     if leader_zone and leader_zone not in zones.values():
         raise ConfigError(f"--leader-zone: no node is in {leader_zone!r}, expected a zone that --zone names")
@@ -440,13 +445,16 @@ class _Reader:
 
     # Return a numeric setting's value, after checking its type and range. It is an int or a float, hence Any.
     def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:
-        whole = isinstance(field.default, int)
+        is_whole = isinstance(field.default, int)
         low = field.metadata["low"]
         high = field.metadata["high"]
         # `bool` needs its own test because it is a subclass of `int`. NaN is refused by the range comparison.
-        if isinstance(value, int if whole else int | float) and not isinstance(value, bool) and low <= value <= high:
-            return value if whole else float(value)
-        kind = "a whole number" if whole else "a number"
+        if isinstance(value, int | float) and not isinstance(value, bool) and low <= value <= high:
+            if not is_whole:
+                return float(value)
+            if isinstance(value, int):
+                return value
+        kind = "a whole number" if is_whole else "a number"
         raise self.error(where, field.name, f"found {_shown(value)}, expected {kind} from {low} to {high}")
 
 
@@ -489,45 +497,13 @@ def _place(reader: _Reader, section: str, field: str, table: Mapping[str, object
 
 
 def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool, may_be_one: bool) -> dict[str, NodeConfig]:
-    joining = [name for name, table in tables.items() if isinstance(table, dict) and table.get("joins") is True]
-    count = sum(not (isinstance(table, dict) and table.get("spare")) for table in tables.values())
-    if count <= NODES_MAX < len(tables):
-        raise reader.error("nodes", "", f"found {len(tables)} nodes with the spares, expected at most {NODES_MAX}")
-    is_single = may_be_one and count == len(tables) == 1
-    if count not in CLUSTER_SIZES and not is_single and not (joining and NODES_MIN <= count <= NODES_MAX):
-        raise reader.error(
-            "nodes",
-            "",
-            f"found {count} nodes, expected 3 or 5: two survive no failure, four no more failures than three. "
-            "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`. Spares, "
-            "marked with `spare = true`, are not counted",
-        )
+    _check_node_count(reader, tables, may_be_one=may_be_one)
     nodes: dict[str, NodeConfig] = {}
+    # This maps each address and data directory to the key that has named it.
     taken: dict[str, str] = {}
     for name in tables:
+        node = _node(reader, name, tables, has_tls=has_tls)
         where = f"nodes.{name}"
-        if not _NAME.fullmatch(name):
-            raise reader.error("nodes", name, f"is not a valid node name, expected {_NAME_FORM}")
-        table = reader.table(name, tables, where="nodes")
-        keys = ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone", "metrics", "spare")
-        reader.check_keys(where, table, keys)
-        data = reader.text(where, "data", table, form=re.compile(r"[^\0]+"), expected="a folder")
-        node = NodeConfig(
-            name=name,
-            peer=_address(reader, where, "peer", table, has_tls=has_tls),
-            client=_address(reader, where, "client", table, has_tls=has_tls),
-            data=(reader.path.parent / data).resolve(),
-            joins=_flag(reader, where, "joins", table),
-            spare=_flag(reader, where, "spare", table),
-            zone=_zone(reader, where, "zone", table),
-            # `has_tls=True` lifts the loopback-only rule, because the metrics port carries no secrets or payments.
-            metrics=_address(reader, where, "metrics", table, has_tls=True) if "metrics" in table else "",
-            **{
-                key: _address(reader, where, key, table, has_tls=has_tls)
-                for key in ("peer_listen", "client_listen")
-                if key in table
-            },
-        )
         for key, value in (("peer", node.peer), ("client", node.client), ("data", str(node.data))):
             identity = value.replace("localhost:", "127.0.0.1:")
             if identity in taken:
@@ -535,6 +511,55 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool, may_
             taken[identity] = f"[{where}] {key}"
         nodes[name] = node
     return nodes
+
+
+def _check_node_count(reader: _Reader, tables: Mapping[str, object], *, may_be_one: bool) -> None:
+    # A value that is no table counts as a voter here. `_node` refuses it afterwards.
+    sections = [table for table in tables.values() if isinstance(table, dict)]
+    spares = [section for section in sections if section.get("spare")]
+    voter_count = len(tables) - len(spares)
+    if voter_count <= NODES_MAX < len(tables):
+        raise reader.error("nodes", "", f"found {len(tables)} nodes with the spares, expected at most {NODES_MAX}")
+    has_joining_node = any(section.get("joins") is True for section in sections)
+    is_changing = has_joining_node and NODES_MIN <= voter_count <= NODES_MAX
+    is_single = may_be_one and voter_count == len(tables) == 1
+    if voter_count in CLUSTER_SIZES or is_single or is_changing:
+        return
+    raise reader.error(
+        "nodes",
+        "",
+        f"found {voter_count} nodes, expected 3 or 5: two survive no failure, four no more failures than three. "
+        "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`. Spares, "
+        "marked with `spare = true`, are not counted",
+    )
+
+
+def _node(reader: _Reader, name: str, tables: Mapping[str, object], *, has_tls: bool) -> NodeConfig:
+    """Read the section [nodes.NAME]."""
+    where = f"nodes.{name}"
+    if not _NAME.fullmatch(name):
+        raise reader.error("nodes", name, f"is not a valid node name, expected {_NAME_FORM}")
+    table = reader.table(name, tables, where="nodes")
+    keys = ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone", "metrics", "spare")
+    reader.check_keys(where, table, keys)
+    data = reader.text(where, "data", table, form=re.compile(r"[^\0]+"), expected="a folder")
+
+    def optional_address(key: str, *, has_tls: bool) -> str:
+        return _address(reader, where, key, table, has_tls=has_tls) if key in table else ""
+
+    return NodeConfig(
+        name=name,
+        peer=_address(reader, where, "peer", table, has_tls=has_tls),
+        client=_address(reader, where, "client", table, has_tls=has_tls),
+        data=(reader.path.parent / data).resolve(),
+        joins=_flag(reader, where, "joins", table),
+        spare=_flag(reader, where, "spare", table),
+        zone=_zone(reader, where, "zone", table),
+        # `has_tls=True` lifts the loopback-only rule, because the metrics port carries no secrets or payments.
+        metrics=optional_address("metrics", has_tls=True),
+        peer_listen=optional_address("peer_listen", has_tls=has_tls),
+        client_listen=optional_address("client_listen", has_tls=has_tls),
+    )
 
 
 def _zone(reader: _Reader, where: str, key: str, table: Mapping[str, object]) -> str:
