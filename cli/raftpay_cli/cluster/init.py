@@ -156,7 +156,7 @@ def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
     if pods is not None:
         site = _behind_service(site, pods, hosts)
     variables = site.backup_env or EnvFile()
-    directory = given.folder or Path(cluster_id if primary is None else f"{cluster_id}-standby")
+    directory = _site_folder(given, cluster_id)
     made = _make_cluster(directory, cluster_id, hosts, given, primary)
     with removed_on_failure(directory):
         config = load(directory / "cluster.toml")
@@ -167,7 +167,7 @@ def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
             write_compose(config, gateways, relays)
         if pods is not None:
             write_kustomization(config, pods, given.image or "", variables.values)
-    made |= {one.name: directory / one.name for one in (*gateways, *relays)}
+    made |= {host.name: directory / host.name for host in (*gateways, *relays)}
     settings.mark_done(f"made {directory}.")
     emit(
         {"folder": str(directory), "hosts": {name: str(path) for name, path in made.items()}},
@@ -188,6 +188,13 @@ def _make_new_site(settings: CliSettings, given: InitOptions) -> int:
     for warning in variables.warnings:
         warn(warning)
     return ExitCode.OK
+
+
+def _site_folder(given: InitOptions, cluster_id: str) -> Path:
+    if given.folder is not None:
+        return given.folder
+    is_standby = given.standby_of is not None
+    return Path(f"{cluster_id}-standby" if is_standby else cluster_id)
 
 
 def _make_cluster(
@@ -278,27 +285,24 @@ def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterCon
         raise click.UsageError("--relay and --webhook go together: give both")
     if given.allow_http and not given.webhook:
         raise click.UsageError("--allow-http is for a webhook: add --relay and --webhook")
+    tokens = _token_roles(given.tokens)
+    # A name has the same host in --node, --gateway and --relay.
     known = dict(nodes)
-    roles = {role.value: role for role in Role}
-    tokens = {}
 
     def hosts_of(option: str, values: tuple[str, ...]) -> dict[str, str]:
         hosts = {}
         for value in values:
-            name, _, host = value.partition("=")
-            host = host or known.get(name, "")
-            if not host or known.setdefault(name, host) != host or name in hosts:
+            name, _, given_host = value.partition("=")
+            host = given_host or known.get(name, "")
+            contradicts = name in known and known[name] != host
+            if not host or contradicts or name in hosts:
                 raise click.UsageError(
                     f"{option} {value}: expected one of {', '.join(nodes)}, or NAME=HOST with a new name, each once"
                 )
+            known[name] = host
             hosts[name] = host
         return hosts
 
-    for token in given.tokens:
-        name, _, role = token.partition("=")
-        if role not in roles or name in tokens:
-            raise click.UsageError(f"--token {token}: expected NAME=ROLE, each name once. Roles: {', '.join(roles)}")
-        tokens[name] = roles[role]
     return SiteOptions(
         gateways=hosts_of("--gateway", given.gateways),
         relays=hosts_of("--relay", given.relays),
@@ -306,10 +310,22 @@ def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterCon
         tokens=tokens,
         backup_env=read_env_file(given.backup_env, is_for_compose=given.compose) if given.backup_env else None,
         gateway_port=given.gateway_port,
-        relay_metrics_port=given.metrics_port and given.metrics_port + 1,
+        relay_metrics_port=given.metrics_port + 1 if given.metrics_port else 0,
         primary=primary,
         allows_http=given.allow_http,
     )
+
+
+def _token_roles(values: tuple[str, ...]) -> dict[str, Role]:
+    """Return the role of each token that --token names."""
+    roles = {role.value: role for role in Role}
+    tokens = {}
+    for value in values:
+        name, _, role = value.partition("=")
+        if role not in roles or name in tokens:
+            raise click.UsageError(f"--token {value}: expected NAME=ROLE, each name once. Roles: {', '.join(roles)}")
+        tokens[name] = roles[role]
+    return tokens
 
 
 def _check_relay(file: Path) -> None:

@@ -72,19 +72,14 @@ def add(
         client_address = in_file.client if client_address is None else client_address
         spare = spare or in_file.spare
     if peer is None or client_address is None:
-        if settings.given_addresses:
-            raise click.UsageError("with --address no cluster file is read: give both --peer and --client")
-        raise click.UsageError(
-            f"{settings.config_path()} has no section [nodes.{name}]. Add one with `peer`, `client`, `data` and "
-            "`joins = true`, or give both --peer and --client"
-        )
+        raise click.UsageError(_describe_missing_addresses(settings, name))
     with open_client(settings) as client:
         if in_file is not None:
             _warn_of_contradictions(client, in_file, peer=peer, address=client_address, zone=zone)
-        # Pass on the zone from our file, because the other hosts' files may not list this node. Skip that if the
-        # cluster is too old to record zones.
-        if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
-            zone = zone or in_file.zone
+            # Pass on the zone from our file, because the other hosts' files may not list this node. Skip that if the
+            # cluster is too old to record zones.
+            if in_file.zone and client.status().command_version >= SETTINGS_VERSION:
+                zone = zone or in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
         settings.mark_done(f"{name} is a member.")
     _print_members(settings)
@@ -93,15 +88,23 @@ def add(
     return ExitCode.OK
 
 
+def _describe_missing_addresses(settings: CliSettings, name: str) -> str:
+    if settings.given_addresses:
+        return "with --address no cluster file is read: give both --peer and --client"
+    return (
+        f"{settings.config_path()} has no section [nodes.{name}]. Add one with `peer`, `client`, `data` and "
+        "`joins = true`, or give both --peer and --client"
+    )
+
+
 def _warn_of_contradictions(client: Client, node: NodeConfig, *, peer: str, address: str, zone: str) -> None:
     options = [("--peer", peer, node.peer), ("--client", address, node.client), ("--zone", zone, node.zone)]
-    differences = [
-        f"{option} is {given}, but [nodes.{node.name}] has {in_file}"
-        for option, given, in_file in options
-        if given and in_file and given != in_file
-    ]
+    differences = []
+    for option, given, in_file in options:
+        if given and in_file and given != in_file:
+            differences.append(f"{option} is {given}, but [nodes.{node.name}] has {in_file}")
     # Do not warn about an existing member. The command changes nothing then, and the advice would remove that member.
-    if differences and all(one.name != node.name for one in client.members().members):
+    if differences and all(known.name != node.name for known in client.members().members):
         warn(
             f"{'; '.join(differences)}. The options win. If this adds {node.name} wrongly, run "
             f"`raftpay member remove {node.name}`, and then `raftpay member add {node.name}`."
@@ -261,12 +264,14 @@ def _print_members(settings: CliSettings) -> MemberList:
         raise NotCommitted(f"no node knows the members. {seen}")
     if view.leader is None:
         say("There is no leader. This is the newest list that any node has; its last change may still be undone.")
-    found = view.members
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _tables(found))
-    statuses = [node.status for node in view.nodes if node.is_member and node.status is not None]
-    for note in margin_notes([one.name for one in found.members if one.is_voter], statuses):
+    member_list = view.members
+    emit(msgspec.to_builtins(member_list), is_json=settings.is_json, table=lambda: _tables(member_list))
+    voters = [known.name for known in member_list.members if known.is_voter]
+    member_nodes = [node for node in view.nodes if node.is_member]
+    statuses = [node.status for node in member_nodes if node.status is not None]
+    for note in margin_notes(voters, statuses):
         say(note)
-    return found
+    return member_list
 
 
 def _tables(found: MemberList) -> Iterator[Table | Text]:

@@ -159,21 +159,13 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
     check_directories(planned, file, config, identity)
     targets = [url, *(check.target for check in planned.backups), _configured(settings)]
-    for target in dict.fromkeys(filter(None, targets)):
-        with suppress(ConfigError, StorageError):
-            open_backups(target, None).try_mark_all_ends(config.cluster_id)
+    _try_mark_ends(targets, config.cluster_id)
     # Check the backups again, because the old cluster may have backed up more since the plan was made.
     checks = check_backups(planned, targets, identity)
     for check in obstacles(checks):
         if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
-    bootstrap_id = planned.found.founding_id
-    override = "" if ignore_backup else "--ignore-backup"
-    for check in checks:
-        # Ignore a target that cannot be opened. Without --ignore-backup, the check above has refused it already.
-        with suppress(ConfigError):
-            if check.reach is not BackupReach.ABSENT:
-                disarm_for("raftpay recover", check.target, config.cluster_id, bootstrap_id, override=override)
+    _disarm_standbys(checks, config.cluster_id, planned.found.founding_id, ignore_backup=ignore_backup)
     has_more = any(check.reach is BackupReach.FURTHER for check in obstacles(checks))
     restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES, identity=identity, is_backup_ahead=has_more)
     settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
@@ -188,6 +180,27 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     for line in _reconcile_steps(planned, identity):
         say(line)
     return ExitCode.OK
+
+
+def _try_mark_ends(targets: Sequence[str | None], cluster_id: str) -> None:
+    """Write the end markers in each target that can be reached. Only with them does a listing prove an absence."""
+    for target in dict.fromkeys(filter(None, targets)):
+        with suppress(ConfigError, StorageError):
+            open_backups(target, None).try_mark_all_ends(cluster_id)
+
+
+def _disarm_standbys(checks: Sequence[BackupCheck], cluster_id: str, bootstrap_id: int, *, ignore_backup: bool) -> None:
+    """Keep the standbys of the checked targets from promoting themselves.
+
+    If one may take over all the same, this raises Rejected, or only warns with `ignore_backup`.
+    """
+    override = "" if ignore_backup else "--ignore-backup"
+    for check in checks:
+        if check.reach is BackupReach.ABSENT:
+            continue
+        # Ignore a target that cannot be opened. Without --ignore-backup, `apply` has refused it already.
+        with suppress(ConfigError):
+            disarm_for("raftpay recover", check.target, cluster_id, bootstrap_id, override=override)
 
 
 def _configured(settings: CliSettings) -> str | None:

@@ -212,13 +212,7 @@ def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool)
 
 def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, is_decided: bool) -> int:
     before = _leader(settings)
-    if (
-        before.epoch.is_open
-        and before.epoch.number > 1
-        and not before.epoch.is_copy
-        # Recognize a former standby by its [standby] section or, after `standby rejoin`, by an inherited lineage id.
-        and (before.epoch.lineage != before.founding_id or settings.cluster().standby is not None)
-    ):
+    if _has_taken_over(settings, before):
         say("This cluster has taken over already; nothing was changed.")
         return ExitCode.DONE_BEFORE
     is_recovered = accepts_loss and _is_recovered(settings, before)
@@ -249,11 +243,25 @@ def _take_over(settings: CliSettings, *, is_switch: bool, accepts_loss: bool, is
     return ExitCode.OK
 
 
+def _has_taken_over(settings: CliSettings, leader: NodeStatus) -> bool:
+    """Return whether this cluster is a former standby whose ledger is open."""
+    epoch = leader.epoch
+    was_restored = epoch.number > 1
+    if not epoch.is_open or not was_restored or epoch.is_copy:
+        return False
+    # Recognize a former standby by its [standby] section or, after `standby rejoin`, by an inherited lineage id.
+    has_inherited_lineage = epoch.lineage != leader.founding_id
+    return has_inherited_lineage or settings.cluster().standby is not None
+
+
 def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
     """Return whether this is a standby that `raftpay recover` has rebuilt. It follows nothing, but can be promoted."""
     epoch = leader.epoch
     is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
-    return is_unopened and leader.following is None and bool(settings.cluster_id() and settings.cluster().standby)
+    if not is_unopened or leader.following is not None:
+        return False
+    has_cluster_file = bool(settings.cluster_id())
+    return has_cluster_file and settings.cluster().standby is not None
 
 
 def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
