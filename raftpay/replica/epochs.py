@@ -88,21 +88,28 @@ class Epoch(Struct, frozen=True, array_like=True):
         return [self] if self.origin is None else [*self.origin.line, self]
 
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
-        """Return the lineages whose cursors are still valid in the change feed."""
+        """Return the lineages whose cursors are still valid in the change feed.
+
+        Each recovery that may have lost payments begins a lineage. If its fork is known, it is listed as a loss, and
+        cursors up to the fork stay valid. Otherwise no earlier cursor is valid.
+        """
         line = self.line
         # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
-        first_bootstrap_id = line[1].origin_id if len(line) > 1 else bootstrap_id
+        was_restored = len(line) > 1
+        first_bootstrap_id = line[1].origin_id if was_restored else bootstrap_id
         first_lineage = line[0].lineage or first_bootstrap_id
         valid = Lineages(f"{first_lineage:x}")
         for before, epoch in pairwise(line):
             name = f"{epoch.lineage:x}"
             fork = epoch.fork
             if epoch.lineage == before.lineage:
-                continue
+                continue  # This recovery has lost nothing.
             if fork is None:
                 valid = Lineages(name)
             else:
-                loss = Loss(valid.cursor_at(fork), fork.order - first_row, epoch.time, name)
+                loss = Loss(
+                    rewind_to=valid.cursor_at(fork), sequence=fork.order - first_row, time=epoch.time, lineage=name
+                )
                 valid = Lineages(valid.first, (*valid.losses, loss))
         return valid
 

@@ -49,11 +49,16 @@ class StartDamage:
         return [f"{lost.reason}; a new snapshot will replace it" for lost in self._lost]
 
     def tick(self, applied_index: int) -> None:
-        """Have a snapshot taken once the node is as far as the lost ones were. An earlier one would not remove them."""
+        """Request a snapshot in place of the damaged ones, and count those as repaired once it is written.
+
+        A snapshot removes only those that are no further than itself. So the request waits until the node has applied
+        the last entry of every damaged snapshot.
+        """
         if not self._lost:
             return
         lost_index = max(lost.last_index for lost in self._lost)
-        if self._snapshots.index >= lost_index and self._snapshots.index > self._started_index:
+        has_new_snapshot = self._snapshots.index > self._started_index
+        if has_new_snapshot and self._snapshots.index >= lost_index:
             for lost in self._lost:
                 log_line(logger, logging.WARNING, "damaged snapshot replaced", file=lost.name)
             self._report.repaired += len(self._lost)
