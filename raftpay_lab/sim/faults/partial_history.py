@@ -74,15 +74,20 @@ class WatchedFetcher(HistoryFetcher):
         super().wait(wait, then)
 
     async def _fetch(self, number: int, *, is_urgent: bool) -> bool:
-        end_s = self._loop.time() + self._rng.uniform(*_URGENT_DELAY_S if is_urgent else _DELAY_S)
+        """Fetch a segment after a random delay, unless the supply withholds it. Return whether it is here now."""
+        shortest_s, longest_s = _URGENT_DELAY_S if is_urgent else _DELAY_S
+        end_s = self._loop.time() + self._rng.uniform(shortest_s, longest_s)
         while self._supply.is_slow and self._loop.time() < end_s:
             self._note_vote()
             await pause(0.1)
-        if self._supply.withholds(is_urgent=is_urgent or number in self._wanted):
+        # A request may have begun to wait for this segment during the delay.
+        is_awaited = is_urgent or number in self._wanted
+        if self._supply.withholds(is_urgent=is_awaited):
             return False
         return await super()._fetch(number, is_urgent=is_urgent)
 
     def _note_vote(self) -> None:
+        """Count this node once as a voter that lacks history, and make it lead if it was chosen for that."""
         if self._raft.is_voter and not self._has_voted:
             self._has_voted = True
             self._invariants.counts.partial_voters += 1
