@@ -133,7 +133,7 @@ def _why_not_compared(reached: Sequence[NodeCheck], deadline_s: float) -> str:
 def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
     """Query every node once for its digest and trial balance, and mark nodes that do not answer as unreachable."""
 
-    def look(address: str) -> tuple[StateDigest, TrialBalance, NodeStatus | None] | str:
+    def look(address: str) -> tuple[StateDigest, TrialBalance, NodeStatus] | str:
         try:
             # Ask for the digest first, so that all nodes compute theirs at about the same moment.
             digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
@@ -142,7 +142,10 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
             status = probe(address, timeout_s=timeout_s, certificate=certificate)
         except ProtocolError as error:
             return str(error)
-        return "no answer" if digest is None or totals is None else (digest, totals, status)
+        # Without its status, an empty node would pass for one with a ledger.
+        if digest is None or totals is None or status is None:
+            return "no answer"
+        return digest, totals, status
 
     for name, seen in ask_all({name: node.address for name, node in nodes.items()}, look).items():
         node = nodes[name]
@@ -152,8 +155,6 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
         digest, node.totals, status = seen
         node.problem = None
         node.digests[digest.index] = digest.digest
-        node.notes = []
-        if status is not None:
-            node.lacks_history = status.history is not None
-            node.has_data = status.members_index > 0
-            node.notes = journal_notes([status])
+        node.lacks_history = status.history is not None
+        node.has_data = status.members_index > 0
+        node.notes = journal_notes([status])

@@ -19,7 +19,9 @@ class SpokenNode(socketserver.ThreadingTCPServer):
     """
 
     daemon_threads = True
+    # `listening` gives a healthy status to a node that has none.
     status = None
+    answers_status = True
 
     def __init__(self, digests: Sequence[tuple[int, str]], *, debits: int = 500, credits_posted: int = 500) -> None:
         super().__init__(("127.0.0.1", 0), _Conversation)
@@ -52,7 +54,7 @@ class _Conversation(socketserver.BaseRequestHandler):
         while data := self.request.recv(65536):
             for message in decoder.feed(data):
                 assert isinstance(message, RpcRequest)
-                if message.method == "status" and self.server.status is None:
+                if message.method == "status" and not self.server.answers_status:
                     return
                 self.request.sendall(encode_response(message.message_id, self.server.answer(message.method)))
 
@@ -64,6 +66,8 @@ def listening(*servers: socketserver.TCPServer) -> Iterator[dict[str, str]]:
         addresses = {}
         for number, server in enumerate(servers, start=1):
             stack.enter_context(server)
+            if isinstance(server, SpokenNode) and server.status is None:
+                server.status = status(f"n{number}")
             thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
             thread.start()
             stack.callback(thread.join)

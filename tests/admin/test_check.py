@@ -92,13 +92,23 @@ def test_a_single_node_is_summed_but_its_ledger_is_not_called_the_same_as_others
     assert checked.exit_code == ExitCode.NOT_COMMITTED
 
 
+def test_a_node_that_gives_no_status_is_not_compared() -> None:
+    nodes = [SpokenNode([(1, "empty")]) for _ in range(3)]
+    for node in nodes:
+        node.answers_status = False
+
+    with listening(*nodes) as addresses, pytest.raises(NotCommitted, match="no node can be checked"):
+        check_ledgers(addresses, deadline_s=5)
+
+
+@pytest.mark.medium
 def test_nodes_without_a_ledger_are_not_compared() -> None:
     nodes = [SpokenNode([(1, "empty")]) for _ in range(3)]
     for node in nodes:
         node.status = status("n", members_index=0)
 
     with listening(*nodes) as addresses, pytest.raises(NotCommitted, match="no ledger on n1, n2, n3"):
-        check_ledgers(addresses, deadline_s=0.1)
+        check_ledgers(addresses, deadline_s=1)
 
 
 @table(
