@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from raftpay.app.import_checks import StoredTimes, check_import, is_imported
+from raftpay.app.import_checks import check_import, is_imported
 from raftpay.app.requests import Event, TransactionSettlement
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
@@ -43,7 +43,8 @@ def send(
         if not is_imported(batch[0]):
             yield from zip(batch, _create(client, batch), strict=True)
             continue
-        for part, outcomes in _import(client, batch, stored):
+        known_ids = {event.id for event in batch if is_imported(event) and stored.of(event) is not None}
+        for part, outcomes in _import(client, batch, known_ids):
             yield from zip(part, outcomes, strict=True)
             if not all(outcomes):
                 return
@@ -60,16 +61,16 @@ def transact(client: Client, event: Transaction | TransactionSettlement, *, sent
 
 
 def _import(
-    client: Client, batch: list[Any], stored: StoredTimes
+    client: Client, batch: list[Any], known_ids: set[str]
 ) -> Iterator[tuple[list[Event], Sequence[Outcome[Result]]]]:
     """Send a batch of imported events in parts, and yield each part with its outcomes.
 
     New events are first tried in a dry run. Only those before the first refusal are then created, because a refused
-    import could never be added once a later one exists.
+    import could never be added once a later one exists. The events with `known_ids` are in the ledger already.
     """
 
     def is_in_ledger(chain: list[Any]) -> bool:
-        return any(stored.of(event) is not None for event in chain)
+        return any(event.id in known_ids for event in chain)
 
     for is_known, group in groupby(_chains(batch), is_in_ledger):
         chains = list(group)
@@ -79,11 +80,24 @@ def _import(
             yield part, _create(client, part)
             continue
         position, outcome = refusal
+        ids_now = _ids_in_ledger(client, part)
+        if part[position].id in ids_now:
+            # Another run has imported this event since it was looked up, so the dry run has not tried the rest.
+            yield from _import(client, part, ids_now)
+            continue
         chain_starts = accumulate(map(len, chains), initial=0)
         accepted = part[: max(start for start in chain_starts if start <= position)]
         if accepted:
             yield accepted, _create(client, accepted)
         yield [part[position]], [outcome]
+
+
+def _ids_in_ledger(client: Client, events: list[Any]) -> set[str]:
+    look_up = client.lookup_accounts if isinstance(events[0], Account) else client.lookup_transfers
+    try:
+        return {record.id for record in look_up([event.id for event in events]) if record}
+    except (NotCommitted, Rejected) as error:
+        raise OutcomeUnknown(error.args[0], "Earlier lines may be in the ledger: send the same again") from error
 
 
 def _first_refusal(client: Client, events: list[Any]) -> tuple[int, Outcome[Result]] | None:

@@ -121,6 +121,21 @@ def test_times_in_another_unit_get_one_warning_before_the_first_line_is_sent(cli
     assert all(outcome for _, outcome in outcomes)
 
 
+@pytest.mark.parametrize("first_flags", [0, TransferFlag.LINKED])
+def test_an_import_that_another_run_has_overtaken_still_stops_at_its_first_refusal(client, first_flags):
+    done = [payment("first", "ann", 10, first_flags), payment("second", "ann", 11)]
+    refused = replace(payment("refused", "ann", 13), currency="USD")
+    overtaken = send(client, [BANK, ANN, *done, payment("third", "ann", 12), refused, LATER], warn=print)
+    next(overtaken)
+    load(client, [BANK, ANN, *done])
+
+    results = {event.id: outcome.result.wire_name for event, outcome in overtaken}
+
+    assert list(results) == ["ann", "first", "second", "third", "refused"]
+    assert [results[id_] for id_ in ("first", "second", "third")] == ["exists", "exists", "created"]
+    assert client.lookup_transfers(["refused", "later"]) == [None, None]
+
+
 def test_each_id_is_looked_up_once_and_ordinary_lines_not_at_all(client, monkeypatch):
     looked_up = Counter()
     for name in ("lookup_accounts", "lookup_transfers"):
