@@ -79,12 +79,24 @@ def write_error_of(stream: TextIO) -> OSError | None:
 
 
 def has_lost_reader() -> bool:
-    """Return whether stdout is a pipe, socket or terminal whose other end was closed. A write would tell that too."""
-    if _raw_stream(sys.stdout) is None:
+    """Return whether stdout is a socket or an unnamed pipe whose other end was closed, and so is never read again."""
+    if _raw_stream(sys.stdout) is None or not _is_socket_or_unnamed_pipe(os.fstat(_STDOUT)):
         return False
     poll = select.poll()
     poll.register(_STDOUT, select.POLLOUT)
     return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
+
+
+def _is_socket_or_unnamed_pipe(file: os.stat_result) -> bool:
+    if not stat.S_ISFIFO(file.st_mode):
+        return stat.S_ISSOCK(file.st_mode)
+    # A named pipe, which can get a new reader, lies on a real file system. All unnamed ones share one device.
+    read_end, write_end = os.pipe()
+    try:
+        return file.st_dev == os.fstat(read_end).st_dev
+    finally:
+        os.close(read_end)
+        os.close(write_end)
 
 
 def _raw_stream(stream: TextIO) -> _Stream | None:

@@ -76,7 +76,7 @@ def tail(
 
     After a crash or a full disk, the next run with --cursor-file removes a JSON line that was cut off. The last lines
     may be printed again: skip them by their cursor. A second run with the same file waits up to --deadline for the
-    first to end, and then exits with 4. A run whose pipe has lost its reader ends by itself.
+    first to end, and then exits with 4. A run whose unnamed pipe has lost its reader ends by itself.
     """
     after = _starting_point(after, begin, follow=not no_follow)
     cursor = after

@@ -1,6 +1,7 @@
 """Transactions, metadata, searches and `raftpay tail` from the command line, against a real cluster."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -178,6 +179,20 @@ def test_tail_lets_go_of_its_cursor_file_when_its_reader_has_died():
             assert orphan.wait(30) == ExitCode.OK
         finally:
             orphan.kill()
+
+
+def test_a_named_pipe_without_a_reader_has_not_lost_it_for_good():
+    os.mkfifo("events")
+    reader = os.open("events", os.O_RDONLY | os.O_NONBLOCK)
+    asks = "import sys; from raftpay_cli import streams; streams.secure(); sys.exit(10 + streams.has_lost_reader())"
+    with Path("events").open("wb") as named:
+        os.close(reader)
+        assert subprocess.run([sys.executable, "-c", asks], stdout=named, check=False).returncode == 10
+
+    reader, unnamed = os.pipe()
+    os.close(reader)
+    with os.fdopen(unnamed, "wb") as pipe:
+        assert subprocess.run([sys.executable, "-c", asks], stdout=pipe, check=False).returncode == 11
 
 
 def test_tail_shows_a_unit_that_was_recorded_after_its_start():
