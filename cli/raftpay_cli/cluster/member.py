@@ -223,13 +223,15 @@ def remove(settings: CliSettings, name: str) -> int:
     members = {one.name for one in _print_members(settings).members} - {name}
     say(f"{name} is no longer a member: stop it.")
     if not settings.given_addresses:
-        _advise_on_sections(settings.cluster(), members)
+        _advise_on_sections(settings.cluster(), members, removed=name)
     return ExitCode.OK
 
 
-def _advise_on_sections(config: ClusterConfig, members: set[str]) -> None:
+def _advise_on_sections(config: ClusterConfig, members: set[str], *, removed: str) -> None:
     """Advise removing the sections of former members, but only if a node could start with the rest of the file."""
-    former = [name for name in config.nodes if name not in members]
+    outside = [node for node in config.nodes.values() if node.name not in members]
+    # Any other section of a spare or a joining node may be that of a node which is still to be added.
+    former = [node.name for node in outside if node.name == removed or not (node.spare or node.joins)]
     if not former:
         return
     sections = " and ".join(f"[nodes.{name}]" for name in former)

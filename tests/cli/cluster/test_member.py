@@ -19,6 +19,7 @@ def test_the_end_of_a_log_is_shown_only_if_the_leader_knows_it(connected, match_
 PORTS = [(7100 + number, 7200 + number) for number in range(1, 6)]
 FIVE = render_local(cluster_id="pay", ports=PORTS)
 WITH_A_SPARE = render_local(cluster_id="pay", ports=PORTS[:4], spares=1)
+WITH_TWO_SPARES = render_local(cluster_id="pay", ports=PORTS, spares=2)
 ZONES = {"n1": "a", "n2": "b", "n3": "c", "n4": "main", "n5": "main"}
 WITH_A_LEADER_ZONE = render_local(cluster_id="pay", ports=PORTS, zones=ZONES, leader_zone="main")
 
@@ -29,15 +30,23 @@ WITH_A_LEADER_ZONE = render_local(cluster_id="pay", ports=PORTS, zones=ZONES, le
         (FIVE, "n1 n2 n3 n4", "Keep [nodes.n5] in", "found 4 nodes"),
         (FIVE, "n1 n2 n3", "Remove [nodes.n4] and [nodes.n5] from", "change-the-cluster-file"),
         (WITH_A_SPARE, "n1 n2 n3", "Remove [nodes.n4] from", "change-the-cluster-file"),
+        (WITH_TWO_SPARES, "n1 n2 n3", "Remove [nodes.n4] from", "change-the-cluster-file"),
         (WITH_A_SPARE, "n1 n3 n4", "Keep [nodes.n2] in", "`spare = true`, are not counted"),
         (WITH_A_LEADER_ZONE, "n1 n2 n3", "Keep [nodes.n4] and [nodes.n5] in", "leader_zone"),
     ],
-    ids=["five to four", "five to three", "the spare goes", "the spare has become a voter", "the leader's zone goes"],
+    ids=[
+        "five to four",
+        "five to three",
+        "the spare goes",
+        "another spare is still to be added",
+        "the spare has become a voter",
+        "the leader's zone goes",
+    ],
 )
 def test_a_removal_advises_only_a_file_that_a_node_can_start_with(tmp_path, capsys, *, text, members, advice, reason):
     (tmp_path / "cluster.toml").write_text(text)
 
-    _advise_on_sections(load(tmp_path / "cluster.toml"), set(members.split()))
+    _advise_on_sections(load(tmp_path / "cluster.toml"), set(members.split()), removed="n4")
 
     said = " ".join(capsys.readouterr().err.split())
     assert said.startswith(advice)
