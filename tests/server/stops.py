@@ -10,8 +10,9 @@ import pytest
 
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
-from raftpay.config import BackupConfig
+from raftpay.config import BackupConfig, SnapshotConfig
 from raftpay.ledger import Ledger, Transfer
+from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.leadership.stalled_leader import StalledLeaderWatch
 from raftpay.raft.messages import AppendEntries
 from raftpay.raft.rules.elections import Elections
@@ -19,7 +20,7 @@ from raftpay.server.watch import host_stats
 from raftpay.storage.disk import RealDisk
 from tests.failover.fencing import begun, close_all, is_paid
 from tests.server import rotting_files
-from tests.server.cluster import Cluster
+from tests.server.cluster import STEADY, Cluster
 from tests.server.restores import restored
 from tests.server.sealed_history import sealed
 from tests.waiting import until
@@ -64,6 +65,16 @@ class Stage:
         for follower in followers:
             await self.cluster.close_node(follower)
         return [follower.name for follower in followers]
+
+    def hold_back_entries(self, *names):
+        """Let no entry reach these nodes from a running one, as if their links were very slow."""
+        for node in self.cluster.nodes.values():
+            engine = node.raft._engine
+
+            def transmit(peer, message, send=engine._transmit):
+                return (peer in names and isinstance(message, AppendEntries)) or send(peer, message)
+
+            self.monkeypatch.setattr(engine, "_transmit", transmit)
 
     def data(self, name):
         return self.cluster.config.nodes[name].data
@@ -129,6 +140,44 @@ async def let_two_ledgers_differ(stage):
         await is_paid(client, f"t{leader.replica.ledger.transfer_count}")
 
 
+async def _leave_a_follower_behind(stage):
+    """Return the leader and the follower that has all entries."""
+    leader = await stage.start()
+    behind, current = await stage.cluster.followers()
+    stage.hold_back_entries(behind.name)
+    await stage.pay("missed")
+    await until(lambda: current.replica.ledger.transfer_count and behind.raft.catch_up)
+    return leader, current
+
+
+async def lose_the_leader_during_a_catch_up(stage):
+    leader, _ = await _leave_a_follower_behind(stage)
+    await stage.cluster.close_node(leader)
+
+
+async def lose_a_follower_during_a_catch_up(stage):
+    _, current = await _leave_a_follower_behind(stage)
+    await stage.cluster.close_node(current)
+
+
+async def empty_most_disks(stage):
+    """Each follower comes back with an empty disk, loses its vote, and goes down again before it is refilled."""
+    leader = await stage.start()
+    for follower in await stage.cluster.followers():
+        # This also commits the loss of the previous follower's vote. The leader makes one such change at a time.
+        await stage.pay(f"before-{follower.name}")
+        await until(lambda node=follower: node.raft.applied_index == leader.raft.last_index)
+        await stage.cluster.close_node(follower)
+        shutil.rmtree(stage.data(follower.name))
+        stage.hold_back_entries(follower.name)
+        await stage.cluster.start(follower.name)
+        await until(lambda name=follower.name: not leader.raft._engine.membership.members[name].is_voter)
+    for node in list(stage.cluster.nodes.values()):
+        if node is not leader:
+            await stage.cluster.close_node(node)
+    stage.monkeypatch.undo()
+
+
 async def stall_the_leader(stage):
     """Its entries reach nobody. As in release 0.10.0, the followers do not desert it."""
     stage.monkeypatch.setattr(StalledLeaderWatch, "end_second", lambda _: None)
@@ -188,6 +237,22 @@ async def delete_a_sealed_file_everywhere(stage):
         path.unlink()
 
 
+async def delete_the_snapshots_everywhere(stage):
+    """The journals no longer begin at the first entry, and the next snapshots are delayed."""
+    rotting_files.make_segments_small(stage.cluster)
+    snapshot = SnapshotConfig(log_bytes_max=1 << 16, tail_bytes=0)
+    stage.cluster.config = replace(stage.cluster.config, snapshot=snapshot)
+    client = await rotting_files.begin(stage.cluster, watches_files=True)
+    nodes = stage.cluster.nodes.values()
+    while any(node.replica.journal.first_index == 1 for node in nodes):
+        await rotting_files.pay_much(client, (await stage.cluster.leader()).replica.ledger.transfer_count)
+    stage.monkeypatch.setattr(Snapshotter, "_take_snapshot", lambda *_: None)
+    await until(lambda: not any(node.raft.snapshots.is_writing for node in nodes))
+    for node in nodes:
+        for path in stage.data(node.name).glob("snapshots/*.snap"):
+            path.unlink(missing_ok=True)
+
+
 async def roll_back_behind_the_backup(stage):
     await stage.start_with_backup()
     await close_all(stage.cluster)
@@ -238,10 +303,10 @@ async def damage_the_successors_name(stage):
     FolderStore(stage.target).put_new(f"{record.folder}/heir", b"rot")
 
 
-async def restore_the_backup(stage):
+async def restore_the_backup(stage, settings=STEADY):
     await stage.start_with_backup()
     await stage.cluster.close()
-    stage.cluster = restored(stage.target, stage.target.with_name("restored"))
+    stage.cluster = restored(stage.target, stage.target.with_name("restored"), settings)
     await stage.cluster.start()
 
 
@@ -259,6 +324,10 @@ async def start_the_missing_nodes(stage):
 
 
 async def repair_the_hosts(stage):
+    stage.monkeypatch.undo()
+
+
+async def let_the_snapshots_be_written(stage):
     stage.monkeypatch.undo()
 
 
