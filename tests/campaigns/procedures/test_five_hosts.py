@@ -1,75 +1,19 @@
 """The five hosts of docs/operate/deploy.md get a bucket, Prometheus and a further gateway, and shrink to three."""
 
-import json
-import shutil
-import signal
-import subprocess
-from contextlib import closing, suppress
-from urllib.parse import urlencode
+from contextlib import closing
 
 import pytest
 
-from raftpay.local.ports import free_ports
 from tests.campaigns.procedures.applications import Shop, pay_through, wait_for_webhooks, webhook_options
 from tests.campaigns.procedures.deployment import Site, bootstrap, wait_until
 from tests.campaigns.procedures.member_steps import announce_members, node_section, remove_member
 from tests.campaigns.procedures.pages import code
-from tests.manual import ROOT
+from tests.campaigns.procedures.prometheus import Prometheus
 from tests.scripted_s3 import error
-from tests.server.monitoring_port import get
 
 pytestmark = pytest.mark.usefixtures("outside_programs", "scripted_s3")
 
-ALERT = "operate/monitor.md#alert-with-prometheus"
 START_A_GATEWAY = "operate/gateways.md#start-a-gateway"
-
-
-class Prometheus:
-    """Runs with the configuration of the manual."""
-
-    def __init__(self, site):
-        self._folder = site.machines.folder / "prometheus"
-        self._folder.mkdir()
-        (self._port,) = free_ports(1)
-        site.run(code(ALERT, "access add prometheus"))
-        for path in (
-            site.folder / "prometheus.token",
-            site.folder / "tls/gateways-ca.crt",
-            ROOT / "deploy/alerts.yaml",
-        ):
-            shutil.copy(path, self._folder)
-        hosts = {"gateway1": "host1", "gateway2": "host3", "relay1": "host3", "relay2": "host4"}
-        self._config = self._folder / "prometheus.yml"
-        self._config.write_text(site.machines.translate(code(ALERT, "scrape_configs", *hosts.items())))
-        command = [ROOT / ".venv/programs/bin/prometheus", f"--web.listen-address=127.0.0.1:{self._port}"]
-        self._process = subprocess.Popen([*command, "--config.file=prometheus.yml"], cwd=self._folder)
-
-    def close(self):
-        self._process.kill()
-        self._process.wait()
-
-    def remove_targets(self, *addresses):
-        text = self._config.read_text()
-        for address in addresses:
-            text = text.replace(f', "{address}"', "")
-        self._config.write_text(text)
-        self._process.send_signal(signal.SIGHUP)
-
-    def ask(self, path):
-        with suppress(ConnectionError):
-            status, text = get(self._port, f"/api/v1/{path}")
-            if status == 200:
-                return json.loads(text)["data"]
-        return None
-
-    def count_healthy_targets(self):
-        targets = self.ask("targets")
-        health = [target["health"] for target in targets["activeTargets"]] if targets else []
-        return len(health) if set(health) == {"up"} else 0
-
-    def jobs_of(self, metric):
-        answer = self.ask(f"query?{urlencode({'query': metric})}")
-        return {series["metric"]["job"] for series in answer["result"]}
 
 
 def deploy_as_written(machines, bucket, receiver):
@@ -112,14 +56,15 @@ def shrink_to_three(site):
 
 def test_five_hosts_are_deployed_monitored_and_shrunk_to_three(machines, scripted_s3, receiver):
     site = deploy_as_written(machines, scripted_s3, receiver)
+    hosts = {"gateway1": "host1", "gateway2": "host3", "relay1": "host3", "relay2": "host4"}
 
-    with closing(Prometheus(site)) as prometheus, Shop(site) as shop:
+    with closing(Prometheus(site, hosts)) as prometheus, Shop(site) as shop:
         add_a_gateway(site)
         wait_until(lambda: prometheus.count_healthy_targets() == 9, "five nodes, two gateways and two relays are up")
         assert prometheus.jobs_of("raftpay_is_leader") == {"raftpay"}
         assert prometheus.jobs_of("raftpay_gateway_reaches_ledger") == {"raftpay-gateway"}
         assert prometheus.jobs_of('{__name__=~"raftpay_relay_.+"}') == {"raftpay-relay"}
-        assert "RaftpayNoLeader" in json.dumps(prometheus.ask("rules"))
+        assert "RaftpayNoLeader" in prometheus.alert_names()
 
         shrink_to_three(site)
         prometheus.remove_targets(machines.translate("host4:9701"), machines.translate("host5:9701"))
