@@ -8,11 +8,12 @@ from raftpay import NotCommitted, OutcomeUnknown
 from raftpay.backup.repository import open_backups
 from raftpay.config import load
 from tests.campaigns.procedures import recovery_steps as steps
-from tests.campaigns.procedures.applications import pay_through
+from tests.campaigns.procedures.applications import pay_through, request
 from tests.campaigns.procedures.deployment import add_standby, deploy, for_hosts_of, host_of, wait_until
 from tests.campaigns.procedures.pages import check_says, code
 
 GATEWAY = "https://host1:7300"
+ADMIT = "recover/after-a-loss.md#admit-writes-and-get-the-programs-going-again"
 RESTORES = "reference/recovery-rules.md#restores"
 STANDBYS = "reference/recovery-rules.md#standbys"
 RESTORE_THE_BACKUP = "recover/restore.md#restore-the-backup"
@@ -37,7 +38,7 @@ def hidden(files):
 
 def test_a_backup_is_turned_on_and_restored_on_each_host_after_a_member_has_changed(machines, make_target):
     target = make_target()
-    site = deploy(machines, "--gateway n1")
+    site = deploy(machines, "--gateway n1 --gateway n3")
     turn_on_the_backup(site, target)
     replace_n2_with_n6(site)
     standby = add_standby(site)
@@ -58,8 +59,9 @@ def test_a_backup_is_turned_on_and_restored_on_each_host_after_a_member_has_chan
 
     site.run("raftpay reconcile --old n1-old --old n6-old --apply --yes\nraftpay admit --yes")
     pay_through(site, GATEWAY)
+    pay_through(site, "https://host13:7300")
     assert "paused" in site.attempt("raftpay status").text
-    site.run(code("recover/after-a-loss.md#admit-writes-and-get-the-programs-going-again", "maintenance --end"))
+    site.run(code(ADMIT, "maintenance --end"))
     assert "paused" not in site.attempt("raftpay status").text
     standby.run("raftpay standby rejoin --identity backup.identity")
     steps.check_follows(standby, site)
@@ -99,10 +101,11 @@ def stop_the_old_cluster_and_move_n3(site):
     site.copy_cluster_file(*left)
     site.run("cp cluster.toml n3/")
 
-    options = site.folder / "n1/gateway/options"
     translate = site.machines.translate
-    options.write_text(options.read_text().replace(translate("host3:"), translate("host13:")))
+    for options in site.folder.glob("*/gateway/options"):
+        options.write_text(options.read_text().replace(translate("host3:"), translate("host13:")))
     site.install_service_file("n1", "gateway", "options")
+    site.run(code(steps.STOP_THE_OLD_CLUSTER, "cert gateway", ("host6", "host13")))
 
     install = for_hosts_of(["n3"], code("operate/deploy.md#install-the-hosts", "install.sh dist"))
     site.run(install.replace("host$n", "host13"), on=site.machines.operator)
@@ -178,6 +181,44 @@ def test_a_ledger_is_restored_without_the_backup_key(machines, make_target):
     site.wait_for_success(f"raftpay backup verify --from {new_target} --identity backup.identity")
     # The nodes have written nothing without a key, so the old backup is as it was.
     assert len(open_backups(old_target, site.folder / "old.identity").histories()) == 1
+
+
+def test_a_gateway_takes_writes_after_its_restart_if_a_restore_goes_back_to_before_earlier_ones(machines, make_target):
+    site = deploy(machines, "--gateway n1")
+    early = back_up(site, make_target("early"))
+    restore_and_admit(site, early)
+    pay_through(site, GATEWAY)
+    restore_and_admit(site, back_up(site, make_target("late")))
+    pay_through(site, GATEWAY)
+
+    restore_and_admit(site, early)
+    site.paid = ["first"]
+    body = '{"debit_account": "bank", "credit_account": "ann", "amount": "1"}'
+    put = f"-X PUT -H 'Content-Type: application/json' --data '{body}'"
+    assert "error: 409" in request(site, f"{GATEWAY}/v1/transfers/refused", put).text
+
+    check_says(ADMIT, "if you have gone back to a time before an earlier recovery, restart the gateways")
+    site.run("sudo systemctl restart raftpay-gateway", on="host1")
+    pay_through(site, GATEWAY)
+    site.check_payments()
+
+
+def back_up(site, target):
+    options = f"--config /var/lib/raftpay/cluster.toml --certificate {site.folder}/tls/client-operator.crt"
+    site.run(f"raftpay backup now --to {target} {options}", on="host1")
+    return target
+
+
+def restore_and_admit(site, target):
+    """The gateway runs throughout."""
+    for node in site.nodes:
+        changes = ("n1-old", f"n1-old-{len(site.paid)}"), ("host1", host_of(node)), ("n1", node)
+        site.run(code(steps.STOP_THE_OLD_CLUSTER, "mv -T", *changes))
+    site.run(code(RESTORE_HERE, "raftpay restore", ("URL --identity backup.identity", target)))
+    steps.start_restored_nodes(site)
+    site.run("rm -r data-n?")
+    site.wait_for_success("raftpay open --yes")
+    site.run(f"{code(ADMIT, 'raftpay admit')} --yes")
 
 
 def test_a_standby_gets_past_one_gap_in_the_log_and_is_restored_after_it_has_claimed_another(machines, make_target):
