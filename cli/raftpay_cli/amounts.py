@@ -29,7 +29,8 @@ def use_units(ask: Callable[[], Units]) -> None:
 def decimals(currency: str) -> int:
     """Return how many decimals a currency has. A custom currency needs the cluster, so this can raise ClientError."""
     context = None if not currency or currency in FIXED else click.get_current_context(silent=True)
-    return decimals_of(currency, context.meta.get(_UNITS, dict)() if context else NO_UNITS)
+    ask = None if context is None else context.meta.get(_UNITS)  # This is the function that `use_units` registered.
+    return decimals_of(currency, NO_UNITS if ask is None else ask())
 
 
 def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
@@ -59,12 +60,14 @@ def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor:
 
 
 def _plain(text: str, currency: str) -> str:
+    """Rewrite a regional form for `money.parse`, such as "1.234,50" as "1234.50". Raises AmountError if ambiguous."""
     found = notation.split_amount(text)
     places = decimals(currency)
     # Do not normalize these two forms, so that the parser refuses them. ".50" is what a shell makes of $1.50, and "12
     # 345" may have been meant as two arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
+    # In a currency with three decimals or more, such as KWD, "1.234" is the ordinary form, and does not mean 1234.
     if places >= 3 and re.fullmatch(r"[0-9]+\.[0-9]{3}", text):
         return text
     if found.is_ambiguous and not notation.is_grouped(text, currency):
@@ -72,7 +75,9 @@ def _plain(text: str, currency: str) -> str:
             f"{notation.describe_ambiguity(text, found)} {currency}: write it without thousands separators, and with "
             + (f"a point and {places} decimals" if places else "no decimals")
         )
-    return notation.plain_number(found, next(iter(found.readings)), currency, places)
+    # Either all readings agree, or the comma separates thousands, which is the first reading.
+    decimal_mark = next(iter(found.readings))
+    return notation.plain_number(found, decimal_mark, currency, places)
 
 
 def split_currency(text: str) -> tuple[str, str]:
@@ -80,6 +85,7 @@ def split_currency(text: str) -> tuple[str, str]:
     words = text.split()
     if len(words) > 1 and words[0].upper() in money.EXPONENTS:
         return " ".join(words[1:]), words[0].upper()
+    # The last word is no currency if it is part of the amount, as in "1 234,50" or "5 €".
     if len(words) < 2 or (notation.split_amount(text) and words[-1].upper() not in money.EXPONENTS):
         return text.strip(), ""
     return " ".join(words[:-1]), notation.currency_code(words[-1])
