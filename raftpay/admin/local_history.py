@@ -90,7 +90,9 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     # Find the newest segment on disk before reading the manifests. In the other order, a segment that a running node
     # seals in between would look like a gap.
     names = [f"{FOLDER}/{name}" for name in disk.list(FOLDER)]
-    newest = next((number for name in reversed(names) for number in segments_in([name])), 0)
+    # The names are sorted, and `segments_in` gives no number for a file that belongs to no segment.
+    numbers_newest_first = (number for name in reversed(names) for number in segments_in([name]))
+    newest = next(numbers_newest_first, 0)
     manifests = list(_cataloged(disk, genesis(cluster_id), set(names)))
     previous = manifests[-1].digest if manifests else genesis(cluster_id)
     manifests += ChainReader(disk, ParquetStore()).manifests_after(len(manifests), previous)
@@ -135,8 +137,10 @@ def known_history(
     """
     cluster_id, _ = read_identity(path)
     check_complete(RealDisk(path), path, READER_ADVICE)
-    # After a fork no leader can say what was acknowledged, and an entry left out would make this side look stray.
+    # After a fork, no leader can say what was acknowledged, and the operator compares the sides to find a stray copy.
+    # So no entry is held back for the backup: without its last payments, this side could be taken for that copy.
     reads_all = committed_index is None and bool(forked_peers(path, cluster_id))
+    # A running node may change its files during a replay, so a replay that reports problems is tried again.
     for _ in range(_TRIES_MAX):
         made = replay(
             path,

@@ -50,6 +50,7 @@ def put_aside(
     lock = take_lock(path)
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     try:
+        # A lazy restore may have left the backup's decryption key here. No node would remove it from the old data.
         forget_history_key(RealDisk(path))
         return _try_rename(path, stamp) or _move_contents(path, stamp)
     except OSError as error:
@@ -138,6 +139,7 @@ def _wait_served(config: ClusterConfig, name: str, within_s: float, through: Seq
     while True:
         view = survey_cluster(addresses, cluster_id=config.cluster_id, certificate=config.certificate)
         is_led = view.leader is not None and view.leader.name != name
+        # A node whose own history is partial cannot have the last whole copy, so it needs only a leader.
         if is_led and (_has_other_history(view, name) or is_partial(RealDisk(config.node(name).data))):
             return
         if time.monotonic() >= deadline:

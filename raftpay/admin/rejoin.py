@@ -55,14 +55,17 @@ class SiteRejoin:
 
         Raises the same errors as `look`, and OutcomeUnknown, after which the command should be run again.
         """
-        live, index = min((state.live, state.index) for state in states.values())
+        # All nodes must restore up to the same entry, but the live cluster's backup may grow while they look. The
+        # lowest index is one that every node has seen. A node that sees another live cluster refuses the next step.
+        live_id, index = min((state.live, state.index) for state in states.values())
         if not (new_id := self._begun(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
             members = encode_members(first_members(self._config))
-            self._ask_all(Rejoin("prepare_lazily" if is_lazy else "prepare", identity, live, index, members))
+            prepare = Rejoin("prepare_lazily" if is_lazy else "prepare", identity, live_id, index, members)
+            self._ask_all(prepare)
             new_id = bootstrap_id(members)
         try:
-            return self._ask_all(Rejoin("commit", identity, live, founding_id=new_id))
+            return self._ask_all(Rejoin("commit", identity, live_id, founding_id=new_id))
         except (NotCommitted, Rejected) as error:
             raise OutcomeUnknown(f"{error}. Other nodes may have rejoined: run this again") from error
 
@@ -80,10 +83,12 @@ class SiteRejoin:
 
         It can be resumed if a node already runs as part of that standby, and a majority of the voters have its data.
         """
-        running = {state.founding_id for state in states.values() if state.is_standby}
+        running_ids = {state.founding_id for state in states.values() if state.is_standby}
         voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
-        have = Counter(new_id for state in voters for new_id in {state.founding_id, state.ready} & running)
-        return next((new_id for new_id, count in have.items() if 2 * count > len(voters)), 0)
+        # A voter has a standby's data if it runs on that data (`founding_id`), or has restored it beside its old data
+        # (`ready`). Both fields are bootstrap ids.
+        voter_counts = Counter(new_id for state in voters for new_id in {state.founding_id, state.ready} & running_ids)
+        return next((new_id for new_id, count in voter_counts.items() if 2 * count > len(voters)), 0)
 
     def _ask_all(self, asked: Rejoin) -> States:
         return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))
@@ -96,6 +101,7 @@ class SiteRejoin:
             answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)
             why = _SILENT
             if answer is not None and answer.error is None:
+                # A reply of None means that the node is still at work, as during a restore. The deadline starts anew.
                 if (state := decode_value(Operations.rejoin.reply_decoder, answer.result)) is None:
                     heard_s = time.monotonic()
                 elif asked.step != "commit" or state.follows:

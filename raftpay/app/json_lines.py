@@ -25,7 +25,11 @@ _NAMES: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit",
 
 
 def _name_of(kind: type[Struct]) -> str:
-    """Return the word for this kind of event in JSON and in error messages."""
+    """Return the word for this kind of event in JSON and in error messages.
+
+    "ending" stands for the post or void of a pending transaction, and is meant for messages only. In a file, such an
+    event is a "transaction" with the key "posts" or "voids".
+    """
     return "ending" if kind is TransactionSettlement else kind.__name__.lower()
 
 
@@ -78,8 +82,12 @@ def _written(event: Struct) -> dict[str, object]:
 
 @cache
 def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
+    """Return the field that each JSON key of this kind of event stands for."""
     known = {_NAMES.get(field.name, field.name): field for field in msgspec.structs.fields(kind)}
-    return known | {"value_date": _keys(Transfer)["value_date"]} if kind is Transaction else known
+    if kind is Transaction:
+        # A Transaction has no such field, but a line may give one value date for all its legs.
+        known["value_date"] = _keys(Transfer)["value_date"]
+    return known
 
 
 @cache

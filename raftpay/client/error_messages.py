@@ -39,9 +39,9 @@ class FailedAttempts(Struct):
 
     # Why the latest attempt failed.
     latest: str | None = None
-    # The failure that the final error quotes.
+    # The failure that the final error quotes after "last from". It need not be a node's reply.
     _quoted: _NodeFailure | None = None
-    # The most informative error that a node has replied with.
+    # The most informative error that a node has replied with. The final error quotes it after "answered".
     _refusal: _NodeFailure | None = None
     _skip_reason: str | None = None
     # The addresses that could not be reached when they were last tried.
@@ -67,6 +67,7 @@ class FailedAttempts(Struct):
         is_informative = error.code != "not_leader"
         if is_informative or self._quoted is None:
             self._quoted = refusal
+        # A "not_leader" does not displace the refusal of another node that can still be reached.
         earlier = self._refusal_of_reachable_node()
         if is_informative or earlier is None or earlier.address == address:
             self._refusal = refusal
@@ -77,7 +78,11 @@ class FailedAttempts(Struct):
         return self._refusal
 
     def summary(self, method: str, reason: str | None, *, sent_count: int, node_count: int) -> str:
-        """Say what went wrong. `reason` is why the request ends, unless that is its latest failure."""
+        """Say what went wrong. `reason` is why the request ends, unless that is its latest failure.
+
+        For example: "create_transfers: no answer within 5 s; 2 of 3 nodes cannot be reached, so a majority may be down;
+        a:1 answered not_leader: no leader is known; last from c:1: connection refused (sent 4 times)".
+        """
         parts = []
         if reason is not None:
             parts.append(reason)
@@ -86,6 +91,7 @@ class FailedAttempts(Struct):
             down_count = len(self._unreachable)
             if down_count > node_count / 2:
                 parts.append(f"{down_count} of {node_count} nodes cannot be reached, so a majority may be down")
+            # Each node is quoted only once.
             if self._quoted is None or self._quoted.address != refusal.address:
                 parts.append(f"{refusal.address} answered {refusal.text}")
         if self._quoted is not None:
@@ -123,6 +129,7 @@ def rejection_of(error: RpcError, *, method: str, address: str) -> Rejected:
         return Rejected(text, code="unsupported")
     error = with_reason_and_field(error)
     # The protocol says "events" where the caller's argument is named after the method, such as "transfers".
+    # For example, "events[2].amount" in "create_transfers+echo" becomes "transfers[2].amount".
     argument = method.removeprefix("create_").partition("+")[0]
     field = re.sub("^events", argument, error.field)
     if isinstance(error.rewind, tuple):

@@ -113,6 +113,7 @@ def arguments_of(request: HttpRequest, route: Route) -> dict[str, object]:
     if "query" in route.types:
         given["query"] = query_of(request, route.types["query"])
     elif "?" in request.raw_path:
+        # This route takes no query. ApiInput has no fields, so this call refuses any parameter.
         query_of(request, ApiInput)
     return given
 
@@ -154,8 +155,10 @@ def _parse_query(text: str, kind: type[Query]) -> Query:
 
 @cache
 def _types_of(kind: type[msgspec.Struct]) -> dict[str, type]:
+    """Return the plain type of each query parameter, such as `list` for `Annotated[list[str], ...]`."""
+    # The first step removes `Annotated`, and the second removes type arguments such as `[str]`.
     bare = {field.encode_name: getattr(field.type, "__origin__", field.type) for field in msgspec.structs.fields(kind)}
-    return {name: get_origin(kind) or kind for name, kind in bare.items()}
+    return {name: get_origin(field_type) or field_type for name, field_type in bare.items()}
 
 
 def _typed(text: str, kind: type) -> object:

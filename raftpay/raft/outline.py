@@ -38,6 +38,7 @@ class TermStarts:
     """Tracks where the terms of one node's log begin. It starts with those of `snapshot`."""
 
     def __init__(self, snapshot: SnapshotInfo | None) -> None:
+        # Every log starts with the same entry 1, of term 0. Without a snapshot, the outline begins there.
         self._snapshot_index = 1 if snapshot is None else snapshot.index
         if snapshot is not None and snapshot.header.term_starts:
             self._starts = _decoder.decode(snapshot.header.term_starts)
@@ -47,6 +48,8 @@ class TermStarts:
 
     def begin_at(self, index: int, term: int) -> None:
         """Start afresh with this entry, as if nothing were known of the entries before it."""
+        # The term's first command may lie before this entry. A `command_index` other than 0 keeps `append` from taking
+        # a later command for the first, and the `command_crc` stays 0, which means unknown.
         self._starts = [TermStart(term=term, first_index=index, command_index=index)]
 
     def read(self, journal: Journal) -> None:
@@ -104,6 +107,7 @@ def read_committed_ns(journal: Journal) -> int:
 
 def intact_outlines(journal: SalvagedJournal, snapshot: SnapshotInfo | None, current_term: int) -> list[LogOutline]:
     """Return an outline for each unbroken run of entries in a damaged log. The first run continues the snapshot."""
+    # Without a snapshot, the first run continues entry 1, with which every log starts.
     base = EntryId(log_index=1, term=0)
     if snapshot is not None:
         base = EntryId(log_index=snapshot.index, term=snapshot.term)
@@ -165,6 +169,8 @@ def _try_find_shared_conflict(ours: LogOutline, theirs: LogOutline) -> int | Non
 
 def _try_find_second_leader(ours: LogOutline, theirs: LogOutline) -> int | None:
     """Return the index of a term's first command if the logs begin that term differently, as under two leaders."""
+    # A `command_crc` of 0 means that the term has no command yet, or that its first command is unknown. Such a start
+    # proves nothing, so a term is compared only if both sides have a crc.
     our_starts = {start.term: start for start in ours.starts if start.command_crc}
     for their_start in theirs.starts:
         our_start = our_starts.get(their_start.term)

@@ -196,10 +196,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                     return
                 if self._certificate and not self._is_dialled:
                     self._expiry = chain_expiry(peer_chain(self._tls))
+            # Our side has just finished. From now on, `_verdict` collects what the server sends.
             if self._is_dialled and self._verdict is None:
                 self._verdict = b""
                 return
             received = self._decrypt()
+            # An alert would have raised an error in `_decrypt`, so a whole record means that the server accepts us.
             if self._verdict is not None and not _is_whole_record(self._verdict):
                 return
         except ssl.SSLWantReadError:
@@ -362,10 +364,12 @@ class Handshakes:
         self._loop = asyncio.get_running_loop()
         # The handshakes in progress, oldest first, each with its timeout timer.
         self._under_way: dict[TlsTransport, asyncio.TimerHandle] = {}
-        # `_waiting` has the handshakes that wait for CPU time, and whether each is from a known peer. `_paid_s` is the
-        # time at which they may use the CPU again, and `_turn` is the timer for the next look.
+        # `_waiting` has the handshakes that wait for CPU time, and whether each is from a known peer. `_turn` is the
+        # timer for the next look.
         self._waiting: dict[TlsTransport, bool] = {}
         self._turn: asyncio.TimerHandle | None = None
+        # The time at which handshakes may use the CPU again. This is a token bucket in the form of a timestamp: work
+        # moves it forward, and the further it lies in the past, the more work is allowed at once.
         self._paid_s = 0.0
         # The processor time that handshakes have used since they last paused.
         self._unpaused_s = 0.0
@@ -409,6 +413,7 @@ class Handshakes:
         self._turn = None
         self._unpaused_s = 0.0
         idle_s = self._loop.time() - paused_at_s - (time.thread_time() - processor_s)
+        # The loop had nothing else to do for that long, so the handshakes get extra time.
         self._paid_s -= max(0.0, idle_s) * _IDLE_WEIGHT / HANDSHAKES_SHARE
         # Serve known peers first, and then handshakes that have already begun, since few in a flood get that far.
         # Among equals take the newest, because a client that has waited long may have given up.
@@ -430,6 +435,7 @@ class Handshakes:
         transport.continue_handshake()
         used_s = time.thread_time() - began_s
         self._unpaused_s += used_s
+        # Drop any credit older than UNUSED_S_MAX, and charge this step. At a share of 0.1, 1 ms of work costs 10 ms.
         self._paid_s = max(self._paid_s, self._loop.time() - UNUSED_S_MAX) + used_s / HANDSHAKES_SHARE
 
     def _ended(self, transport: TlsTransport, error: OSError | None) -> None:

@@ -87,10 +87,14 @@ def read_catalog(disk: Disk, name: str) -> Catalog | None:
 class SealedSegments:
     """The in-memory description of all sealed segments, as arrays indexed by segment number.
 
+    An *ordinal* is a position among all rows and refused ids: each segment counts its rows, and then its refused ids.
+    For example, if segment 0 has the rows 0 to 9 and two refused ids, row 10 has the ordinal 12.
+
     One thread appends while others read. A segment becomes visible when it is added to `headers`, which happens last.
     """
 
     def __init__(self) -> None:
+        # The catalog entry of each segment: its manifest and its files.
         self.headers = CatalogEntries()
         # The segments whose rows have not been fetched yet. Readers must not keep this, because it may be replaced.
         self.missing = MissingSegments({})
@@ -120,6 +124,7 @@ class SealedSegments:
         rows = manifest.rows
         time_end = max(header.time_max, self.time_ends[-1] if self.time_ends else 0)
         base = rows.first + manifest.failed.first
+        # The cells are in the order of `_columns`. A span's `last` is its exclusive end, and not its last row.
         cells = (rows.first, rows.last, base, manifest.accounts.last, header.time_min, time_end)
         for column, cell in zip(self._columns, cells, strict=True):
             column.append(cell)
@@ -156,6 +161,7 @@ class SealedSegments:
         return bisect_left(self.time_ends, time, hi=len(self))
 
     def ordinal_of(self, row: int) -> int:
+        """Convert a row's number to its ordinal, by adding the refused ids of all earlier segments."""
         number = self.segment_of_row(row)
         return self.bases[number] + row - self.firsts[number]
 
@@ -169,8 +175,9 @@ class SealedSegments:
         """The range of positions (ordinals) in use. They count each segment's rows, then its refused ids."""
         if not self:
             return range(0)
-        last = self.headers[-1].manifest
-        return range(self.bases[0], last.rows.last + last.failed.last)
+        newest = self.headers[-1].manifest
+        # Each `last` is an exclusive end, so their sum is the first ordinal that is not in use.
+        return range(self.bases[0], newest.rows.last + newest.failed.last)
 
 
 def _encoded(manifest: Manifest, files: list[StateFile]) -> bytes:

@@ -107,11 +107,13 @@ def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
 
 
 def _cache_maps(descriptor: int, size_bytes: int) -> tuple[object, ...]:
-    """Return what the two extensions need to read a file's cached pages on overlayfs, or nothing if that is unsafe.
+    """Return a CacheMap of the file for `native.sealing` and one for `native.paging`, or nothing if that is unsafe.
 
-    They map the file, which counts against a limit on address space. And they call mincore, for which the usual
+    On overlayfs, these two compiled modules need a map to tell which pages they can read without waiting for the disk.
+    A map counts against a limit on address space. It also makes them call mincore, for which the usual
     `SystemCallFilter=@system-service` of a systemd unit kills the process.
     """
+    # systemd sets this variable for each unit that it starts.
     is_systemd_unit = "INVOCATION_ID" in os.environ
     if is_systemd_unit or resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         return ()
@@ -129,9 +131,11 @@ class PagedFile:
     def __init__(self, file: DiskFile, read_cache: ReadCache | None = None, *, start: bytes | None = None) -> None:
         self._file = file
         self._read_cache = read_cache or ReadCache(0)
+        # This object tells this file's pages from those of other files in the shared cache.
         self._owner = object()
         # The file descriptor if compiled code can read the file, or else None.
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
+        # Nothing reads this field. It keeps the maps alive, which the compiled modules find by the descriptor.
         self._cache_maps: tuple[object, ...] = ()
         if read_cache is not None and self.descriptor is not None:
             self._cache_maps = _cache_maps(self.descriptor, file.size())
@@ -139,22 +143,24 @@ class PagedFile:
         self.first_crc = None if start is None else _first_crc_of(start)
 
     def read(self, size: int, offset: int) -> bytes:
+        """Return `size` bytes of content from `offset` on. Only a read within one page goes through the cache."""
         if not size:
             return b""
         first, start = divmod(offset, CONTENT_BYTES)
         if start + size <= CONTENT_BYTES:
             return self._read_cache.page(self._owner, first, self.pages)[start : start + size]
-        count = -(-(start + size) // CONTENT_BYTES)
+        count = -(-(start + size) // CONTENT_BYTES)  # This division rounds up.
         return self.pages(first, count)[start : start + size]
 
     def pieces(self, spans: list[tuple[int, int]]) -> list[bytes]:
         """Read several (size, offset) ranges with one batch of disk reads, bypassing the cache."""
         if self.first_crc is None:
-            self.pages(0)
+            self.pages(0)  # Reading page 0 sets `first_crc`, without which no other page can be verified.
         if self.descriptor is not None:
             found = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
             if found is not None:
                 return found
+        # Without compiled code, or if that gave no result, read the pages here. This also reports any damage.
         numbers: list[int] = []
         cuts: list[slice] = []
         file_bytes = self._file.size()

@@ -86,9 +86,11 @@ class LookupReply:
     def accounts(self) -> Slices[list[AccountRecord | None]]:
         """Read the accounts' details, and then all their balances without yielding, so that those are of one moment."""
         details = yield from self._queries.account_details(self._ids)
+        # Before each further part, count the metadata of the previous one, so that a huge reply is refused early. The
+        # last part is not counted here, because the size of the whole reply is checked when it is sent.
         found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE], details)
         while len(found) < len(self._ids):
-            self._count(len(_encode([one.metadata for one in part if one and one.metadata])))
+            self._count(len(_encode([account.metadata for account in part if account and account.metadata])))
             part = self._queries.lookup_accounts(self._ids[len(found) : len(found) + ROWS_PER_SLICE], details)
             found += part
         return found
@@ -135,8 +137,9 @@ def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[d
         _check_reached(ledger, LedgerPosition(request.progress.row, 0))
     part = ledger.queries.partial_sum(request.query, end, (request.after, request.until))
     progress = yield from part.run(request.progress, request.work_max)
+    # A line has the group's name, the currency, the number of accounts, and the sums of the four balances.
     lines = [(*key, line[0], *map(str, line[1:])) for key, line in part.sums.lines().items()]
-    yield
+    yield  # Let other work run before the reply is encoded.
     position = f"{lineage:x}-{end.row}-{end.account}-{time}"
     return {"lines": lines, "progress": progress, "position": position, "time": time}
 

@@ -99,11 +99,16 @@ class RpcCall:
 
 
 def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
-    """Find the operation that a client's request names, and pass the request to the service."""
+    """Find the operation that a client's request names, and pass the request to the service.
+
+    A write's name may have two suffixes, as in "create_transfers+repeat+echo". "+repeat" marks a batch that is resent
+    after a data loss, and "+echo" asks for the records in the reply.
+    """
     operation = OPERATIONS.get(request.method)
     if operation is None and REPEAT_SUFFIX in request.method:
         method, _, rest = request.method.partition(REPEAT_SUFFIX)
         if method in REPEATABLE_METHODS and rest in ("", RECORDS_SUFFIX):
+            # Start again without "+repeat", and with a `begin` that marks the batch as a repeat.
             begin_request(partial(_begin_repeat, begin), call, msgspec.structs.replace(request, method=method + rest))
             return
     if operation is None and (method := request.method.removesuffix(RECORDS_SUFFIX)) in RECORD_RETURNING_METHODS:
@@ -136,17 +141,20 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
 
 
 _bin_decoder: Final = msgspec.msgpack.Decoder(memoryview)
-_follower_decoder: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Unsigned | None])
+_events_and_after_decoder: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Unsigned | None])
 # A msgpack binary value (bin 8, 16 or 32) starts with one of these bytes.
 _BIN: Final = (0xC4, 0xC5, 0xC6)
+# A msgpack array of one element starts with this byte.
+_ARRAY_OF_ONE: Final = 0x91
 
 
 def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
+    """Check the parameters [events] or [events, after]. `after` is the message id of a write that must come first."""
     data = memoryview(params)
-    if len(data) > 1 and data[0] == 0x91:
+    if len(data) > 1 and data[0] == _ARRAY_OF_ONE:
         return _check_events(data[1:], check)
     try:
-        events, after = _follower_decoder.decode(data)
+        events, after = _events_and_after_decoder.decode(data)
     except (ValueError, RecursionError) as error:  # msgspec's errors are ValueErrors.
         raise ProtocolError("params: expected [events], or [events, the number of a request]") from error
     return msgspec.structs.replace(_check_events(memoryview(events), check), after=after)
