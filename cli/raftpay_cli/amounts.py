@@ -41,7 +41,7 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
                 f"{text!r} is not a number of minor units: with --minor write digits only, at most {AMOUNT_MAX}"
             )
         return int(text)
-    if decimals(currency) > 0 and text != "0" and re.fullmatch(r"[0-9]+", text, re.ASCII):
+    if decimals(currency) > 0 and text != "0" and re.fullmatch(r"[0-9]{1,40}", text, re.ASCII):
         as_minor = format_amount(int(text), currency)
         zeros = "0" * decimals(currency)
         raise money.AmountError(

@@ -46,6 +46,11 @@ def test_what_is_no_amount_is_refused(text: str) -> None:
         parse_amount(text, "EUR", is_minor=False)
 
 
+def test_a_number_with_more_digits_than_python_converts_is_refused_like_any_long_one() -> None:
+    with pytest.raises(AmountError, match="longer than 40 characters"):
+        parse_amount("9" * 5000, "EUR", is_minor=False)
+
+
 @pytest.mark.parametrize("text", ["12.34", "-1", "", "1_000", "92233720368547758070"])
 def test_minor_units_are_digits_only(text: str) -> None:
     with pytest.raises(AmountError):
