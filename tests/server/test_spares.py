@@ -101,10 +101,12 @@ async def test_a_standby_replaces_a_voter_after_the_pause_and_logs_it_once_promo
             await until(lambda: voters(spare.raft.configurations[0]) == ["n2", "n3", "n4"])
 
             # The dead node takes the whole deadline, and a busy machine may miss it for the others too.
-            for deadline_s in (1, 3, 10):
+            # At first, the peers have also heard that node too recently for it to count as down.
+            for deadline_s in (*[1] * 8, 3, 10):
                 told = await command(standby, f"--deadline={deadline_s}", "doctor", "--history")
                 if "spare_unusable" in [one["condition"] for one in told["findings"]]:
                     break
+                await asyncio.sleep(0.5)
             assert [one["step"] for one in told["automatic"]] == ["promote_spare n4", "demote n1"]
             assert "spare_unusable" in [one["condition"] for one in told["findings"]]
             assert steps_of(spare.replica.ledger) == []
