@@ -40,6 +40,8 @@ class KnownHistory:
     last_term: int = 0
     # True if later entries were left out, because they may still be waiting for a synchronous backup.
     is_held_back: bool = False
+    # Damage that did not stop the reading, such as an unreadable snapshot or a ledger whose debits and credits differ.
+    problems: tuple[str, ...] = ()
 
     @property
     def recent_rows(self) -> int:
@@ -159,4 +161,12 @@ def known_history(
     sealed = sealed_history(path)
     recent = list(made.unsealed(len(sealed.manifests)))
     time = max(sealed.time, made.ledger.time)
-    return KnownHistory(sealed.manifests, recent, time, made.last_index, made.last_term, made.is_held_back)
+    return KnownHistory(
+        sealed.manifests,
+        recent,
+        time,
+        last_index=made.last_index,
+        last_term=made.last_term,
+        is_held_back=made.is_held_back,
+        problems=tuple(made.problems),
+    )

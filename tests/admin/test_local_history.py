@@ -206,3 +206,18 @@ def test_an_answer_as_csv_keeps_numbers_numbers_and_text_text(directories: dict[
     done = CliRunner().invoke(root, ["sql", query, "--data", str(directories["n1"]), "--format", "csv"])
 
     assert done.stdout.splitlines() == ["'=a,b,c,d", "-1.50,'@b,,true"]
+
+
+def test_damage_that_the_query_read_past_is_named(tmp_path: Path) -> None:
+    path = node(tmp_path / "n1", sizes=WindowSizes())
+    words = ["--json", "sql", "SELECT count(*) AS n FROM transfers", "--data", str(path)]
+    intact = CliRunner().invoke(root, words)
+    (snapshot,) = path.glob("snapshots/*.snap")
+    snapshot.write_bytes(snapshot.read_bytes()[:-1])
+
+    damaged = CliRunner().invoke(root, words)
+
+    assert "check --deep" not in intact.stderr
+    assert snapshot.name in damaged.stderr
+    assert "the answer may be wrong. `raftpay check --deep`" in damaged.stderr
+    assert (damaged.exit_code, damaged.stdout) == (ExitCode.OK, intact.stdout)

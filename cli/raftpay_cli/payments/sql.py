@@ -13,7 +13,7 @@ from rich.table import Table
 
 from raftpay.admin.local_history import KnownHistory, data_directory, known_history, sealed_history
 from raftpay.admin.probe import TIMEOUT_S
-from raftpay.analytics.sql import MEMORY_BYTES, SqlResult, run_sql
+from raftpay.analytics.sql import DAMAGE_ADVICE, MEMORY_BYTES, SqlResult, run_sql
 from raftpay.client.connections.live_ledger import staleness_warning
 from raftpay.errors import QueryError
 from raftpay.protocol import NodeStatus
@@ -111,6 +111,8 @@ def sql(
     else:
         _show(answer, is_json=settings.is_json)
     say(_coverage(data, history))
+    if history.problems:
+        warn(f"{data}: {'; '.join(history.problems)}. So the answer may be wrong. {DAMAGE_ADVICE}.")
     warning = "" if sealed else _incompleteness(history, leader)
     if warning:
         say(warning)
