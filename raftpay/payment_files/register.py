@@ -217,6 +217,16 @@ def _hashed_name(run_name: str) -> str:
     return _NOT_STORED.sub("_", whole[: RUN_NAME_MAX - len(suffix)]) + suffix
 
 
+def sketch_list_id(sketch_digest: str) -> str:
+    """Return the id of the list of records that holds a sketch."""
+    return f"ids:{sketch_digest}:sketch"
+
+
+def sketch_piece_id(sketch_digest: str, number: int) -> str:
+    """Return the id of one record of that list. The first has the number 1."""
+    return f"{sketch_list_id(sketch_digest)}:{number}"
+
+
 def name_key(stored: str) -> bytes:
     """Return the same value for each form in which a --run name may be stored.
 
@@ -447,11 +457,13 @@ class FileRegister:
         text = sketch.encode()
         step = REFERENCE_LENGTH_MAX
         name = digest(text)
-        await self._record_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
+        await self._record_list(sketch_list_id(name), (text[at : at + step] for at in range(0, len(text), step)))
         return f"file:{run.prefix}:sketch", name
 
     async def sketch(self, run: FileRun) -> Sketch | None:
-        text = "".join(["".join(some) async for some in self._list(f"ids:{run.sketch}:sketch")]) if run.sketch else ""
+        if not run.sketch:
+            return None
+        text = "".join(["".join(pieces) async for pieces in self._list(sketch_list_id(run.sketch))])
         return Sketch.decode(text) if digest(text) == run.sketch else None
 
     async def record(self, notes: Iterable[tuple[str, str]]) -> None:
@@ -490,7 +502,7 @@ class FileRegister:
 
     async def runs_with_sketch(self, digests: Sequence[str]) -> list[FileRun]:
         """Return the latest runs whose sketch has one of these digests, without their progress."""
-        stored = await self.lookup([f"ids:{name}:sketch:1" for name in digests])
+        stored = await self.lookup([sketch_piece_id(name, 1) for name in digests])
         runs = list[FileRun]()
         # A run begins after its sketch is stored, so the search needs no older history.
         for name, since in {name: one.timestamp for name, one in zip(digests, stored, strict=True) if one}.items():

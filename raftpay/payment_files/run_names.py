@@ -20,7 +20,15 @@ from raftpay.ledger import REFERENCE_LENGTH_MAX, Transfer, TransferRecord
 from raftpay.payment_files.fingerprints import Sketch, normal_reference
 from raftpay.payment_files.ids import digest
 from raftpay.payment_files.recent_files import RecentFile, RecentFiles
-from raftpay.payment_files.register import ITEMS_PER_REQUEST, NAMED, FileRegister, FileRun, name_key, recorded_name
+from raftpay.payment_files.register import (
+    ITEMS_PER_REQUEST,
+    NAMED,
+    FileRegister,
+    FileRun,
+    name_key,
+    recorded_name,
+    sketch_piece_id,
+)
 from raftpay.payment_files.spool import CheckedBatches
 
 _ENTRIES_PER_REQUEST: Final = 200
@@ -45,7 +53,7 @@ class _Entry(NamedTuple):
 
     @property
     def piece_ids(self) -> list[str]:
-        return [f"ids:{self.sketch_digest}:sketch:{piece}" for piece in range(1, self.piece_count + 1)]
+        return [sketch_piece_id(self.sketch_digest, piece) for piece in range(1, self.piece_count + 1)]
 
 
 class RunName:

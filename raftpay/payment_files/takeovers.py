@@ -9,7 +9,16 @@ from typing import Final, NamedTuple
 
 from raftpay.payment_files.fingerprints import Sketch
 from raftpay.payment_files.ids import digest
-from raftpay.payment_files.register import DAY_NS, HOUR_NS, REFUSED, UNSETTLED_DAYS, FileRegister, FileRun, RunHit
+from raftpay.payment_files.register import (
+    DAY_NS,
+    HOUR_NS,
+    REFUSED,
+    UNSETTLED_DAYS,
+    FileRegister,
+    FileRun,
+    RunHit,
+    sketch_piece_id,
+)
 
 # The text and the form of the id of a takeover's record. A search by reference finds the text.
 _TAKEOVER: Final = "takeover of a file"
@@ -109,7 +118,7 @@ class Takeovers:
         """
         notes = await self._register.lookup([f"file:{hit.prefix}:sketch" for hit in hits])
         sketched = [(hit.history, note.reference) for hit, note in zip(hits, notes, strict=True) if note]
-        pieces = await self._register.lookup([f"ids:{name}:sketch:1" for _, name in sketched])
+        pieces = await self._register.lookup([sketch_piece_id(name, 1) for _, name in sketched])
         starts = [Sketch.decode_start(piece.reference if piece else "") for piece in pieces]
         shared = sketch.shared_with(starts)
         histories = {
