@@ -4,6 +4,8 @@ With compiled code, a column of texts is a `TextColumn`, or an `InternedTexts` i
 index of ids is a `Names`. None of them keeps a Python object for an account. Without compiled code they are lists and a
 dict. The functions here give the same results for both. They copy what they read, so any thread may use them on cells
 that no longer change.
+
+In this module, a *cell* is one value of a column, and `row` is an account's number.
 """
 
 import sys
@@ -64,7 +66,7 @@ def reserve_ids(index: dict[str, int], total: int) -> None:
 
 
 def index_ids(index: dict[str, int], ids: list[str], first: int) -> None:
-    """Add the ids from number `first` on to the index. An id that is there already does not make it longer."""
+    """Add the ids from number `first` on to the index. A duplicate adds no entry, which lets the caller detect it."""
     if native.IS_COMPILED and isinstance(index, native.Names):
         index.remember(first)
     else:
@@ -72,7 +74,7 @@ def index_ids(index: dict[str, int], ids: list[str], first: int) -> None:
 
 
 def move_to_own_pages(columns: Iterable["list[str] | array[int]"]) -> None:
-    """Prepare columns that have reached LONG_ACCOUNTS for further growth."""
+    """Give each column memory of its own, in which it can grow without being copied. This needs compiled code."""
     if not native.IS_COMPILED:
         return
     for column in columns:
@@ -87,7 +89,9 @@ def texts_between(column: list[str], first: int, last: int) -> list[str]:
         return column[first:last]
     if last - first <= _PIECE_ACCOUNTS:
         return column.part(first, last)
-    return joined_texts(column.part(at, min(at + _PIECE_ACCOUNTS, last)) for at in range(first, last, _PIECE_ACCOUNTS))
+    return joined_texts(
+        column.part(start, min(start + _PIECE_ACCOUNTS, last)) for start in range(first, last, _PIECE_ACCOUNTS)
+    )
 
 
 def encodable_texts(column: list[str], first: int, last: int) -> list[str]:
@@ -137,8 +141,10 @@ def numbered(column: list[str], first: int, last: int) -> tuple[list[str], "arra
 
 def number_texts(texts: Sequence[str]) -> tuple[list[str], "array[int]"]:
     """Return the distinct texts in order of appearance, and each text as an index into them."""
-    places = dict(zip(dict.fromkeys(texts), count()))
-    return list(places), zeros("i", len(texts)) if len(places) == 1 else array("i", map(places.__getitem__, texts))
+    index_by_text = dict(zip(dict.fromkeys(texts), count()))
+    return list(index_by_text), zeros("i", len(texts)) if len(index_by_text) == 1 else array(
+        "i", map(index_by_text.__getitem__, texts)
+    )
 
 
 def extend_numbered(column: list[str], texts: list[str], numbers: "array[int]") -> None:
@@ -163,7 +169,7 @@ class SparseColumn(Generic[Cell]):
     def __init__(self) -> None:
         # The values by account number, in parts that are keyed by `row // _PART_ACCOUNTS`.
         self._parts: dict[int, dict[int, Cell]] = {}
-        # No copy shares the parts with these keys, so they can be changed in place.
+        # The keys of the parts that no copy shares. Only these parts may be changed in place.
         self._owned: set[int] = set()
 
     def __len__(self) -> int:
@@ -192,6 +198,7 @@ class SparseColumn(Generic[Cell]):
             yield from ((row, part[row]) for row in sorted(part) if first <= row < last)
 
     def copy(self) -> "SparseColumn[Cell]":
+        """Return a copy that shares all parts with this column. Each of the two copies a part before changing it."""
         copy = SparseColumn[Cell]()
         copy._parts = self._parts.copy()
         self._owned = set()

@@ -1,7 +1,8 @@
 """The reference and the metadata that each account was opened with. They never change, and no transfer needs them.
 
 Accounts are divided into *groups* of a fixed size. The details of a full group leave memory once a snapshot has written
-them to a table file. Each block of that file has PAGE_ACCOUNTS accounts, so one read gives the details of an account.
+them to a table file (table_files.py). Each block of that file is a *page* of PAGE_ACCOUNTS accounts, so one read gives
+the details of an account. In this module, `row` is an account's number, and `place` is its index within its group.
 
 On the event loop, use `read`, which never waits for the disk. The other methods give the same answers, but may wait.
 """
@@ -68,6 +69,7 @@ class AccountDetails:
         return isinstance(self._groups[row // self.group_accounts], TableRef)
 
     def of(self, row: int) -> Details:
+        """Return the account's details. This blocks on the disk if they are in a file and have not been prefetched."""
         number, place = divmod(row, self.group_accounts)
         group = self._groups[number]
         if isinstance(group, _Group):
@@ -86,26 +88,27 @@ class AccountDetails:
             return [(yield from self._read_one(rows[0]))]
         if not self.has_files:
             return [*map(self.of, rows)]
-        found: list[Details] = []
+        details: list[Details] = []
         for first in range(0, len(rows), _READ_AT_ONCE):
             if first:
                 yield
             places = [divmod(row, self.group_accounts) for row in rows[first : first + _READ_AT_ONCE]]
-            groups = {number: self._groups[number] for number, _ in places}
+            groups = {group_number: self._groups[group_number] for group_number, _ in places}
+            # Maps (group number, page number) to the file and the block to read, so that each page is read once.
             wanted = {
-                (number, place // PAGE_ACCOUNTS): (group, place // PAGE_ACCOUNTS)
-                for number, place in places
-                if isinstance(group := groups[number], TableRef)
+                (group_number, place // PAGE_ACCOUNTS): (group, place // PAGE_ACCOUNTS)
+                for group_number, place in places
+                if isinstance(group := groups[group_number], TableRef)
             }
             blocks = (yield from self._table_files.cached_blocks([*wanted.values()])) if wanted else []
             pages = dict(zip(wanted, map(_page, blocks), strict=True))
-            for number, place in places:
-                if isinstance(group := groups[number], _Group):
-                    found.append((group.references[place], group.metadata[place]))
+            for group_number, place in places:
+                if isinstance(group := groups[group_number], _Group):
+                    details.append((group.references[place], group.metadata[place]))
                 else:
-                    references, metadata = pages[number, place // PAGE_ACCOUNTS]
-                    found.append((references[place % PAGE_ACCOUNTS], metadata[place % PAGE_ACCOUNTS]))
-        return found
+                    references, metadata = pages[group_number, place // PAGE_ACCOUNTS]
+                    details.append((references[place % PAGE_ACCOUNTS], metadata[place % PAGE_ACCOUNTS]))
+        return details
 
     def _read_one(self, row: int) -> Slices[Details]:
         """Do what `read` does, but faster for the usual lookup of one balance."""
@@ -137,11 +140,13 @@ class AccountDetails:
                 references.extend(texts_between(group.references, start, end))
                 metadata.extend(texts_between(group.metadata, start, end))
                 continue
-            at = start - start % PAGE_ACCOUNTS
-            for page in map(_page, self._table_files.blocks(group, at // PAGE_ACCOUNTS, -(-end // PAGE_ACCOUNTS))):
-                references.extend(page[0][max(0, start - at) : end - at])
-                metadata.extend(page[1][max(0, start - at) : end - at])
-                at += PAGE_ACCOUNTS
+            page_start = start - start % PAGE_ACCOUNTS
+            for page in map(
+                _page, self._table_files.blocks(group, page_start // PAGE_ACCOUNTS, -(-end // PAGE_ACCOUNTS))
+            ):
+                references.extend(page[0][max(0, start - page_start) : end - page_start])
+                metadata.extend(page[1][max(0, start - page_start) : end - page_start])
+                page_start += PAGE_ACCOUNTS
         return references, metadata
 
     def metadata_bytes(self, first: int, last: int) -> int:
@@ -193,7 +198,7 @@ class AccountDetails:
     # ---- files
 
     def store(self, number: int) -> Generator[None, None, TableRef]:
-        """Move a full group from memory to a file unless it is there, and return the file. This changes no answer."""
+        """Move the full group `number` from memory to a table file, unless it is in one already. Return the file."""
         group = self._groups[number]
         if isinstance(group, _Group):
             assert len(group.references) == self.group_accounts
@@ -223,4 +228,5 @@ def _pages(group: _Group) -> Iterable[bytes]:
 
 
 def _page(block: bytes) -> tuple[list[str], list[str]]:
+    """Decode a block of a group's file into the references and the metadata of its accounts."""
     return _decode(block) if block else _EMPTY_PAGE

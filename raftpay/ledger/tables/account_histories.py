@@ -1,12 +1,13 @@
-"""The index of the rows in memory that touched each account.
+"""The index of the ledger's rows in memory that touched each account. ledger_tables.py adds every new transfer and
+expiry to it, and the queries use it to list an account's transfers and to compute its past balances.
 
 An account's *history* lists its row numbers, plus a checkpoint of its four balances after every CHECKPOINT_ROWS-th row.
 Other past balances are recomputed from a checkpoint, or from the current balances. That takes 18 bytes per transfer
-instead of 64. An account without rows in memory has no history.
+instead of 64. An account without rows in memory has no history. A *position* is an index into one history.
 
-Rows below RowStore.base are read from disk, so their numbers are *dead* weight in a history. They are trimmed from an
-active account at its next checkpoint. The histories that have only dead rows are removed gradually, because there may
-be hundreds of thousands of them.
+Rows below RowStore.base are read from disk, so their entries in a history are useless, or *dead*. They are trimmed from
+an active account at its next checkpoint. The histories that have only dead rows are removed gradually, because there
+may be hundreds of thousands of them.
 """
 
 from array import array
@@ -69,6 +70,8 @@ class RowLists:
             return
         checkpoints = self.checkpoints.setdefault(account, array("q"))
         checkpoints.extend(column[account] for column in self._balances)
+        # Remove dead rows in multiples of CHECKPOINT_ROWS, so that the remaining checkpoints stay aligned. Each
+        # checkpoint takes four numbers.
         del rows[: dead & ~CHECKPOINT_MASK], checkpoints[: dead // CHECKPOINT_ROWS * 4]
 
     def roll_back(self, account: int) -> None:
@@ -82,6 +85,7 @@ class RowLists:
 
     @property
     def untrimmed(self) -> int:
+        """Return how many histories the current pass of `trim` has yet to visit."""
         return len(self._untrimmed)
 
     def begin_trimming(self) -> None:
@@ -167,7 +171,7 @@ class AccountHistories:
         block = transfers.block_of(rows[position])
         timestamp = block.timestamps[rows[position] - block.first]
         if transfers.is_out_of_order:
-            for block, offset in transfers.places(rows[behind] for behind in range(position, len(rows))):
+            for block, offset in transfers.places(rows[later] for later in range(position, len(rows))):
                 timestamp = min(timestamp, block.timestamps[offset])
                 if block.flags[offset] != EXPIRY:
                     break
@@ -177,35 +181,37 @@ class AccountHistories:
         """Return the account's balances after the rows at `positions`, ascending indexes into its row list."""
         rows = self.rows[account]
         answers = list[Balances]()
-        # `balances` are those after the first `done` rows.
+        # `balances` are those after the first `done` rows. `done` starts so far back that the first position is always
+        # computed from stored balances.
         balances = (0, 0, 0, 0)
         done = -CHECKPOINT_ROWS
         for position in positions:
             count = position + 1
             sign = 1
-            # Go on from the previous answer, or go back from the next checkpoint if that is nearer.
-            known = min(count + -count % CHECKPOINT_ROWS, len(rows))
-            if known - count < count - done:
-                balances = self._stored(account, known)
-                done = known
+            # Go on from the previous answer, or go back from the next stored balances if those are nearer. They are at
+            # the next multiple of CHECKPOINT_ROWS, or else after the account's last row.
+            stored_count = min(count + -count % CHECKPOINT_ROWS, len(rows))
+            if stored_count - count < count - done:
+                balances = self._stored_balances(account, stored_count)
+                done = stored_count
                 sign = -1
             for block, offset in self._transfers.places(rows[min(done, count) : max(done, count)]):
-                balances = _moved(balances, account, block, offset, sign)
+                balances = _with_row_applied(balances, account, block, offset, sign)
             done = count
             answers.append(balances)
         return answers
 
-    def _stored(self, account: int, count: int) -> Balances:
+    def _stored_balances(self, account: int, count: int) -> Balances:
         """Return the balances after the account's first `count` rows, which are all its rows or end at a checkpoint."""
         if count & CHECKPOINT_MASK:
-            dp, d, cp, c = self._accounts.balance_columns()
-            return dp[account], d[account], cp[account], c[account]
+            pending_debits, posted_debits, pending_credits, posted_credits = self._accounts.balance_columns()
+            return pending_debits[account], posted_debits[account], pending_credits[account], posted_credits[account]
         end = count // CHECKPOINT_ROWS * 4
         debits_pending, debits_posted, credits_pending, credits_posted = self.rows.checkpoints[account][end - 4 : end]
         return debits_pending, debits_posted, credits_pending, credits_posted
 
 
-def _moved(balances: Balances, account: int, block: RowBlock, offset: int, sign: int) -> Balances:
+def _with_row_applied(balances: Balances, account: int, block: RowBlock, offset: int, sign: int) -> Balances:
     """Return the account's balances with the effect of a row added (`sign` is 1) or subtracted (-1)."""
     debits_pending, debits_posted, credits_pending, credits_posted = balances
     pending, posted = block.change(offset)

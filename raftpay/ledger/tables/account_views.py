@@ -9,6 +9,9 @@ Taking a view copies nothing. Instead, an account's values are saved before its 
    view. Every change that the copy includes was saved before, so any thread can read while commands are applied.
 4. A view refers to the `SavedValues` that was newest when it was taken, and each of those refers to the next. So saved
    values are freed as soon as no view needs them, and a view that is kept keeps all later ones in memory.
+
+For example, an account's balance is 100 when view 1 is taken. Two payments raise it to 130 and then to 150. Only the
+first payment saves a value, the 100. A reader of view 1 copies 150, and overwrites it with 100.
 """
 
 from array import array
@@ -38,17 +41,23 @@ class SavedValues:
         # An entry's account number is appended after its values, so that another thread never sees half an entry.
         self.accounts = array("i")
         self.columns = tuple(array(column.typecode) for column in columns)
+        # The SavedValues that records the later changes, or None while this one is the newest.
         self.following: SavedValues | None = None
 
 
 class Selection:
-    """Some accounts in ascending order. native/tables/accounts.pxi has a compiled version of this class."""
+    """The ascending account numbers that one read asks for. native/tables/accounts.pxi has a compiled version."""
 
     def __init__(self, accounts: AccountNumbers) -> None:
+        # Gives each account's index in the selection. For a range, that is the distance from the range's start.
         self._places = accounts if isinstance(accounts, range) else dict(zip(accounts, count()))
 
     def undo(self, found: list["array[int]"], accounts: "array[int]", saved: list["array[int]"], start: int) -> None:
-        """Overwrite the selected accounts' cells in `found` with their first saved values from entry `start` on."""
+        """Overwrite the selected accounts' cells in `found` with their first saved values from entry `start` on.
+
+        `found` has columns with one cell for each selected account. `accounts` and `saved` are the account numbers and
+        the matching columns of a `SavedValues`. Entries are visited newest first, so the oldest value wins.
+        """
         places = self._places
         for entry in reversed(range(start, len(accounts))):
             if (account := accounts[entry]) in places:
@@ -78,7 +87,9 @@ class AccountsView:
         self._count = count
         self._columns = columns
         self._saved = saved
+        # The entries of `saved` from this index on were saved after this view was taken.
         self._start = len(saved.accounts)
+        # Copies of the two sparse columns of `Accounts`, as they were when this view was taken.
         self.first_limits, self.changed_metadata = sparse
 
     def __len__(self) -> int:
@@ -94,7 +105,7 @@ class AccountsView:
         return debits_pending, debits_posted, credits_pending, credits_posted
 
     def column(self, index: int, accounts: AccountNumbers) -> "array[int]":
-        """Return only that column of `values` which has this index."""
+        """Return one of the columns that `values` returns. `index` is its position there, such as LIMITS."""
         return self._read(accounts, (index,))[0]
 
     def columns(self, indexes: Sequence[int], accounts: AccountNumbers) -> list["array[int]"]:
@@ -111,22 +122,24 @@ class AccountsView:
         return array("i", (account for account, stamp in enumerate(stamps, first) if stamp >= number))
 
     def _read(self, accounts: AccountNumbers, indexes: Sequence[int]) -> list["array[int]"]:
-        known = accounts[: bisect_left(accounts, self._count)]
-        found = [_cells_of(self._columns[index], known) for index in indexes]
+        """Return the columns with these `indexes`, each with the cells that `accounts` had when the view was taken."""
+        existing = accounts[: bisect_left(accounts, self._count)]
+        result = [_cells_of(self._columns[index], existing) for index in indexes]
         chain = [self._saved]
         while (following := chain[-1].following) is not None:
             chain.append(following)
-        selection = (native.applying.Selection if native.IS_COMPILED else Selection)(known)
+        selection = (native.applying.Selection if native.IS_COMPILED else Selection)(existing)
         for saved in reversed(chain):
             start = self._start if saved is self._saved else 0
-            selection.undo(found, saved.accounts, [saved.columns[index] for index in indexes], start)
-        for cells in found:
-            cells.extend(zeros(cells.typecode, len(accounts) - len(known)))
-        return found
+            selection.undo(result, saved.accounts, [saved.columns[index] for index in indexes], start)
+        for cells in result:
+            cells.extend(zeros(cells.typecode, len(accounts) - len(existing)))
+        return result
 
 
 def set_cells(columns: list["array[int]"], span: range, accounts: "array[int]", values: list["array[int]"]) -> None:
     """Store the values of `accounts` in columns that have a cell for each account of `span`."""
+    # `undo` writes the given values over the accounts' cells, which is just what is needed here.
     (native.applying.Selection if native.IS_COMPILED else Selection)(span).undo(columns, accounts, values, 0)
 
 

@@ -6,6 +6,9 @@ account costs no Python object (account_columns.py).
 
 Only an account's balances, limit, guards and metadata ever change. Whoever changes one of them must call `save` first,
 so that views of earlier moments stay right (account_views.py).
+
+In this module, `row` always means an account's number. Only `first_row` and `first_rows` refer to the ledger's rows,
+which are its transfers, expiries and notes (row.py).
 """
 
 import sys
@@ -51,6 +54,7 @@ class PackedAccounts(Struct, frozen=True, array_like=True):
     # Each of these two has the distinct texts, and for each account a 32-bit index into them.
     currencies: tuple[list[str], bytes]
     callers: tuple[list[str], bytes]
+    # Each of the remaining fields is a column of `Accounts`, in the form that `pack_numbers` returns.
     codes: bytes
     flags: bytes
     created_at: bytes
@@ -113,8 +117,9 @@ class Accounts:
         self.debits_posted = array("q")
         self.credits_pending = array("q")
         self.credits_posted = array("q")
-        # These three serve the views, and are not replicated state: the number of the newest view, the number that it
-        # had at each account's last change, and the newest of the values that were saved before a change.
+        # These three serve the views (account_views.py), and are not replicated state. `view_number` is the number of
+        # the newest view. `stamps` has, for each account, the `view_number` at its last change or its opening. `saved`
+        # collects the values that accounts had before they changed.
         self.view_number = 0
         self.stamps = array("I")
         self.saved = SavedValues(self._viewed_columns())
@@ -157,7 +162,10 @@ class Accounts:
             column.pop()
 
     def note_grown(self, before: int) -> None:
-        """Prepare the columns for further growth if they have just become long. They had `before` accounts."""
+        """Call this after adding accounts to a table that had `before` of them.
+
+        When the table reaches LONG_ACCOUNTS, its columns get memory in which they can grow without being copied.
+        """
         if before < LONG_ACCOUNTS <= len(self.ids):
             move_to_own_pages(self._all_columns())
 
@@ -170,6 +178,7 @@ class Accounts:
         return *self.balance_columns(), self.limits, self.guards
 
     def _viewed_columns(self) -> tuple["array[int]", ...]:
+        """Return the columns that a view reads, in the order that the indexes in account_views.py assume."""
         return *self.mutable_columns(), self.stamps
 
     def _fixed_numbers(self) -> tuple["array[int]", ...]:
@@ -182,6 +191,7 @@ class Accounts:
 
     def save(self, row: int) -> None:
         """Keep the account's values for the existing views. Call this before changing any of them."""
+        # If the stamp is current, the account was saved or opened after the newest view, so no view needs its values.
         if self.stamps[row] != self.view_number:
             debits_pending, debits_posted, credits_pending, credits_posted, limits, guards, stamps = self.saved.columns
             debits_pending.append(self.debits_pending[row])
@@ -208,12 +218,12 @@ class Accounts:
 
     def packed(self, first: int, last: int) -> PackedAccounts:
         """Return the columns of the accounts [first, last) that never change. Any thread may call this."""
-        currencies, of_currencies = numbered(self.currencies, first, last)
-        callers, of_callers = numbered(self.callers, first, last)
+        currencies, currency_indexes = numbered(self.currencies, first, last)
+        callers, caller_indexes = numbered(self.callers, first, last)
         return PackedAccounts(
             pack_texts(texts_between(self.ids, first, last)),
-            (currencies, pack_numbers(of_currencies)),
-            (callers, pack_numbers(of_callers)),
+            (currencies, pack_numbers(currency_indexes)),
+            (callers, pack_numbers(caller_indexes)),
             *(pack_numbers(column[first:last]) for column in self._fixed_numbers()),
         )
 
@@ -256,15 +266,18 @@ class Accounts:
     # Single accounts.
 
     def set_limit(self, row: int, limit: int) -> None:
+        """Change the account's overdraft limit, and remember the limit that it was opened with."""
         self.save(row)
         self.first_limits[row] = self.first_limit(row)
         self.limits[row] = limit
 
     def first_limit(self, row: int) -> int:
+        """Return the overdraft limit that the account was opened with."""
         limit = self.first_limits.get(row)
         return self.limits[row] if limit is None else limit
 
     def metadata_of(self, row: int) -> str:
+        """Return the account's current metadata as JSON text. This may block on the disk."""
         changed = self.changed_metadata.get(row)
         return self.details.metadata(row) if changed is None else changed
 
@@ -275,7 +288,11 @@ class Accounts:
         return "frozen" if guards & FROZEN else "open"
 
     def record(self, row: int, details: Details | None = None) -> AccountRecord:
-        """Return the account as it is now. Without `details`, which `AccountDetails.read` gives, this may wait."""
+        """Return the account as it is now.
+
+        `details` is its reference and first metadata, from `AccountDetails.read`. Without them, this may block on the
+        disk.
+        """
         reference, metadata = details or self.details.of(row)
         changed = self.changed_metadata.get(row)
         return AccountRecord(

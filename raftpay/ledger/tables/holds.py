@@ -1,7 +1,9 @@
 """Tracks holds (pending transfers): their statuses, their order of expiry, and the open holds of blocks that have left
 memory. ledger_tables.py opens and ends holds, and moves the balances.
 
-Holds are numbered in order of creation, and a hold's number is called its *slot*.
+Holds are numbered in order of creation, and a hold's number is called its *slot*. A hold is also a row of the ledger,
+whose field `link` has the slot. Rows are kept in *blocks* of a few thousand (row.py), and a block is dropped from
+memory once it is on disk.
 
 An open hold stays in memory when its block is dropped, because it can still be posted or voided, or expire. These
 *retained* holds are kept as columns, in parts, because there may be a million of them. A part never changes. Once half
@@ -58,7 +60,10 @@ def status_after(flags: int) -> int:
 
 
 def place_of(slots: "array[int]", slot: int) -> int:
-    """Return the index of a hold's status in PendingTable.statuses, or -1 if the status has left memory."""
+    """Return the index of a hold's status in PendingTable.statuses, or -1 if the status has left memory.
+
+    `slots` is PendingTable.slots. If it is [3, 7, 10], the statuses are those of the holds 3, 7, 10, 11, 12 and so on.
+    """
     if slot >= slots[-1]:
         return len(slots) - 1 + slot - slots[-1]
     place = bisect_left(slots, slot)
@@ -104,7 +109,7 @@ class Deadlines:
     def due(self, time: int, start: int = 0, end: int = 1 << 62) -> list[tuple[int, int]]:
         """Return (deadline, hold number) of the open holds that are due at `time`, earliest first.
 
-        Only the heap's entries from `start` to `end` are examined.
+        Only the heap's entries from index `start` to `end` are examined. By default, that is all of them.
         """
         return sorted(entry for entry in self._heap[start:end] if entry[0] <= time and self._is_open(entry))
 
@@ -130,7 +135,7 @@ class PendingTable:
     def __init__(self, first_slot: int) -> None:
         # `statuses` has one entry per hold in memory. An entry changes once, from PENDING_OPEN to its final value.
         # `slots` gives the hold numbers of the first entries, ascending. The remaining entries are numbered
-        # consecutively after the last of those.
+        # consecutively from the last number in `slots` on. `place_of` has an example.
         self.statuses = array("B")
         self.slots = array("q", [first_slot])
         # The statuses, by hold number, that were read from disk because the current command names those holds.
@@ -207,8 +212,9 @@ class PendingTable:
         its own entry in `self.slots`.
         """
         start = bisect_left(self.slots, first)
-        dense = self.slots[-1]
-        if last > dense:
+        # From this hold number on, every hold has a status, and none needs an entry in `slots`.
+        first_consecutive = self.slots[-1]
+        if last > first_consecutive:
             self.statuses[start : place_of(self.slots, last)] = array("B", statuses)
             self.slots[start:] = kept + array("q", [last])
         else:
@@ -254,6 +260,7 @@ class RetainedPart:
         return self.cells.at(place, self.rows[place])
 
     def only(self, is_kept: Sequence[int]) -> "RetainedPart":
+        """Return a copy with only those holds whose entry in `is_kept` is 1."""
         return RetainedPart(selected(self.rows, is_kept), self.cells.only(is_kept))
 
 
@@ -285,7 +292,7 @@ class RetainedHolds:
         return self._parts[number]
 
     def part_from(self, row: int) -> RetainedPart | None:
-        """Return the first group of kept holds that has a hold at row number `row` or later, or None."""
+        """Return the first part that has a hold at row number `row` or later, or None."""
         number = bisect_left(self._parts, row, key=lambda part: part.rows[-1])
         return self._parts[number] if number < len(self._parts) else None
 
@@ -301,9 +308,9 @@ class RetainedHolds:
         """Join the part `number` with the following one, if both exist and are small."""
         if not 0 <= number < len(self._parts) - 1:
             return
-        one, other = self._parts[number : number + 2]
-        if len(one) + len(other) <= _JOINED_HOLDS_MAX:
-            self._parts[number] = RetainedPart(one.rows + other.rows, join_columns((one.cells, other.cells)))
+        part, following = self._parts[number : number + 2]
+        if len(part) + len(following) <= _JOINED_HOLDS_MAX:
+            self._parts[number] = RetainedPart(part.rows + following.rows, join_columns((part.cells, following.cells)))
             self._open_counts[number] += self._open_counts[number + 1]
             self._remove(number + 1)
 
@@ -341,16 +348,16 @@ class RetainedHolds:
 
         Call this only between commands. If many parts are due, some stay in `thinned` for the next call.
         """
-        holds_left = _SHRUNK_HOLDS_MAX
+        budget = _SHRUNK_HOLDS_MAX
         # The last part comes first, so that removing or joining a part changes no index that is still to be visited.
         for number in sorted(self.thinned, reverse=True):
-            if holds_left <= 0:
+            if budget <= 0:
                 break
             self.thinned.remove(number)
             if 2 * self._open_counts[number] > len(self._parts[number]):
                 continue
             self.shrinks += 1
-            holds_left -= len(self._parts[number])
+            budget -= len(self._parts[number])
             self._parts[number] = keep_open(self._parts[number])
             assert len(self._parts[number]) == self._open_counts[number]
             if self._open_counts[number]:

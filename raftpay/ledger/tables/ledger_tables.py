@@ -3,6 +3,10 @@
 The modules in rules/ make all checks, and then call `enter`, which adds a row and never refuses. `roll_back_to` undoes
 rows in reverse order, so a linked chain needs no separate undo log. native/tables/rows.pxi makes the same changes to
 the same tables in compiled code.
+
+A *row* is a transfer, the expiry of a hold, or a note of another event (row.py). A *linked chain* is a run of transfers
+or accounts that succeed or fail together. A hold's rows never change, so an adjustment or a partial capture ends the
+hold's current row and adds a *successor*, a new row that reserves the rest (system_rows.py).
 """
 
 from collections.abc import Callable
@@ -50,11 +54,13 @@ from raftpay.ledger.tables.row_store import RowStore
 from raftpay.ledger.tables.settings import SettingsTable
 from raftpay.ledger.types import Access, Account, Transfer
 
+# The keys of two replicated settings (settings.py), in which the ledger records facts about itself.
 _USES_CARDS: Final = "ledger/cards"
 _VERSION_MIN: Final = "ledger/version_min"
 
 # Expiry rows are added with this placeholder transfer, because no client sends an expiry.
 _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
+# `count_work` calls the `on_progress` listeners once in this many calls.
 _STEPS_PER_PROGRESS: Final = 128
 
 
@@ -110,6 +116,7 @@ class LedgerTables:
         self.caller = self.prefix = self.transaction_id = ""
         # False while applying a request that is repeated after data loss, because its refused ids must stay usable.
         self.spends_ids = True
+        # `steps` counts the calls of `count_work`. The listeners let a node keep Raft alive during a long command.
         self.steps = 0
         self.on_progress: list[Callable[[], None]] = []
 
@@ -200,6 +207,8 @@ class LedgerTables:
 
         `debit` and `credit` are account numbers, and `amount` is what actually moves. `target` is the transfer being
         posted, voided, reversed or expired. If the new row reserves the rest of a hold, `target` is that hold.
+
+        `hold_total` and `expires_at` are the row's fields of those names (LedgerRow), and are 0 for most rows.
         """
         transfers = self.transfers
         accounts = self.accounts
@@ -217,7 +226,9 @@ class LedgerTables:
             if target is not None and not flags & PENDING:
                 _assert_fits_target(target, flags, debit, credit, amount)
                 target_id, target_amount = target.id, target.amount
-            link = self._note_kind(row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target)
+            link = self._update_holds_and_refunds(
+                row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target
+            )
             self._move(debit, credit, balance_change(flags, amount, target_amount))
             if step := _change_in_empty_holds(flags, amount, target_amount):
                 self.pendings.count_empty_hold(debit, credit, step)
@@ -225,7 +236,7 @@ class LedgerTables:
             self._move(debit, credit, (0, amount))
         if amount and not flags & UNLIMITED:
             self._assert_within_limits(debit, credit)
-        self._note_row(row, event.id, flags, timestamp)
+        self._register_row(row, event.id, flags, timestamp)
         block.ids.append(event.id)
         block.references.append(event.reference)
         block.target_ids.append(target_id)
@@ -254,10 +265,16 @@ class LedgerTables:
         self.histories.add(row, debit=debit, credit=credit)
 
     def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
-        """Add a row that reserves the rest of a hold. Call it right after adding the adjustment or partial capture."""
+        """Add a row that reserves the rest of a hold. Call it right after adding the adjustment or partial capture.
+
+        `rest` is the amount to reserve, and `total` is that plus all that was captured. `expires_at` is the deadline in
+        nanoseconds, or 0 for never.
+        """
         block = self.transfers.open
         time = self.transfers.last_timestamp
+        # The successor takes LINKED from the row that was just added, so that a chain continues past it.
         flags = SUCCESSOR | (hold.flags & MAKER_ONLY) | (block.flags[-1] & LINKED)
+        # The remaining time in seconds, rounded up.
         timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
         event = Transfer(
             next_successor_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s
@@ -313,7 +330,8 @@ class LedgerTables:
         if transaction_id:
             transfers.rows[transaction_id] = row
 
-    def _note_row(self, row: int, id_: str, flags: int, timestamp: int) -> None:
+    def _register_row(self, row: int, id_: str, flags: int, timestamp: int) -> None:
+        """Record a new row in the id index or in the count of expiries, and remember its timestamp."""
         transfers = self.transfers
         if flags == EXPIRY:
             transfers.expiries += 1
@@ -326,7 +344,9 @@ class LedgerTables:
             if flags & IMPORTED and timestamp < transfers.last_expiry_at:
                 transfers.is_out_of_order = True
 
-    def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None) -> int:
+    def _update_holds_and_refunds(
+        self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None
+    ) -> int:
         """Open or end a hold, or count a refund, as the new row's flags require.
 
         Returns the row's `link`: the number of the new hold, or else the row number of the target.
@@ -381,6 +401,7 @@ class LedgerTables:
         self.transfers.last_timestamp = last_timestamp
 
     def _roll_back(self) -> None:
+        """Undo the newest row, and its effects on the balances and the other tables."""
         transfers = self.transfers
         row = len(transfers) - 1
         ledger_row = transfers.ledger_row(row)
@@ -411,12 +432,17 @@ class LedgerTables:
         transfers.pop()
 
     def _roll_back_successor(self, hold: str, ending: LedgerRow) -> None:
+        """Make the row that `ending` ended the newest row of the hold again.
+
+        `ending` is the adjustment or partial capture that came just before the successor that is being undone.
+        """
         if ending.target_id == hold:
-            del self.transfers.newest[hold]
+            del self.transfers.newest[hold]  # A hold that has only its original row has no entry.
         else:
             self.transfers.newest[hold] = ending.link
 
     def _roll_back_settlement(self, settlement: LedgerRow) -> None:
+        """Reopen the hold that a post or void ended. After a void, close again any accounts that the hold closed."""
         target = self.transfers.find(settlement.target_id)
         assert target is not None, "its target was found in this command"
         self.pendings.roll_back_end(target.link)
@@ -427,10 +453,11 @@ class LedgerTables:
     def release_due(self, time: int) -> None:
         """Expire the holds that are due at `time`, earliest first, up to a fixed number per command."""
         for _ in range(EXPIRIES_PER_COMMAND_MAX):
-            first = self.pendings.deadlines.first()
-            if first is None or first[0] > time:
+            # This is (deadline, hold number) of the open hold that expires next.
+            earliest = self.pendings.deadlines.first()
+            if earliest is None or earliest[0] > time:
                 return
-            self.expire(self.transfers.open_pending(first[1]), time)
+            self.expire(self.transfers.open_pending(earliest[1]), time)
 
     def expire(self, hold: LedgerRow, time: int) -> None:
         """Add the expiry row of a hold. This also clears the current caller, because an expiry has no caller."""

@@ -1,12 +1,14 @@
-"""Tracks how much of each transfer its reversals have refunded.
-
-Since command version 4, this table counts only the reversals in memory. The others are read from disk when needed.
-Before that version, it has an entry for every transfer that was ever reversed. Copying a million entries for a snapshot
-would block the node too long, so the entries are kept in copy-on-write parts that a snapshot can share.
+"""Tracks how much of each transfer its reversals have refunded, so that the rules can refuse too large a refund.
 
 A reversal can be reversed in turn. The *net* refund of a transfer is the sum of its reversals, minus the sum of their
-reversals, plus the sum of the reversals of those, and so on. The net refund can always be derived from the rows, so
-neither snapshots nor digests store it.
+reversals, plus the sum of the reversals of those, and so on. For example, 30 of a payment is refunded, and 10 of that
+refund is then reversed. The payment's refunded amount is 30, its *reversed refunds* are 10, and its net refund is 20.
+The net refund can always be derived from the rows, so neither snapshots nor digests store it.
+
+Since command version 4, this table counts only the reversals in memory. The others are *prefetched*: read from disk
+just before a command that needs them. Before that version, the table has an entry for every transfer that was ever
+reversed. Copying a million entries for a snapshot would block the node too long, so the entries are kept in
+copy-on-write parts that a snapshot can share.
 """
 
 from collections.abc import Container, Iterable, Iterator, Sequence
@@ -44,12 +46,14 @@ class ReversedAmounts:
         self.reversed_refunds: dict[int, int] = {}
         # Counts the changes to `reversed_refunds`, so that a suspended query can tell whether its result is outdated.
         self.reversed_refund_changes = 0
+        # The number of entries at which `reversed_refunds` counts as full.
         self._trim_at = _CACHED_MAX
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         return entries_of(list(self._parts.values()))
 
     def of(self, row: int) -> int:
+        """Return the sum of the transfer's reversals, both those in memory and the prefetched ones."""
         return self.in_memory(row) + self.prefetched.get(row, 0)
 
     def net(self, row: int) -> int:
@@ -80,6 +84,7 @@ class ReversedAmounts:
             self._trim_at = len(self.reversed_refunds) + _CACHED_MAX
 
     def in_memory(self, row: int) -> int:
+        """Return the transfer's refunded amount without the prefetched reversals."""
         part = self._parts.get(row // _PART_ROWS)
         return part.get(row, 0) if part else 0
 
@@ -112,6 +117,7 @@ class ReversedAmounts:
             self._own_part(row // _PART_ROWS)[row] = amount
 
     def _own_part(self, number: int) -> AmountsByRow:
+        """Return a part that may be changed. It is created if it is missing, and copied if a snapshot shares it."""
         if number in self._shared:
             self._shared.remove(number)
             self._parts[number] = self._parts[number].copy()

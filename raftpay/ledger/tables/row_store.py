@@ -4,6 +4,11 @@ the extension is available.
 Rows are appended to the last block, which is called the open block. They are removed when their linked chain rolls
 back, or with their whole block once it is on disk. ledger_tables.py adds and rolls back rows, snapshot/window.py closes
 and drops blocks, and query/recent_history.py reads them.
+
+A *row* is a transfer, the expiry of a hold, or a note of another event, and a *block* has a few thousand consecutive
+rows as columns (row.py). The open holds of a dropped block are *retained* in memory, and a hold's number is its *slot*
+(holds.py). A *successor* is a later row of a hold that was adjusted or partly captured (system_rows.py). Rows that a
+command needs from disk are *prefetched* before it is applied (query/history.py).
 """
 
 from array import array
@@ -38,6 +43,7 @@ def id_rows(id_of: Callable[[int], str]) -> MutableMapping[str, int]:
 
 
 def rows_of(block: RowBlock) -> "array[int]":
+    """Return the row numbers of the block."""
     if native.IS_COMPILED:
         return native.applying.row_numbers(block.first, block.end)
     return array("q", range(block.first, block.end))
@@ -48,6 +54,7 @@ def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]"
     if native.IS_COMPILED and isinstance(rows, native.IdRows):
         rows.forget(ids, numbers)
     else:
+        # A deque of length 0 runs the deletions without a Python loop. Rows with an empty id are not in the index.
         deque(map(rows.__delitem__, filter(None, ids)), maxlen=0)
 
 
@@ -205,6 +212,7 @@ class RowStore:
 
     def legs_of(self, note: LedgerRow) -> list[LedgerRow]:
         """Return the legs of a transaction that the current command reverses."""
+        # `note` is the row that ends the transaction. It follows the legs, and its link is the row of the first leg.
         if note.row < self.firsts[0]:
             return self.prefetched_legs[note.id]
         return [self.ledger_row(row) for row in range(note.link, note.row)]
@@ -228,7 +236,7 @@ class RowStore:
         """
         for ancestor in self.ancestors(target):
             self.reversed_amounts.add_reversed_refund(ancestor.row, amount)
-            amount = -amount
+            amount = -amount  # The levels count towards a net refund with alternating signs.
 
     def note_ended(self, pending: LedgerRow, count: int) -> None:
         """Record that a hold has ended (`count` is 1) or was reopened (-1), so that ended holds can be freed."""

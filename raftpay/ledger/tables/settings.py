@@ -5,10 +5,11 @@ Settings are part of the state, so they are in snapshots, digests and backups. A
 an audit event carries it (rules/admin_actions.py). A key has the form `KIND/NAME`, and the server package decides who
 may write which kind.
 
-Since command version 6, settings also record the value dates that a replay had to drop, so that a retry with the
-original date still gets EXISTS. There is one setting per dropped date, with the timestamps of the first and the last
-transfer that lost this date. Any transfer in that time range without a value date is taken to match the date. That
-keeps the state small however many transfers were affected.
+After a loss, a *replay* makes the lost transfers again (rules/replays.py). It may have to store a transfer without its
+value date, which is called *redating*. Since command version 6, settings record those dates, so that a retry with the
+original date still gets the result EXISTS. There is one setting `redated/DAY` per dropped date, with the timestamps of
+the first and the last transfer that lost this date. Any transfer in that time range without a value date is taken to
+match the date. That keeps the state small however many transfers were affected.
 """
 
 from collections import Counter
@@ -42,13 +43,16 @@ class SettingsTable:
         return self._hash.to_bytes(_HASH_BYTES) if self.values else b""
 
     def change(self, asked: SetSetting) -> SettingResult:
-        """Change a setting, or return why not. A retry of a change that was already made succeeds."""
-        found = self.values.get(asked.key, b"")
-        if found == asked.value:
+        """Change a setting, or return why not. A retry of a change that was already made succeeds.
+
+        Unless `asked.expected` is None, the current value must equal it. A missing setting has the value b"".
+        """
+        current = self.values.get(asked.key, b"")
+        if current == asked.value:
             return SettingResult.DONE
-        if asked.expected is not None and found != asked.expected:
+        if asked.expected is not None and current != asked.expected:
             return SettingResult.CONFLICT
-        is_full = not found and self._counts[_kind_of(asked.key)] >= SETTINGS_OF_KIND_MAX
+        is_full = not current and self._counts[_kind_of(asked.key)] >= SETTINGS_OF_KIND_MAX
         if is_full or len(asked.key) + len(asked.value) > SETTING_BYTES_MAX:
             return SettingResult.NO_ROOM
         self.put(asked.key, asked.value)
@@ -56,13 +60,14 @@ class SettingsTable:
 
     def put(self, key: str, value: bytes) -> None:
         """Store a setting without checking any limit. An empty value removes the key."""
-        if found := self.values.pop(key, b""):
-            self._count(key, found, -1)
+        if previous := self.values.pop(key, b""):
+            self._count(key, previous, -1)
         if value:
             self.values[key] = value
             self._count(key, value, 1)
 
     def _count(self, key: str, value: bytes, step: int) -> None:
+        """Add a setting to the counts and the hash (`step` is 1), or remove it (-1). The same XOR does both."""
         self._counts[_kind_of(key)] += step
         self._hash ^= int.from_bytes(blake2b(msgpack.encode((key, value)), digest_size=_HASH_BYTES).digest())
 
@@ -74,17 +79,19 @@ def _kind_of(key: str) -> str:
 def note_redated(settings: SettingsTable, row: LedgerRow, day: int) -> None:
     """Record that a replay after data loss had to store this row without its original value date, `day`."""
     first, _ = _span(settings, day) or (row.timestamp, 0)
-    settings.put(_key(day), b"%d %d" % (first, row.timestamp))
+    settings.put(_redated_key(day), b"%d %d" % (first, row.timestamp))
 
 
 def was_redated(settings: SettingsTable, row: LedgerRow, day: int) -> bool:
+    """Return whether the row counts as one from which a replay dropped the value date `day`."""
     span = _span(settings, day)
     return bool(span) and not row.value_date and span[0] <= row.timestamp <= span[1]
 
 
 def _span(settings: SettingsTable, day: int) -> list[int]:
-    return [int(timestamp) for timestamp in settings.values.get(_key(day), b"").split()]
+    """Return the timestamps of the first and the last row that lost the value date `day`, or [] if none did."""
+    return [int(timestamp) for timestamp in settings.values.get(_redated_key(day), b"").split()]
 
 
-def _key(day: int) -> str:
+def _redated_key(day: int) -> str:
     return f"redated/{day}"

@@ -28,6 +28,8 @@ class AccountGroups(NamedTuple):
     An account counts if its id starts with `prefix` but not with `hidden`. Its group's name is its id up to the
     `depth`-th colon, but at least the whole prefix. Only groups with `after < name <= until` count. An empty `after` or
     `until` sets no bound.
+
+    For example, the account "shop:eu:17" is in the group "shop:" at depth 1, and in "shop:eu:" at depth 2.
     """
 
     prefix: str = ""
@@ -59,6 +61,8 @@ class GroupSums:
     def __init__(self, accounts: Accounts, groups: AccountGroups) -> None:
         self._accounts = accounts
         self._groups = groups
+        # A *line* has the totals of one group in one currency: the number of accounts, and then the sums of debits
+        # pending, debits posted, credits pending and credits posted.
         self._lines: dict[tuple[str, str], list[int]] = {}
 
     def __len__(self) -> int:
@@ -76,25 +80,27 @@ class GroupSums:
 
     def add_present(self, first: int, end: int) -> None:
         """Add the current balances of the accounts [first, end)."""
-        dp, d, cp, c = self._accounts.balance_columns()
+        debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
         for account in range(first, end):
             if line := self._line_of(account):
                 line[0] += 1
-                line[1] += dp[account]
-                line[2] += d[account]
-                line[3] += cp[account]
-                line[4] += c[account]
+                line[1] += debits_pending[account]
+                line[2] += debits_posted[account]
+                line[3] += credits_pending[account]
+                line[4] += credits_posted[account]
 
     def subtract(self, moves: Moves, first: int, end: int) -> None:
         """Subtract the effect that the rows in `moves` had on the accounts [first, end)."""
         for debit, credit, flags, amount, reserved in zip(*moves, strict=True):
             pending, posted = balance_change(flags, amount, reserved)
+            # A line has the pending debits at index 1 and the pending credits at 3. The posted sum follows each.
             for column, account in ((1, debit), (3, credit)):
                 if first <= account < end and (line := self._line_of(account)):
                     line[column] -= pending
                     line[column + 1] -= posted
 
     def _line_of(self, account: int) -> list[int] | None:
+        """Return the line to which the account belongs, creating it if needed, or None if the account is not summed."""
         name = self._groups.name_of(self._accounts.ids[account])
         return None if name is None else self._lines.setdefault((name, self._accounts.currencies[account]), [0] * 5)
 
@@ -117,15 +123,15 @@ def trial_balance(accounts: Accounts, transfers: RowStore) -> Slices[list[Curren
 
     Rows that arrive later are subtracted. Raises NotCommitted if such a row leaves memory before it was subtracted.
     """
-    count = len(accounts)
+    account_count = len(accounts)
     sums = new_sums(accounts, AccountGroups())
-    for first in range(0, count, _ACCOUNTS_AT_ONCE):
+    for first in range(0, account_count, _ACCOUNTS_AT_ONCE):
         if first:
-            seen = len(transfers)
+            first_new_row = len(transfers)
             yield
-            if seen < transfers.firsts[0]:
+            if first_new_row < transfers.firsts[0]:
                 raise NotCommitted("the ledger moved on too far while its accounts were summed; ask again")
-            for moves in moves_in_memory(transfers, seen, len(transfers)):
-                sums.subtract(moves, first, count)
-        sums.add_present(first, min(count, first + _ACCOUNTS_AT_ONCE))
+            for moves in moves_in_memory(transfers, first_new_row, len(transfers)):
+                sums.subtract(moves, first, account_count)
+        sums.add_present(first, min(account_count, first + _ACCOUNTS_AT_ONCE))
     return [CurrencyTotals(currency, *line) for (_, currency), line in sorted(sums.lines().items())]
