@@ -1,8 +1,10 @@
 """Writes the accounts of a large ledger to table files, so that a snapshot costs only what has changed, and loads them.
+writer.py and loader.py call this module. A *table file* is an immutable file that several snapshots can share.
 
-Each full group of accounts (tables/account_details.py) has three files. Two are written once: the columns that never
-change, and the details. The third is the *base* of the values that change. It has the balances at the snapshot's oldest
-segment boundary, from which the loader replays the rows, and the current limits, guards and metadata.
+Accounts are divided by number into *groups* of a fixed size, and each full group has three files. Two are written once:
+the columns that never change, and the details (references and first metadata). The third is the *base* of the values
+that change. It has the current limits, guards (status bits) and metadata, and the *opening* balances: those at the
+snapshot's oldest segment boundary, from which the loader replays the transfers.
 
 A snapshot writes the values that have changed since the last one to a *change file*, which has a block for each group.
 
@@ -14,6 +16,9 @@ A snapshot writes the values that have changed since the last one to a *change f
 
 So the change files have about half the size of the bases at most, there are about 32 of them at most, and a change is
 written about three times in all.
+
+A *view* gives the accounts' values at one moment, and views are numbered in order (tables/account_views.py). In this
+module, `rows` are account numbers, and `number` is the number of a group.
 """
 
 from array import array
@@ -31,21 +36,25 @@ from raftpay.ledger.tables.account_columns import SparseColumn, pack_numbers, un
 from raftpay.ledger.tables.account_views import GUARDS, LIMITS, AccountsView, set_cells
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 
+# The ratios of rules 2 and 3 above.
 _CHANGE_FILES_PER_BASES: Final = 64
 _REWRITTEN_PER_BYTE: Final = 2
-# A base of zeros has almost no bytes, but takes time. So every base counts as at least this large for each account.
+# A base of zeros has almost no bytes, but writing it still takes time. So a base counts as at least this many bytes for
+# each account.
 _BASE_BYTES_MIN: Final = 8
 
 
 class _Values(Struct, frozen=True, array_like=True):
     """A block with values of some accounts of one group. A column that has only zeros is stored as empty bytes."""
 
-    # The accounts to which `balances` belong, and those to which `limits` and `guards` belong. None means all.
+    # `paid` has the packed numbers of the accounts to which `balances` belong, and `edited` of those to which `limits`
+    # and `guards` belong. None means the whole group, and b"" means no account.
     paid: bytes | None = b""
     balances: tuple[bytes, bytes, bytes, bytes] = (b"", b"", b"", b"")
     edited: bytes | None = b""
     limits: bytes = b""
     guards: bytes = b""
+    # (account number, value) pairs: the original overdraft limit if it was changed, and the metadata if it was changed.
     first_limits: list[tuple[int, int]] = []
     metadata: list[tuple[int, str]] = []
 
@@ -56,7 +65,11 @@ _decode_columns: Final = msgpack.Decoder(PackedAccounts).decode
 
 
 class Moment(NamedTuple):
-    """What is remembered of a snapshot to find the later changes: the numbers of its two views, and its metadata."""
+    """What is remembered of a snapshot, so that a later snapshot can find what has changed since.
+
+    `opening` and `now` are the numbers of its views at the oldest segment boundary and at the snapshot itself.
+    `metadata` is the accounts' `changed_metadata` at the snapshot.
+    """
 
     opening: int
     now: int
@@ -76,8 +89,10 @@ class AccountLayout:
     changes: Mapping[int, TableRef] = field(default_factory=dict)
     # The serial number of the change file that is not closed yet, or 0.
     open_serial: int = 0
+    # The moment of this snapshot, or None in the empty layout with which a ledger begins.
     moment: Moment | None = None
-    # For each group, the moment since which that file has its changes. It is empty after a load, which closes the file.
+    # For each group, the moment since which the open change file has the group's changes. This is empty after a
+    # snapshot was loaded, so the next snapshot closes that file instead of replacing it.
     starts: Sequence[Moment] = ()
 
     @property
@@ -87,7 +102,10 @@ class AccountLayout:
 
 
 class _Changed(NamedTuple):
-    """The accounts of one group whose opening balances, or whose other values, may have changed since `start`."""
+    """The accounts of one group that may have changed since `start`.
+
+    `paid` has those whose opening balances may differ, and `edited` those whose other values may differ.
+    """
 
     paid: "array[int]"
     edited: "array[int]"
@@ -106,7 +124,10 @@ def _has_intact_values(group: StoredGroup, layout: AccountLayout, intact: Contai
 
 
 class AccountFileWriter:
-    """Writes the files for one snapshot. `opening` is the view at its oldest segment boundary."""
+    """Writes the account files for one snapshot.
+
+    `opening` is the view of the accounts at its oldest segment boundary, and `now` is the view at the snapshot itself.
+    """
 
     def __init__(self, files: TableFiles, accounts: Accounts, opening: AccountsView, now: AccountsView) -> None:
         self._files = files
@@ -116,10 +137,10 @@ class AccountFileWriter:
         self._size = accounts.details.group_accounts
 
     def write(self, old: AccountLayout) -> Generator[None, None, AccountLayout]:
-        """Write what the files of `old` lack, and replace those that are lost. Return the new layout."""
+        """Bring the previous snapshot's files, `old`, up to date, and replace lost ones. Return the new layout."""
         intact = self._files.intact_digests()
         moment = Moment.of(self._opening, self._now)
-        earlier_groups, starts, due = self._continued(old)
+        earlier_groups, starts, due_for_base = self._replace_or_close(old)
         serial = max(old.changes, default=0) + 1
         groups = list[StoredGroup]()
         # The changes of each group that keeps its base. They go into the change file with the new serial number.
@@ -128,11 +149,11 @@ class AccountFileWriter:
             group = earlier_groups[number] if number < len(earlier_groups) else None
             columns = yield from self._columns_file(number, group, intact)
             details = yield from self._accounts.details.store(number)
-            if group is not None and number not in due and _has_intact_values(group, old, intact):
-                accounts = self._changed(number, starts[number])
-                if 2 * accounts.count_max < self._size:
-                    changed[number] = accounts
-                    serials = (*group.changes, serial) if accounts.count_max else group.changes
+            if group is not None and number not in due_for_base and _has_intact_values(group, old, intact):
+                group_changes = self._changed(number, starts[number])
+                if 2 * group_changes.count_max < self._size:
+                    changed[number] = group_changes
+                    serials = (*group.changes, serial) if group_changes.count_max else group.changes
                     groups.append(StoredGroup(columns, details, group.base, serials))
                     yield
                     continue
@@ -163,16 +184,17 @@ class AccountFileWriter:
             files[new_serial] = yield from self._files.write("changes", self._changes(changed))
         return files
 
-    def _continued(self, old: AccountLayout) -> tuple[Sequence[StoredGroup], Sequence[Moment], set[int]]:
-        """Replace or close the newest change file.
+    def _replace_or_close(self, old: AccountLayout) -> tuple[Sequence[StoredGroup], Sequence[Moment], set[int]]:
+        """Decide whether the open change file is replaced or closed (rules 2 and 3 of the module's docstring).
 
-        Returns the groups to build on, the moment that each of them has reached, and those that are due for a new base.
+        Returns the groups to build on, for each the moment from which its changes must now be written, and the numbers
+        of the groups that are due for a new base.
         """
         starts = [] if old.moment is None else [old.moment] * len(old.groups)
         if not old.open_serial:
             return old.groups, starts, set()
-        costs = [max(group.base.size_bytes, _BASE_BYTES_MIN * self._size) for group in old.groups]
-        closed_bytes_min = max(sum(costs) // _CHANGE_FILES_PER_BASES, min(costs) // _REWRITTEN_PER_BYTE)
+        base_bytes = [max(group.base.size_bytes, _BASE_BYTES_MIN * self._size) for group in old.groups]
+        closed_bytes_min = max(sum(base_bytes) // _CHANGE_FILES_PER_BASES, min(base_bytes) // _REWRITTEN_PER_BYTE)
         size_bytes = old.changes[old.open_serial].size_bytes
         if old.starts and size_bytes < closed_bytes_min:
             # Replace the file: go back to the moment at which it began, as if no group had it.
@@ -188,11 +210,12 @@ class AccountFileWriter:
         for _, number in oldest_first:
             if owed_bytes <= 0:
                 break
-            owed_bytes -= costs[number]
+            owed_bytes -= base_bytes[number]
             due.add(number)
         return old.groups, starts, due
 
     def _rows(self, number: int) -> range:
+        """Return the account numbers of a group."""
         return range(number * self._size, (number + 1) * self._size)
 
     def _changed(self, number: int, start: Moment) -> _Changed:
@@ -203,6 +226,7 @@ class AccountFileWriter:
         return _Changed(paid, self._now.changed_since(start.now, rows.start, rows.stop), start)
 
     def _base(self, number: int) -> Iterator[bytes]:
+        """Yield the blocks of a group's base: one with the values of all accounts, and then any changed metadata."""
         rows = self._rows(number)
         first_limits = [*self._now.first_limits.items(rows.start, rows.stop)]
         yield _encode(self._values(rows, rows, first_limits, []))
@@ -210,6 +234,7 @@ class AccountFileWriter:
             yield _encode(_Values(metadata=pairs))
 
     def _changes(self, changed: Mapping[int, _Changed]) -> Iterator[bytes]:
+        """Yield the blocks of a change file. Block n belongs to group n, and is empty if that group has no changes."""
         limits = self._now.first_limits
         texts = self._now.changed_metadata
         has_limits = bool(limits)
@@ -239,13 +264,22 @@ class AccountFileWriter:
     ) -> _Values:
         balances = (b"",) * 4 if not paid else map(_packed_unless_zero, self._opening.balances(paid))
         limits, guards = map(_packed_unless_zero, self._now.columns((LIMITS, GUARDS), edited))
-        one, two, three, four = balances
+        debits_pending, debits_posted, credits_pending, credits_posted = balances
         return _Values(
-            _packed_rows(paid), (one, two, three, four), _packed_rows(edited), limits, guards, first_limits, metadata
+            _packed_rows(paid),
+            (debits_pending, debits_posted, credits_pending, credits_posted),
+            _packed_rows(edited),
+            limits,
+            guards,
+            first_limits,
+            metadata,
         )
 
     def replayed(self, number: int) -> ReplayedPart:
-        """Return what lets the loader check the balances to which the snapshot's rows lead in one group."""
+        """Return a hash of a group's current balances, which the loader must reach by replaying the transfers.
+
+        It covers the accounts that have changed since the opening, or the whole group if at least half have.
+        """
         rows = self._rows(number)
         changed = self._now.changed_since(self._opening.number, rows.start, rows.stop)
         checked = changed if 2 * len(changed) < len(rows) else rows
@@ -264,8 +298,8 @@ def load_group(files: TableFiles, accounts: Accounts, group: StoredGroup, change
     for serial in group.changes:
         blocks += files.blocks(changes[serial], number, number + 1)
     for values in map(_decode_values, blocks):
-        _set(columns, range(4), rows, values.paid, values.balances)
-        _set(columns, (LIMITS, GUARDS), rows, values.edited, (values.limits, values.guards))
+        _store_values(columns, range(4), rows, values.paid, values.balances)
+        _store_values(columns, (LIMITS, GUARDS), rows, values.edited, (values.limits, values.guards))
         accounts.first_limits.update(values.first_limits)
         accounts.changed_metadata.update(values.metadata)
     accounts.extend_packed(_decode_columns(b"".join(files.blocks(group.columns))), columns)
@@ -278,18 +312,20 @@ def follows_from_rows(view: AccountsView, group_accounts: int, part: ReplayedPar
     return _hash_balances(view, _unpacked_rows(part.accounts, rows)) == part.digest
 
 
-def _set(
+def _store_values(
     columns: list["array[int]"], indexes: Sequence[int], rows: range, chosen: bytes | None, packed: Sequence[bytes]
 ) -> None:
     """Store the packed values of the chosen accounts in those columns of a group that have these indexes."""
-    if not (some := _unpacked_rows(chosen, rows)):
+    if not (accounts := _unpacked_rows(chosen, rows)):
         return
-    found = [_unpacked(columns[index].typecode, data, len(some)) for index, data in zip(indexes, packed, strict=True)]
-    if isinstance(some, range):
-        for index, cells in zip(indexes, found, strict=True):
+    values = [
+        _unpacked(columns[index].typecode, data, len(accounts)) for index, data in zip(indexes, packed, strict=True)
+    ]
+    if isinstance(accounts, range):
+        for index, cells in zip(indexes, values, strict=True):
             columns[index] = cells
     else:
-        set_cells([columns[index] for index in indexes], rows, some, found)
+        set_cells([columns[index] for index in indexes], rows, accounts, values)
 
 
 def _hash_balances(view: AccountsView, rows: AccountNumbers) -> bytes:

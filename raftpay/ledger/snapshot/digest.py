@@ -10,6 +10,9 @@ rows, and so can an account's current metadata.
 
 Nodes compare their state continuously, and cannot hash a million balances each time. They use `sample`, which covers
 everything hashed so far and a rotating part of the mutable state.
+
+A *row* is a transfer, the expiry of a hold, or a note of another event (row.py). To *fold* a block is to add it to a
+running hash: the new hash is that of the old hash followed by the block's bytes.
 """
 
 from array import array
@@ -30,16 +33,18 @@ ACCOUNTS_FOLDED: Final = 4096
 DIGEST_BYTES: Final = 32
 # The full digest yields after hashing this many bytes, which takes about a millisecond.
 _HASHED_BYTES: Final = 1 << 20
-# It reads one column of this many accounts at a time, which is at most as many bytes.
+# The full digest reads one column of this many accounts at a time. A value has at most 8 bytes.
 _HASHED_ACCOUNTS: Final = _HASHED_BYTES // 8
-# The mutable columns are hashed in this order: the guards, the limits, and the four balances.
+# These indexes into `Accounts.mutable_columns` give the order of hashing: the guards, the limits, and the four
+# balances.
 _HASHED_COLUMNS: Final = (5, 4, 0, 1, 2, 3)
 # One partial digest (`sample`) covers this many accounts and this many holds, which takes about a millisecond.
 _SAMPLED_ACCOUNTS: Final = 16_384
 _SAMPLED_PENDINGS: Final = 262_144
-# A block with more metadata than this is hashed as it is closed, so that the command that filled it bears the cost.
+# Hashing a closed block is normally deferred. A block with more metadata than this is hashed at once, so that the
+# command that filled it bears the cost.
 _DEFERRED_METADATA_BYTES_MAX: Final = 1 << 20
-# The columns are hashed in this order: by the version that added them, and text columns first within a version.
+# The columns of rows are hashed in this order: by the version that added them, and within a version text columns first.
 _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
 
 
@@ -96,7 +101,10 @@ class StateHasher:
             self._folded = end
 
     def fold_block(self, block: RowBlock) -> None:
-        """Add a block of rows that has just been closed to the running hash. The work may be left to `history`."""
+        """Add a block of rows that has just been closed to the running hash.
+
+        Since command version 4, the hashing is usually deferred until the next call of `history`.
+        """
         history = self.history()
         if self._tables.v4_start is None:
             self._history = _folded(history, _pack_block(block))
@@ -106,7 +114,7 @@ class StateHasher:
             self.history()
 
     def history(self) -> bytes:
-        """Return the running hash of all closed blocks."""
+        """Return the running hash of all closed blocks, after hashing the deferred block if there is one."""
         if self.deferred is not None:
             # Since command version 4 the hash is SHA-256, which processor instructions make twice as fast as BLAKE2.
             digest = sha256(self._history)
@@ -123,11 +131,11 @@ class StateHasher:
         """
         accounts = self._tables.accounts
         statuses = self._statuses
-        digest = blake2b(self.history() + self._accounts + self._packed_access(), digest_size=8)
-        part = _part(turn, len(accounts), _SAMPLED_ACCOUNTS)
+        digest = blake2b(self.history() + self._accounts + self._packed_access_and_settings(), digest_size=8)
+        part = _slice_of_turn(turn, len(accounts), _SAMPLED_ACCOUNTS)
         for column in (accounts.guards, accounts.limits, *accounts.balance_columns()):
             digest.update(pack_numbers(column[part]))
-        digest.update(pack_numbers(statuses[_part(turn, len(statuses), _SAMPLED_PENDINGS)]))
+        digest.update(pack_numbers(statuses[_slice_of_turn(turn, len(statuses), _SAMPLED_PENDINGS)]))
         return int.from_bytes(digest.digest(), "little") >> 1 or 1
 
     @property
@@ -142,8 +150,9 @@ class StateHasher:
         self.fold_accounts()
         accounts = self._tables.accounts
         transfers = self._tables.transfers
+        # Capture everything before the first yield, because commands may be applied at each yield.
         copies = [
-            self._accounts + self.history() + self._packed_access(),
+            self._accounts + self.history() + self._packed_access_and_settings(),
             pack_numbers(array("Q", (len(accounts), len(transfers), transfers.failed_count))),
             self._pack_accounts(self._folded, len(accounts)),
             _pack_block(transfers.open),
@@ -172,7 +181,7 @@ class StateHasher:
         pendings = self._tables.pendings
         return pendings.statuses if v4_start is None else array("q", (*v4_start, pendings.open_count))
 
-    def _packed_access(self) -> bytes:
+    def _packed_access_and_settings(self) -> bytes:
         """Encode the access list and the settings for hashing.
 
         If they are empty they add no bytes, so a ledger without them has the same digest as in older releases.
@@ -181,12 +190,14 @@ class StateHasher:
         return (msgpack.encode([*access.values()]) if access else b"") + self._tables.settings.digest
 
     def _pack_accounts(self, first: int, last: int) -> bytes:
+        """Encode for hashing the values with which the accounts [first, last) were opened."""
         accounts = self._tables.accounts
-        later = list[bytes]()
+        version_4_columns = list[bytes]()
         references, metadata = accounts.details.between(first, last)
+        # The columns that command version 4 added count only if the range has an account that was opened since then.
         if self._tables.v4_start is not None and last > self._tables.v4_start.account:
             texts = texts_between(accounts.callers, first, last), metadata
-            later = [*map(packed_texts, texts), pack_numbers(accounts.first_rows[first:last])]
+            version_4_columns = [*map(packed_texts, texts), pack_numbers(accounts.first_rows[first:last])]
         return b"".join(
             (
                 packed_texts(texts_between(accounts.ids, first, last)),
@@ -196,7 +207,7 @@ class StateHasher:
                 pack_numbers(accounts.flags[first:last]),
                 pack_numbers(accounts.created_at[first:last]),
                 pack_numbers(accounts.first_limits_of(first, last)),
-                *later,
+                *version_4_columns,
             )
         )
 
@@ -208,7 +219,7 @@ def _hash_in_slices(state: blake2b, data: bytes) -> Slices[None]:
         state.update(memoryview(data)[first : first + _HASHED_BYTES])
 
 
-def _part(turn: int, count: int, size: int) -> slice:
+def _slice_of_turn(turn: int, count: int, size: int) -> slice:
     """Return the slice of `size` values, out of `count`, that is hashed in this turn. The slices rotate."""
     first = turn % max(1, -(-count // size)) * size
     return slice(first, first + size)
@@ -231,6 +242,7 @@ def _packed_links(block: RowBlock) -> bytes:
 
 
 def _packed_column(block: RowBlock, column: Column) -> bytes:
+    """Encode one column of a block for hashing. Text columns newer than the first version are run-length encoded."""
     cells = getattr(block, column.plural)
     if column.type == TEXT and column.since > FIRST_VERSION:
         counts, texts = runs_of(cells, 0, len(cells))
@@ -246,5 +258,6 @@ def _pack_block(block: RowBlock) -> bytes:
     """Encode the block's rows and failed ids as the bytes that the digest hashes."""
     version = block.version
     ids, references, *others = (_packed_column(block, column) for column in _DIGESTED if column.since <= version)
+    # Refusals from before command version 4 have no recorded result, and add no bytes.
     refusals = msgpack.encode(block.refusals) if any(refusal.result for refusal in block.refusals) else b""
     return b"".join((ids, references, packed_texts(block.failed), *others, refusals))

@@ -1,6 +1,8 @@
-"""Writes old open holds to table files, so that a snapshot need not repeat a million of them, and loads them.
+"""Writes old open holds to table files, so that a snapshot need not repeat a million of them, and loads them. writer.py
+and loader.py call this module. A *table file* is an immutable file that several snapshots can share.
 
-A file has the retained holds (tables/holds.py) of a range of rows that were open when it was written. A snapshot has
+A *retained* hold is one that was still open when the rows around it left memory, and a hold's number is its *slot*
+(tables/holds.py). A file has the retained holds of a range of slots that were open when it was written. A snapshot has
 one bit for each, which says whether it is still open.
 
 1. Holds get a file once there are enough of them. The snapshot itself has the newer ones.
@@ -22,18 +24,24 @@ from raftpay.ledger.table_files import TableFiles, TableRef
 from raftpay.ledger.tables.account_columns import pack_numbers, pack_texts, unpack_numbers, unpack_texts
 from raftpay.ledger.tables.holds import PENDING_OPEN, PendingTable, RetainedPart
 
-# A new file has a quarter as many holds as a group has accounts. A rewritten one has at least a quarter of that.
-_SHRINKING: Final = 4
+# A new file has a quarter as many holds as a group has accounts (tables/account_details.py). If fewer than a quarter of
+# that many are left of a file, they join the holds of the next file.
+_SIZE_DIVISOR: Final = 4
+# This table for `bytes.translate` maps a hold's status to 1 if the hold is open, and otherwise to 0.
 _IS_OPEN: Final = bytes(status == PENDING_OPEN for status in range(256))
-# In msgpack, longer bytes than _BIN_16_BYTES_MAX begin with _BIN_32 and their length.
+# In msgpack, a byte string of more than _BIN_16_BYTES_MAX bytes begins with _BIN_32 and a length of four bytes.
 _BIN_16_BYTES_MAX: Final = 0xFFFF
 _BIN_32: Final = b"\xc6"
+# These convert between bytes of 0 or 1 and binary digits, so that `int` can pack them into bits and back.
 _TO_DIGITS: Final = bytes.maketrans(b"\0\1", b"01")
 _FROM_DIGITS: Final = bytes.maketrans(b"01", b"\0\1")
 
 
 class _PackedHolds(Struct, frozen=True, array_like=True):
-    """A block of a file: the row numbers of some holds, and their columns. A column of texts has two items."""
+    """A block of a file: the row numbers of some holds, and their columns.
+
+    A column of numbers is a tuple of one item. A column of texts has the two items that `pack_texts` returns.
+    """
 
     rows: bytes
     columns: Sequence[tuple[bytes, ...]]
@@ -46,7 +54,7 @@ _decode: Final = msgpack.Decoder(_PackedHolds).decode
 def _encoded(holds: _PackedHolds) -> bytes:
     """Return the same bytes as `_encode`, which would hold the GIL while it copies up to 64 MiB of metadata."""
     count = len(holds.columns)
-    # Each column is first encoded as a nil of one byte, and those are cut off.
+    # To get only the header of a msgpack array, encode an array of nils, which take one byte each, and cut those off.
     parts = [_encode((holds.rows, [None] * count))[:-count]]
     for items in holds.columns:
         parts.append(_encode([None] * len(items))[: -len(items)])
@@ -65,6 +73,7 @@ class StoredHolds(NamedTuple):
 
     @property
     def message(self) -> HoldsFile:
+        """Return the file's entry in the snapshot, with `are_open` packed into bits."""
         bits = int(self.are_open.translate(_TO_DIGITS), 2)
         return HoldsFile(self.ref, len(self.slots), bits.to_bytes(-(-len(self.slots) // 8)))
 
@@ -82,39 +91,54 @@ class HoldFileWriter:
         self._files = files
         self._parts = parts
         self._pendings = pendings
-        self._size = max(1, group_accounts // _SHRINKING)
+        # The number of open holds that fills a new file.
+        self._size = max(1, group_accounts // _SIZE_DIVISOR)
 
     def write(self, old: Sequence[StoredHolds]) -> Generator[None, None, list[StoredHolds]]:
-        """Write what the files `old` lack, and replace those that are lost or half ended. Return the new files."""
+        """Bring the files of the previous snapshot, `old`, up to date. Return all files of this snapshot, in order.
+
+        A file is replaced if it is damaged or missing, or if half of its holds have ended. Holds that are in no file
+        yet get new files, except for a remainder that is too small to fill one.
+        """
         intact = self._files.intact_digests()
         stored = list[StoredHolds]()
-        # The holds from number `first` on are in none of the files in `stored`. `loose` counts the open ones so far.
-        first = loose = 0
-        for file in map(self._updated, old):
+        # The holds from number `first` on are in none of the files in `stored`. `unfiled_count` counts the open holds
+        # of the files that were given up since then.
+        first = unfiled_count = 0
+        for file in map(self._with_current_statuses, old):
             yield
-            count = file.are_open.count(1)
-            if 2 * count <= len(file.slots) or file.ref.digest not in intact or 0 < loose * _SHRINKING < self._size:
-                loose += count
+            open_count = file.are_open.count(1)
+            # Give up a file that is half ended or lost, or that must take in the few holds of the files before it.
+            if (
+                2 * open_count <= len(file.slots)
+                or file.ref.digest not in intact
+                or 0 < unfiled_count * _SIZE_DIVISOR < self._size
+            ):
+                unfiled_count += open_count
                 continue
-            if loose:
+            if unfiled_count:
+                # Write the holds between the previous kept file and this one. The remainder joins the last full batch.
                 *full, rest = self._batches(first, file.slots[0])
                 for batch in (*full[:-1], [*(full[-1] if full else ()), *rest]):
                     stored.append((yield from self._write(batch)))
             stored.append(file)
             first = file.slots[-1] + 1
-            loose = 0
+            unfiled_count = 0
+        # The retained holds end at `slots[-1]`. The last batch is not full, so its holds stay in the snapshot itself.
         for batch in self._batches(first, self._pendings.slots[-1])[:-1]:
             stored.append((yield from self._write(batch)))
         return stored
 
-    def _updated(self, file: StoredHolds) -> StoredHolds:
+    def _with_current_statuses(self, file: StoredHolds) -> StoredHolds:
+        """Return `file` with `are_open` set from the statuses that its holds have now."""
         slots = self._pendings.slots
         statuses = self._pendings.statuses
         start = bisect_left(slots, file.slots[0])
         end = bisect_right(slots, file.slots[-1])
         are_open = statuses[start:end].tobytes().translate(_IS_OPEN)
         if slots[start:end] != file.slots:
-            # Memory has other ended holds than the file. No hold opens again, so an equal count means no change.
+            # Memory and the file list different holds, because each has left out some ended ones. An ended hold never
+            # opens again, so an equal count of open holds means that nothing has changed.
             if are_open.count(1) == file.are_open.count(1):
                 return file
             are_open = bytes(map(set(selected(slots[start:end], are_open)).__contains__, file.slots))
@@ -140,7 +164,9 @@ class HoldFileWriter:
                 kept = part.only(is_chosen) if 0 in is_chosen else part
                 slots.extend(kept.cells.links)
                 cells = kept.cells.all[: len(columns_of(kept.cells.version))]
-                columns = [(pack_numbers(one),) if isinstance(one, array) else pack_texts(one) for one in cells]
+                columns = [
+                    (pack_numbers(column),) if isinstance(column, array) else pack_texts(column) for column in cells
+                ]
                 yield _encoded(_PackedHolds(pack_numbers(kept.rows), columns))
 
         ref = yield from self._files.write("holds", blocks())
@@ -163,7 +189,10 @@ def open_holds_between(
 
 
 def load_holds(files: TableFiles, file: HoldsFile) -> tuple[StoredHolds, list[RetainedPart]]:
-    """Return a file as the next snapshot needs it, and its open holds. Raises ValueError if it does not fit."""
+    """Read a file of holds. Return its description, on which the next snapshot builds, and its open holds.
+
+    Raises ValueError if the file's content does not match `file`.
+    """
     are_open = f"{int.from_bytes(file.open_bits):0{file.count}b}".encode().translate(_FROM_DIGITS)
     parts = [_unpacked(_decode(block)) for block in files.blocks(file.ref)]
     if not len(are_open) == file.count == sum(map(len, parts)):
@@ -171,10 +200,10 @@ def load_holds(files: TableFiles, file: HoldsFile) -> tuple[StoredHolds, list[Re
     slots = array("q")
     kept = list[RetainedPart]()
     for part in parts:
-        own = are_open[len(slots) : len(slots) + len(part)]
+        open_in_part = are_open[len(slots) : len(slots) + len(part)]
         slots.extend(part.cells.links)
-        if 1 in own:
-            kept.append(part.only(own) if 0 in own else part)
+        if 1 in open_in_part:
+            kept.append(part.only(open_in_part) if 0 in open_in_part else part)
     return StoredHolds(file.ref, slots, are_open), kept
 
 

@@ -2,6 +2,11 @@
 
 Whatever can be derived is derived again rather than trusted: the id indexes, the account histories, the balances at
 segment boundaries, and the queue of expiries. Everything else is checked for consistency.
+
+The snapshot's format is in messages.py. Its rows (transfers, expiries and notes) come in *blocks* of a few thousand. A
+*boundary* is the point at which a segment begins, and the *opening* balances are those at the oldest boundary. The
+loader applies the rows to the opening balances, and the result must equal the current balances that the snapshot
+records. A *retained* hold is an open hold whose block is only on disk, and a hold's number is its *slot*.
 """
 
 from array import array
@@ -75,9 +80,11 @@ class LoadedTables(NamedTuple):
     """The ledger state that was loaded from a snapshot. For a new ledger, `boundaries` is empty."""
 
     tables: LedgerTables
+    # The running hashes of the state digest.
     fold: HasherState
     boundaries: list[SegmentBoundary]
     time: int
+    # The snapshot's table files, on which the next snapshot builds.
     layout: FileLayout
     # The value for `RowWindow.measured`, if the snapshot has table files.
     measured: tuple[int, int] | None = None
@@ -96,6 +103,7 @@ def load(chunks: Iterable[bytes], sizes: WindowSizes, files: TableFiles | None) 
     Raises DamagedFileError if a table file is damaged or missing. Files of details are not read.
     """
     head, parts = read_ledger_snapshot(chunks)
+    # The head does not store `group_accounts`, which may differ between nodes, so that field is not compared.
     found = structs.replace(WindowSizes(*head.sizes), group_accounts=sizes.group_accounts)
     if found != sizes:
         raise ValueError(f"the ledger snapshot was made with {found}, expected {sizes}")
@@ -123,12 +131,13 @@ class _SnapshotLoader:
         self._retained: list[RetainedPart] = []
         # A RunsPart carries some text columns of the RowsPart that follows it. They wait here for that RowsPart.
         self._later_texts: list[list[str]] = []
+        # The number of open holds according to the Version4Part.
         self._open_count = 0
         # An AccountsPart waits here for the next message, which may be its AccountDetailsPart.
         self._accounts_part: AccountsPart | None = None
-        # The accounts start with their opening balances, of which `_opening_count` have been read so far. Replaying the
-        # rows must lead to the hashes in `_replayed` for the `_filed_count` accounts in table files, and to the
-        # balances in `_final` for the others.
+        # The accounts start with their opening balances, of which `_opening_count` have been read so far. The first
+        # `_filed_count` accounts come from table files, and replaying the rows must lead to the hashes in `_replayed`
+        # for them. For the other accounts, it must lead to the balances in `_final`.
         self._opening_count = self._filed_count = 0
         self._replayed: list[ReplayedPart] = []
         self._final: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
@@ -154,7 +163,7 @@ class _SnapshotLoader:
             tables.transfers.notes = part.notes
             self._open_count = part.open_count
         elif isinstance(part, RunsPart):
-            self._later_texts = [_expanded(unpack_numbers("i", counts), texts) for counts, texts in part.columns]
+            self._later_texts = [_expand_runs(unpack_numbers("i", counts), texts) for counts, texts in part.columns]
         elif isinstance(part, OpeningPart):
             self._set_opening(part)
         elif isinstance(part, StatusesPart):
@@ -177,6 +186,7 @@ class _SnapshotLoader:
             self._add_to_block(part)
 
     def _add_files(self, part: FilesPart) -> None:
+        """Load the accounts and the retained holds from the table files that the snapshot names."""
         accounts = self._tables.accounts
         files = self._files
         if files is None:
@@ -187,7 +197,8 @@ class _SnapshotLoader:
         try:
             for group in part.groups:
                 load_group(files, accounts, group, part.changes)
-                # The first group has now confirmed `group_accounts`. Later calls find that there is room already.
+                # Reserve room only after a group has loaded, which shows that `group_accounts` is not corrupt. The
+                # calls for later groups find that there is room already.
                 reserve_ids(accounts.rows, len(part.groups) * part.group_accounts)
             holds = [load_holds(files, file) for file in part.holds]
         except ValueError as error:
@@ -209,16 +220,18 @@ class _SnapshotLoader:
             raise ValueError(f"the ledger snapshot is corrupt: {error}") from error
 
     def _set_opening(self, part: OpeningPart) -> None:
+        """Store the opening balances of the next accounts. Each balance takes 8 bytes."""
         first = self._opening_count
-        found = [array("q") for _ in self._final]
-        _extend(found, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
-        self._opening_count += len(found[0])
+        opening = [array("q") for _ in self._final]
+        _extend(opening, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
+        self._opening_count += len(opening[0])
         if self._opening_count > len(self._tables.accounts):
             raise ValueError("the ledger snapshot is corrupt: it has opening balances of more accounts than it has")
-        for column, cells in zip(self._tables.accounts.balance_columns(), found, strict=True):
+        for column, cells in zip(self._tables.accounts.balance_columns(), opening, strict=True):
             column[first : self._opening_count] = cells
 
     def _add_to_block(self, part: RowsPart | FailedPart | RefusalsPart) -> None:
+        """Append rows or refused ids to the newest block."""
         if not self._blocks:
             raise ValueError("the ledger snapshot is corrupt: rows come before the first block")
         block = self._blocks[-1]
@@ -231,6 +244,7 @@ class _SnapshotLoader:
         version = self._head.version
         all_texts = [*part.texts, *self._later_texts]
         self._later_texts = []
+        # A snapshot of version n + 1 has the row columns of command version n.
         columns = block.texts(version - 1)
         rows = len(part.texts[0]) if part.texts else 0
         if (found := list(map(len, all_texts))) != [rows] * len(columns):
@@ -238,7 +252,8 @@ class _SnapshotLoader:
         for column, texts in zip(columns, all_texts, strict=True):
             column.extend(texts)
         numbers = block.columns(version - 1)
-        data = _widened(part.columns) if version == 2 else part.columns
+        data = _widen_links(part.columns) if version == 2 else part.columns
+        # A column that is newer than the first version is stored as b"" if all its values are 0.
         for place in range(len(block.columns(FIRST_VERSION)), min(len(numbers), len(data))):
             data[place] = data[place] or bytes(rows * numbers[place].itemsize)
         _extend(numbers, data, rows=rows)
@@ -257,9 +272,9 @@ class _SnapshotLoader:
         self._join_blocks()
         self._check_accounts_of_transfers()
         self._check_pendings()
-        self._number_transfers()
+        self._index_transfers()
         if tables.uses_cards:
-            self._number_successors()
+            self._index_successors()
         self._count_empty_holds()
         self._count_reversed_refunds()
         self._check_boundaries()
@@ -286,34 +301,37 @@ class _SnapshotLoader:
                 continue
             are_pending = _are_pending(block)
             block.pending_rows.extend(compress(range(block.first, block.end), are_pending))
-            own = range(block.first_slot, block.first_slot + len(block.pending_rows))
-            if list(compress(block.links, are_pending)) != list(own):
+            expected_slots = range(block.first_slot, block.first_slot + len(block.pending_rows))
+            if list(compress(block.links, are_pending)) != list(expected_slots):
                 raise ValueError(f"a row of the ledger snapshot, from {block.first} on, has the slot of another row")
         for block, following in pairwise(self._blocks):
-            behind = block.next_block()
-            expected = (behind.first, behind.first_slot, behind.first_failed)
+            expected_block = block.next_block()
+            expected = (expected_block.first, expected_block.first_slot, expected_block.first_failed)
             if (following.first, following.first_slot, following.first_failed) != expected:
                 raise ValueError(
-                    f"a block of the ledger snapshot starts at row {following.first}, expected {behind.first}"
+                    f"a block of the ledger snapshot starts at row {following.first}, expected {expected_block.first}"
                 )
         if not self._blocks:
             raise ValueError("the ledger snapshot has no block")
         transfers.begin_with(self._blocks, dropped_blocks=head.dropped_blocks)
-        slots = transfers.open.first_slot + len(transfers.open.pending_rows) - transfers.first_number
+        hold_count = transfers.open.first_slot + len(transfers.open.pending_rows) - transfers.first_number
         pendings = self._tables.pendings
         if self._tables.v4_start is not None:
+            # Since command version 4, a snapshot has no refunded amounts, and has statuses only for the holds in its
+            # blocks. Recompute the amounts, and prepend the status 0 (PENDING_OPEN) for each retained hold.
             self._tables.evicts_outcomes = True
             transfers.reversed_amounts.begin_with(self._blocks)
             pendings.slots[:] = array(
                 "q", chain(*(kept.cells.links for kept in self._retained), transfers.first_slots[:1])
             )
             pendings.statuses[:0] = array("B", bytes(len(pendings.slots) - 1))
-        found = (len(transfers), transfers.failed_count, slots, pendings.next_slot - transfers.first_number)
+        found = (len(transfers), transfers.failed_count, hold_count, pendings.next_slot - transfers.first_number)
         expected_counts = (head.movements, head.failed, head.pendings, head.pendings)
         if found != expected_counts:
             raise ValueError(f"the tables of the ledger snapshot have {found} rows, its head says {expected_counts}")
 
-    def _number_transfers(self) -> None:
+    def _index_transfers(self) -> None:
+        """Rebuild the index from ids to row numbers and the table of refused ids, and check that no id repeats."""
         tables = self._tables
         transfers = self._tables.transfers
         count = sum(map(len, self._retained))
@@ -326,7 +344,8 @@ class _SnapshotLoader:
         if len(transfers.rows) != count or len(tables.failed_ids) != failed_count:
             raise ValueError("the ledger snapshot has the same transfer id twice")
 
-    def _number_successors(self) -> None:
+    def _index_successors(self) -> None:
+        """Rebuild the index from the id of each adjusted or partly captured hold to its newest row."""
         tables: list[tuple[Sequence[int], RowColumns]] = [(part.rows, part.cells) for part in self._retained]
         tables += [(range(block.first, block.end), block) for block in self._blocks if block.pending_rows]
         for rows, cells in tables:
@@ -339,6 +358,7 @@ class _SnapshotLoader:
         return [*retained, *(block for block in self._blocks if block.pending_rows)]
 
     def _count_empty_holds(self) -> None:
+        """Recount each account's open holds of amount 0."""
         pendings = self._tables.pendings
         for cells in self._cells_with_holds():
             if 0 in cells.amounts:
@@ -372,11 +392,12 @@ class _SnapshotLoader:
         pendings = self._tables.pendings
         transfers = self._tables.transfers
         # Check in small pieces, because one call over ten million statuses would hold the GIL for a tenth of a second.
-        known = bytes(range(EXPIRED + 1))
-        parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
-        if any(part.translate(None, known) for part in parts):
+        valid_statuses = bytes(range(EXPIRED + 1))
+        parts = (pendings.statuses[first_block:last].tobytes() for first_block, last in spans(len(pendings.statuses)))
+        # `translate` deletes the valid statuses, so any byte that remains is invalid.
+        if any(part.translate(None, valid_statuses) for part in parts):
             raise ValueError("a pending transfer of the ledger snapshot has an unknown status")
-        first = self._blocks[0]
+        first_block = self._blocks[0]
         rows = array("q")
         slots = array("q")
         for kept in self._retained:
@@ -386,9 +407,9 @@ class _SnapshotLoader:
             is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
             is_complete = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
         else:
-            is_complete = slots == array("q", pendings.open_slots(first.first_slot))
+            is_complete = slots == array("q", pendings.open_slots(first_block.first_slot))
         are_holds = (all(_are_pending(kept.cells)) for kept in self._retained)
-        are_in_order = (row < following for row, following in pairwise(chain(rows, [first.first])))
+        are_in_order = (row < following for row, following in pairwise(chain(rows, [first_block.first])))
         if not (is_complete and all(are_holds) and all(are_in_order)):
             raise ValueError("the pending transfers kept in the ledger snapshot are not those that are open")
         for kept in self._retained:
@@ -404,6 +425,7 @@ class _SnapshotLoader:
                     yield slot, expires_at or timestamp + timeout_s * NANOSECONDS
 
     def _check_boundaries(self) -> None:
+        """Check that the boundaries are consecutive and start blocks, and that the opening balances are complete."""
         head = self._head
         for number, boundary in enumerate(head.boundaries, start=head.boundaries[0].number if head.boundaries else 0):
             place = boundary.block - head.dropped_blocks
@@ -430,23 +452,27 @@ class _SnapshotLoader:
         self._tables.transfers.base = head.boundaries[0].row
         self._tables.transfers.base_segment = head.boundaries[0].number
         boundaries: list[SegmentBoundary] = []
-        waiting = head.boundaries[::-1]
+        # The boundaries that have not been reached yet, the next one last.
+        unreached = head.boundaries[::-1]
         for number, block in enumerate(self._blocks, start=head.dropped_blocks):
-            if waiting and waiting[-1].block == number:
-                at = waiting.pop()
-                balances = accounts.view(at.accounts)
+            if unreached and unreached[-1].block == number:
+                stored = unreached.pop()
+                balances = accounts.view(stored.accounts)
                 boundaries.append(
-                    SegmentBoundary(at.number, at.block, at.row, at.failed, at.accounts, at.time, balances)
+                    SegmentBoundary(
+                        stored.number, stored.block, stored.row, stored.failed, stored.accounts, stored.time, balances
+                    )
                 )
+            # Blocks before the first boundary are not replayed, because the opening balances already include them.
             if boundaries and native.IS_COMPILED:
                 native.applying.replay(self._tables, block)
             elif boundaries:
                 histories.replay(block)
         now = accounts.view()
-        size = accounts.details.group_accounts
+        group_size = accounts.details.group_accounts
         groups = self._layout.accounts.groups
         self._layout.accounts = replace(self._layout.accounts, moment=Moment.of(boundaries[0].balances, now))
-        if not self._are_balances_as_stored(now, size, len(groups)):
+        if not self._are_balances_as_stored(now, group_size, len(groups)):
             raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
         return boundaries
 
@@ -462,6 +488,7 @@ class _SnapshotLoader:
 
 def _are_pending(cells: RowColumns) -> bytes:
     """Return one byte for each row, which is nonzero if the row is a hold."""
+    # Flags take two bytes, little-endian, and PENDING is in the low byte.
     return pack_numbers(cells.flags)[::2].translate(_IS_PENDING)
 
 
@@ -502,13 +529,14 @@ def _add_accounts(accounts: Accounts, part: AccountsPart, details: AccountDetail
         raise ValueError(f"found {count} accounts with {len(part.references)} references")
 
 
-def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:
+def _expand_runs(counts: "array[int]", texts: list[str]) -> list[str]:
+    """Decode a run-length encoded column: repeat each text as often as its count says."""
     if len(counts) != len(texts) or min(counts, default=1) < 1 or sum(counts) > PART_ROWS:
         raise ValueError("the ledger snapshot is corrupt: a column has runs of impossible lengths")
     return list(chain.from_iterable(map(repeat, texts, counts)))
 
 
-def _widened(columns: list[bytes]) -> list[bytes]:
+def _widen_links(columns: list[bytes]) -> list[bytes]:
     """Convert the columns of a version 2 snapshot, widening its links from 32 to 64 bits."""
     *others, links, target_amounts, timeouts = columns
     return [*others, pack_numbers(array("q", unpack_numbers("i", links))), target_amounts, timeouts]

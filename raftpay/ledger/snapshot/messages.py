@@ -6,6 +6,10 @@ The storage package detects damaged bytes with checksums.
 
 A large ledger keeps its older accounts and holds in table files (account_files.py, hold_files.py). A FilesPart then
 names those files, and the other messages leave out what they contain.
+
+A *row* is a transfer, the expiry of a hold, or a note of another event, and a *block* is a few thousand consecutive
+rows (row.py). A *failed id* is the id of a refused transfer. A *retained* hold is an open hold whose block has left
+memory. A field of type `bytes` usually has one column of numbers, packed little-endian.
 """
 
 import struct
@@ -55,11 +59,12 @@ class LedgerHead(Struct, frozen=True, array_like=True):
     """The first message of a ledger snapshot, with its counts and totals. `version` must stay the first field."""
 
     version: int
-    # The value of `WindowSizes.replicated`. Snapshots before version 3 lack the last one, `first_number`.
+    # The value of `WindowSizes.replicated`. Before snapshot version 3, it lacks its last item, `first_number`.
     sizes: tuple[int, ...]
     time: int
     # The sum of all amounts ever transferred, as decimal text because it has no upper bound.
     volume: str
+    # These four fields are the attributes of RowStore with the same names.
     last_timestamp: int
     last_expiry_at: int
     is_out_of_order: bool
@@ -74,10 +79,13 @@ class LedgerHead(Struct, frozen=True, array_like=True):
     pendings: int
     # The boundaries of the history segments in memory. OpeningPart has the balances at the first boundary.
     boundaries: list[BoundaryHead]
+    # The running hashes of the state digest (digest.py).
     fold: HasherState
 
 
 class AccountsPart(Struct, frozen=True, array_like=True, tag=1):
+    """Some consecutive accounts as they are now, as columns of `Accounts`. `balances` has the four balance columns."""
+
     ids: list[str]
     currencies: list[str]
     references: list[str]
@@ -110,6 +118,7 @@ class RowsPart(Struct, frozen=True, array_like=True, tag=3):
 class RunsPart(Struct, frozen=True, array_like=True, tag=11):
     """The run-length encoded text columns, added after command version 1, for the rows in the next RowsPart."""
 
+    # For each column, the packed lengths of its runs of equal texts, and the text of each run.
     columns: list[tuple[bytes, list[str]]]
 
 
@@ -144,6 +153,8 @@ class MetadataPart(Struct, frozen=True, array_like=True, tag=15):
 
 
 class FailedPart(Struct, frozen=True, array_like=True, tag=4):
+    """Some refused ids of the current block, without reasons. Only snapshots before version 5 have this message."""
+
     ids: list[str]
 
 
@@ -189,7 +200,11 @@ class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
 
 
 class StoredGroup(Struct, frozen=True, array_like=True):
-    """The table files of one full group of accounts."""
+    """The table files of one full group of accounts. A group is a fixed number of consecutive accounts.
+
+    `columns` has the columns that never change, and `details` the references and the first metadata. `base` has the
+    values that do change, such as the balances, as they were when that file was written.
+    """
 
     columns: TableRef
     details: TableRef
@@ -199,7 +214,10 @@ class StoredGroup(Struct, frozen=True, array_like=True):
 
 
 class HoldsFile(Struct, frozen=True, array_like=True):
-    """A table file with `count` holds. `open_bits` has a bit for each, the last one lowest, set if it is open."""
+    """A table file with `count` holds, and which of them are still open.
+
+    `open_bits` is a big-endian number with one bit for each hold, set if it is open. The last hold has the lowest bit.
+    """
 
     ref: TableRef
     count: int
@@ -209,18 +227,23 @@ class HoldsFile(Struct, frozen=True, array_like=True):
 class FilesPart(Struct, frozen=True, array_like=True, tag=17):
     """The table files with the oldest accounts and the oldest retained holds. It comes before all other accounts."""
 
+    # The number of accounts in each group.
     group_accounts: Annotated[int, msgspec.Meta(ge=1)]
     groups: list[StoredGroup]
+    # The change files, by serial number.
     changes: dict[int, TableRef]
     holds: list[HoldsFile]
-    # The value of `RowWindow.measured`.
+    # The value of `RowWindow.measured`: up to which account number the metadata of the newest segment's accounts has
+    # been measured, and its size in bytes.
     measured: tuple[int, int]
 
 
 class ReplayedPart(Struct, frozen=True, array_like=True, tag=18):
-    """The hash of the current balances of some accounts in a group, or of all if `accounts` is None.
+    """A hash of the current balances in one group of accounts, with which the loader checks its result.
 
-    They include all that the snapshot's rows change. Table files have only the balances before those rows.
+    Table files have only the balances from before the snapshot's rows, so the loader replays the rows and compares.
+    `accounts` has the packed numbers of the hashed accounts, which include every account that the rows change. None
+    means the whole group.
     """
 
     group: int

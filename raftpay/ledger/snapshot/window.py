@@ -9,6 +9,10 @@ Since command version 6, a segment also ends once it has opened many accounts, s
 Dropping takes two steps. First the *base*, the row at which balances and histories in memory start, moves past the
 whole segment. The blocks are then freed during the following commands, because freeing a quarter of a million ids at
 once would block the node for too long.
+
+A *row* is a transfer, the expiry of a hold, or a note of another event. A *block* has a few thousand consecutive rows,
+and the *failed ids*: the ids of the transfers that were refused meanwhile (row.py). A segment consists of whole blocks.
+ledger.py calls `RowWindow.advance` after each command, and `drop_before` once segments are on disk.
 """
 
 from array import array
@@ -36,14 +40,16 @@ _TRIMMED_PER_COMMAND: Final = 256
 _TRIMMED_PER_ROW: Final = 8
 # When deciding whether a segment is full, this many bytes of metadata count like one row or account.
 _METADATA_BYTES_PER_ENTRY: Final = 256
+# This table for `bytes.translate` swaps the bytes 0 and 1.
 _INVERTED: Final = bytes((1, 0)) + bytes(range(2, 256))
 
 
 class WindowSizes(Struct, frozen=True):
-    """The minimum sizes of a block and of a segment, counted in rows plus failed ids, or a segment's in accounts.
+    """The sizes at which a block and a segment end.
 
-    They must be the same on all nodes of a cluster for its whole life, because the digest and the segment boundaries
-    depend on them.
+    An entry is a row or a failed id. A segment also ends when it has opened `segment_entries` accounts. These sizes
+    must be the same on all nodes of a cluster for its whole life, because the digest and the segment boundaries depend
+    on them.
     """
 
     block_entries: int = 4096
@@ -141,8 +147,8 @@ class RowWindow:
         self.boundaries = list(boundaries)
         if not boundaries:
             self.boundaries.append(self._new_boundary(number=0, time=0))
-        # The size of the first metadata of the accounts that were opened since the last boundary, up to the account
-        # number `_measured_accounts`.
+        # `_opened_bytes` is the size of the metadata with which accounts were opened since the last boundary. So far it
+        # covers the accounts below the number `_measured_accounts`.
         self._measured_accounts = self.boundaries[-1].accounts
         self._opened_bytes = 0
 
@@ -193,11 +199,15 @@ class RowWindow:
         if tables.transfers.dropped_blocks < self.boundaries[0].block:
             self._drop_blocks(entered)
         if tables.transfers.retained.thinned:
-            tables.transfers.retained.shrink(self._shrunk)
+            tables.transfers.retained.shrink(self._without_ended_holds)
         tables.histories.trim(_TRIMMED_PER_COMMAND + entered * _TRIMMED_PER_ROW)
 
     def _measure_opened_entries(self) -> int:
-        """Weigh the accounts opened since the last boundary: by number if that fills a segment, else by metadata."""
+        """Return how many entries of a segment the accounts that were opened since the last boundary count as.
+
+        That is their number, if it is enough to fill a segment. Otherwise it is the size of their metadata, in units of
+        _METADATA_BYTES_PER_ENTRY.
+        """
         accounts = self._tables.accounts
         count = len(accounts)
         if (opened := count - self.boundaries[-1].accounts) >= self.sizes.segment_entries:
@@ -208,6 +218,10 @@ class RowWindow:
         return self._opened_bytes // _METADATA_BYTES_PER_ENTRY
 
     def _start_evicting_outcomes(self) -> None:
+        """Free the statuses of holds and the refunded amounts that belong to rows which have already left memory.
+
+        This runs once, after the first command of version 4. From then on, these outcomes leave with their rows.
+        """
         tables = self._tables
         transfers = self._tables.transfers
         kept = array("q")
@@ -219,6 +233,7 @@ class RowWindow:
         tables.evicts_outcomes = True
 
     def _close_block(self, time: int, *, ends_segment: bool) -> None:
+        """Hash the open block and begin a new one. End the segment too if it is full, or if `ends_segment` is set."""
         transfers = self._tables.transfers
         last = self.boundaries[-1]
         self._digest.fold_block(transfers.open)
@@ -263,11 +278,11 @@ class RowWindow:
         At a slower rate, memory would nearly always contain an old segment as well as the current one.
         """
         transfers = self._tables.transfers
-        left = 4 * entered
+        entries_to_free = 4 * entered
         while transfers.dropped_blocks < self.boundaries[0].block:
-            left -= len(transfers.blocks[0].ids) + len(transfers.blocks[0].failed)
+            entries_to_free -= len(transfers.blocks[0].ids) + len(transfers.blocks[0].failed)
             self._drop_block()
-            if left <= 0:
+            if entries_to_free <= 0:
                 break
 
     def count_needless_blocks(self) -> int:
@@ -293,7 +308,8 @@ class RowWindow:
         for transfer_id in block.failed:
             del self._tables.failed_ids[transfer_id]
 
-    def _shrunk(self, part: RetainedPart) -> RetainedPart:
+    def _without_ended_holds(self, part: RetainedPart) -> RetainedPart:
+        """Return a part of the retained holds without the holds that have ended."""
         return self._keep_open(part, part.cells.links[0], part.cells.links[-1] + 1)
 
     def _keep_open(self, part: RetainedPart, first_slot: int, last_slot: int) -> RetainedPart:
@@ -303,6 +319,7 @@ class RowWindow:
         """
         is_open = self._tables.pendings.open_among(part.cells)
         transfers = self._tables.transfers
+        # The ids and the row numbers of the rows that leave memory.
         gone = (part.cells.ids, part.rows)
         if 1 in is_open:
             is_gone = is_open.translate(_INVERTED)
@@ -312,5 +329,6 @@ class RowWindow:
             forget_successors(transfers.newest, *gone)
         kept = part.only(is_open)
         if self._tables.evicts_outcomes:
+            # Every kept hold is open, which is the status 0.
             self._tables.pendings.keep(first_slot, last_slot, kept.cells.links, bytes(len(kept)))
         return kept

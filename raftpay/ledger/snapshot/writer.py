@@ -9,6 +9,8 @@ changes. Rows that left memory earlier are not in the snapshot, but in the seale
 
 A large ledger first calls `write_tables`, which puts its older accounts and holds into table files. Most of those files
 exist already, from the last snapshot. Without that call, the snapshot has everything itself.
+
+messages.py describes the format. A snapshot of version n + 1 has the row columns of command version n.
 """
 
 from array import array
@@ -77,7 +79,8 @@ class FileLayout:
 class LedgerSnapshot:
     """A point-in-time view of the ledger, which must be created between two commands.
 
-    `files` is None if the snapshot must not use table files. `note_stored` updates the ledger's `layout`.
+    `fold` has the running hashes of the state digest. `files` is None if the snapshot must not use table files.
+    `layout` is the ledger's record of the table files of its last snapshot, which `note_stored` updates.
     """
 
     def __init__(
@@ -94,10 +97,12 @@ class LedgerSnapshot:
         transfers = tables.transfers
         pendings = tables.pendings
         self._columns = accounts
-        left_out = window.count_needless_blocks()
+        # The oldest blocks in memory are omitted if they are already on disk and have no open hold.
+        omitted_blocks = window.count_needless_blocks()
         self._v4_start = (
             None if tables.v4_start is None else Version4Part(*tables.v4_start, transfers.notes, pendings.open_count)
         )
+        # Choose the oldest format version that can express the state, so that older releases can read the snapshot.
         if tables.settings.values:
             version = SETTINGS_VERSION + 1
         elif self._v4_start:
@@ -118,10 +123,13 @@ class LedgerSnapshot:
             accounts=len(accounts),
             movements=len(transfers),
             failed=transfers.failed_count,
-            dropped_blocks=transfers.dropped_blocks + left_out,
+            dropped_blocks=transfers.dropped_blocks + omitted_blocks,
             pendings=pendings.next_slot - transfers.first_number,
             boundaries=[
-                BoundaryHead(c.number, c.block, c.row, c.failed, c.accounts, c.time) for c in window.boundaries
+                BoundaryHead(
+                    boundary.number, boundary.block, boundary.row, boundary.failed, boundary.accounts, boundary.time
+                )
+                for boundary in window.boundaries
             ],
             fold=fold,
         )
@@ -133,11 +141,14 @@ class LedgerSnapshot:
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
         self._retained = transfers.retained.parts()
-        self._blocks = transfers.blocks[left_out:]
+        self._blocks = transfers.blocks[omitted_blocks:]
+        # The index of the first status to write. Since command version 4, the loader needs none for the holds before
+        # the snapshot's first block, because it gets only open ones from there.
         self._first_status = place_of(pendings.slots, self._blocks[0].first_slot) if self._v4_start else 0
         # These are the accounts at the oldest segment boundary, and now.
         self._views = [window.boundaries[0].balances, accounts.view()]
         self._files = files
+        # There are three layouts: the ledger's own, a copy of it as it is now, and the one that `write_tables` makes.
         self._ledger_layout = layout
         self._measured = window.measured
         self._old_layout = FileLayout(layout.accounts, layout.holds)
@@ -197,6 +208,7 @@ class LedgerSnapshot:
                 yield self._account_details(first, last, metadata)
         yield from map(MetadataPart, in_parts(view.changed_metadata.items(start, len(view))))
         for _, _, values in _values_in_parts(opening, start):
+            # The first four columns are the balances.
             yield OpeningPart(values[:4])
         statuses = self._pendings.statuses[self._first_status :]
         for first, last in spans(len(statuses)):
@@ -210,6 +222,7 @@ class LedgerSnapshot:
             yield from self._block(block, row_version)
 
     def _files_messages(self) -> Iterator[Struct]:
+        """Yield the message that names the table files, and then a hash of each stored group's current balances."""
         accounts = self._layout.accounts
         holds = [file.message for file in self._layout.holds]
         size = self._columns.details.group_accounts
@@ -221,17 +234,19 @@ class LedgerSnapshot:
 
         There may be a million of them, so they are encoded straight from their columns, without LedgerRow objects.
         """
-        first = self._layout.holds[-1].slots[-1] + 1 if self._layout.holds else 0
+        first_unfiled_slot = self._layout.holds[-1].slots[-1] + 1 if self._layout.holds else 0
         pieces = list[bytes]()
         count = 0
-        for part, is_open in open_holds_between(self._retained, self._pendings, first, self._pendings.next_slot):
+        for part, is_open in open_holds_between(
+            self._retained, self._pendings, first_unfiled_slot, self._pendings.next_slot
+        ):
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
             places = array("q", compress(range(len(part)), is_open))
             while places:
-                some = places[: PART_ROWS - count]
+                batch = places[: PART_ROWS - count]
                 places = places[PART_ROWS - count :]
-                pieces.append(_packed_rows(columns, some))
-                count += len(some)
+                pieces.append(_packed_rows(columns, batch))
+                count += len(batch)
                 if count == PART_ROWS:
                     yield _retained_holds_part(pieces, count)
                     pieces = []
@@ -243,16 +258,17 @@ class LedgerSnapshot:
         """Yield the messages for a block, without the rows that were added to it after the snapshot was taken."""
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
-            oldest = block.texts(FIRST_VERSION)
-            if later := [runs_of(column, first, last) for column in block.texts(row_version)[len(oldest) :]]:
+            original_texts = block.texts(FIRST_VERSION)
+            if runs := [runs_of(column, first, last) for column in block.texts(row_version)[len(original_texts) :]]:
                 yield RunsPart(
-                    [(pack_numbers(counts), encodable_texts(texts, 0, len(texts))) for counts, texts in later]
+                    [(pack_numbers(counts), encodable_texts(texts, 0, len(texts))) for counts, texts in runs]
                 )
             numbers = [pack_numbers(column[first:last]) for column in block.columns(row_version)]
             for place in range(len(block.columns(FIRST_VERSION)), len(numbers)):
+                # A column that is newer than the first version is stored as b"" if all its values are 0.
                 if numbers[place] == bytes(len(numbers[place])):
                     numbers[place] = b""
-            yield RowsPart([encodable_texts(column, first, last) for column in oldest], numbers)
+            yield RowsPart([encodable_texts(column, first, last) for column in original_texts], numbers)
         for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
             ids = block.failed[first:last]
             yield RefusalsPart(ids, block.refusals[first:last]) if self._v4_start else FailedPart(ids)
@@ -297,5 +313,7 @@ def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[i
 
 
 def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
+    """Return the message for `count` holds that are already encoded in `pieces`."""
+    # This is the header of a msgpack array: a "fixarray" for fewer than 16 items, and otherwise an "array 16".
     array_head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return RetainedHoldsPart(cast(list[LedgerRow], Raw(b"".join((array_head, *pieces)))))
