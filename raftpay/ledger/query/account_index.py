@@ -3,12 +3,14 @@
 The index is not part of the replicated state. A node builds it at the first search and extends it at later ones, so a
 ledger that nobody searches pays nothing for it.
 
-The accounts are divided by number into *runs*. A run is a sorted array of entries, each with the CRC-32 of a key above
-the number of an account. A search reads all runs. It gets *candidates*, which the caller must compare with the query,
-because two keys can have the same CRC, and because an entry stays when its metadata changes.
+A *key* is a reference, or a pair as JSON text, such as `"tier":"gold"`. An *entry* is a 64-bit number, with the CRC-32
+of a key in its high half and an account's number (`row`) in its low half. The accounts are divided by number into
+*runs*, and each run has a sorted array of their entries. A search (account_listing.py) reads all runs. It gets
+*candidates*, which the caller must compare with the query, because two keys can have the same CRC, and because an entry
+stays when the account's metadata changes.
 
-A run is built in a thread, in jobs of a few milliseconds, because payments use that thread to read from disk. Keys that
-arrive later go into a second, small array. Once that has grown too long, the run is built again.
+A run is built in a thread. Each job takes only a few milliseconds, because payments use the same thread to read from
+disk. Keys that arrive later go into a second, small array. Once that array has grown too long, the run is built again.
 """
 
 import re
@@ -29,19 +31,21 @@ from raftpay.ledger.tables.account_columns import pack_texts, unpack_numbers
 from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
 
-# Without compiled code a run is shorter, because sorting it holds the GIL.
+# The number of accounts in a run. Without compiled code a run is shorter, because sorting it holds the GIL.
 RUN_ACCOUNTS: int = 65_536 if native.IS_COMPILED else 8192
 # One job in the thread reads this many accounts.
 JOB_ACCOUNTS: int = 4096 if native.IS_COMPILED else 1024
-# A search adds up to this many new accounts at once, on the event loop. For more, it builds their runs.
+# A search adds up to this many new accounts directly, on the event loop. If there are more, it builds their runs anew.
 NEW_ACCOUNTS_MAX: int = 256
 _BUILDING: Final = LongWork("index of accounts")
+# This matches one "key":"value" pair in the JSON text of metadata.
 _PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
 _ROW_BITS: Final = 32
 
 
 def hashes_of(reference: str | None, pairs: Mapping[str, str] | None) -> list[int]:
     """Return the hash of each key that an account with this reference and these pairs has."""
+    # [1:-1] removes the braces of the JSON object.
     texts = [encode_metadata({key: value})[1:-1] for key, value in (pairs or {}).items()]
     return [crc32(text.encode()) for text in (reference, *texts) if text]
 
@@ -69,21 +73,30 @@ class _Run:
     __slots__ = ("added", "built")
 
     def __init__(self) -> None:
-        # The sorted entries that a build has found, or None until a build has finished. Any build that begins after
-        # this object was made is complete together with `added`, which has the keys that have arrived since.
+        # `built` has the sorted entries that a build has found, or is None until a build has finished. `added` has the
+        # sorted entries that have arrived since this object was made. Any build begins later than that, so the two
+        # arrays together miss no key.
         self.built: array[int] | None = None
         self.added: array[int] = array("Q")
 
     def spans(self, hashed: int, first: int) -> list[tuple["array[int]", int, int]]:
-        """Return the start and the end, in each array, of the entries with this hash from the account `first` on."""
+        """Find the entries with this hash, from the account number `first` on.
+
+        Returns (array, start index, end index) for `built`, and then the same for `added`.
+        """
         assert self.built is not None
         least = hashed << _ROW_BITS | first
         end = hashed + 1 << _ROW_BITS
-        return [(one, bisect_left(one, least), bisect_left(one, end)) for one in (self.built, self.added)]
+        return [
+            (entries, bisect_left(entries, least), bisect_left(entries, end)) for entries in (self.built, self.added)
+        ]
 
 
 class _Runs:
-    """Holds the runs. It does not refer to the accounts, so that their listener makes no cycle of references."""
+    """Holds the runs, and listens for changes of metadata.
+
+    `Accounts` refers to this listener, so it is separate from AccountIndex to avoid a cycle of references.
+    """
 
     def __init__(self) -> None:
         self.runs: list[_Run] = []
@@ -100,12 +113,14 @@ class _Runs:
         self.count = count
 
     def add(self, entries: Iterable[int]) -> None:
+        """Insert each entry into its run, unless the run has it already."""
         for entry in entries:
             number = entry % (1 << _ROW_BITS) // RUN_ACCOUNTS
             run = self.runs[number]
             if len(run.added) > RUN_ACCOUNTS // 4:
+                # Discard the run. The next search builds it again from the accounts, which includes this entry.
                 self.runs[number] = _Run()
-            elif not any(_has(one, entry) for one in (run.built or (), run.added)):
+            elif not any(_has(entries_array, entry) for entries_array in (run.built or (), run.added)):
                 run.added.insert(bisect_left(run.added, entry), entry)
 
     def note_metadata(self, row: int, metadata: str) -> None:
@@ -138,6 +153,7 @@ class AccountIndex:
         accounts = self._accounts
         index = self._index
         needed_count = len(accounts)
+        # The details of new accounts that had to be read from a file, by account number.
         known: dict[int, Details] = {}
         # Accounts may be opened at each yield, so every round looks again at what is new.
         while True:
@@ -167,15 +183,17 @@ class AccountIndex:
         self._index.add(self._entries_with(new.start, joined_texts([references]), joined_texts([metadata])))
 
     def _build(self, number: int) -> Slices[None]:
+        """Build the run with this number in a thread, unless it is built already."""
         run = self._index.runs[number]
         first = number * RUN_ACCOUNTS
         if run.built is None:
             last = min(first + RUN_ACCOUNTS, self._index.count)
             pieces = list["array[int]"]()
-            for at in range(first, last, JOB_ACCOUNTS):
-                pieces.append((yield from as_disk_job(partial(self._entries, at, min(at + JOB_ACCOUNTS, last)))))
+            for start in range(first, last, JOB_ACCOUNTS):
+                pieces.append((yield from as_disk_job(partial(self._entries, start, min(start + JOB_ACCOUNTS, last)))))
             built = yield from as_disk_job(partial(_sorted, pieces))
-            # If another search has built the run meanwhile, `added` may rely on what that one found.
+            # If another search has built the run meanwhile, keep its result. `add` may have skipped entries because
+            # that result has them.
             run.built = built if run.built is None else run.built
 
     def _entries(self, first: int, last: int) -> "array[int]":
@@ -191,10 +209,12 @@ class AccountIndex:
     def candidates(self, hashes: Sequence[int], first: int) -> Iterator[int]:
         """Yield, in ascending order from `first` on, the numbers of the accounts that may have all these keys."""
         for run in self._index.runs[first // RUN_ACCOUNTS :]:
+            # A match has all the keys, so it is enough to read the entries of the key that is rarest in this run.
             built, added = min(
                 (run.spans(hashed, first) for hashed in hashes),
                 key=lambda spans: sum(end - start for _, start, end in spans),
             )
+            # Each span is (array, start, end). `groupby` below removes duplicate entries.
             if built[1] < built[2] or added[1] < added[2]:
                 ordered = merge(
                     *(map(entries.__getitem__, range(start, end)) for entries, start, end in (built, added))

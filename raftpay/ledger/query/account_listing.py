@@ -1,8 +1,13 @@
-"""Chooses the accounts for a page of `list_accounts`: by a search in account_index.py, or by prefix in id_order.py.
+"""Chooses the accounts for a page of `Queries.list_accounts`. A *search*, by reference or metadata, uses the index in
+account_index.py. Any other listing scans the accounts in order of creation, and id_order.py helps it to skip those that
+lack the id prefix. In this module, `row` is an account's number.
 
-The accounts of a page are compared with the query and read without a yield in between, so they show one moment. Only a
-limited caller's search can take several such steps. If that needs details from disk, they are read, and the comparison
-begins again.
+The accounts of a page are compared with the query and read without a yield in between, so they show one moment. An
+account's *details*, its reference and first metadata, may be on disk. If the comparison needs such details, they are
+read into the dict `known`, and the comparison begins again.
+
+A *limited* caller may see only the accounts with its prefix. Only such a caller's search can take several comparisons
+for one page, and so may show several moments.
 """
 
 from collections.abc import Mapping, Sequence
@@ -42,36 +47,46 @@ class AccountLister:
         self.index = AccountIndex(accounts)
 
     def page(self, query: AccountsQuery, first: int, *, is_limited: bool) -> Slices[_Listed]:
-        """Return the matching accounts from number `first` on. See `Queries.list_accounts` for `is_limited`."""
+        """Return the matching accounts from number `first` on, and where the next page begins.
+
+        With `is_limited`, a search continues until the next page can begin at a matching account, so that the cursor
+        reveals no account that the caller may not see.
+        """
         if hashes := hashes_of(query.reference, query.metadata):
             return (yield from self._search(query, hashes, first, is_limited=is_limited))
-        rows, end = yield from self._with_prefix(query, first)
+        rows, end = yield from self._accounts_to_scan(query, first)
         known: dict[int, Details] = {}
         while (
-            found := self._try_choose(rows, query, known, count_max=query.limit, size_max=self._metadata_max)
+            sizes := self._try_choose(rows, query, known, count_max=query.limit, size_max=self._metadata_max)
         ) is None:
-            count = len(self._accounts)
+            count_before_read = len(self._accounts)
             yield from self._read_more(rows, query, known)
-            if end == count < len(self._accounts):
+            if end == count_before_read < len(self._accounts):
                 # Accounts were opened meanwhile, and the page would have reached them.
-                rows, end = yield from self._with_prefix(query, first)
-        if len(found) == query.limit or sum(found.values()) > self._metadata_max:
-            end = max(found) + 1
-        return [self._accounts.record(row, known.get(row)) for row in found], end if end < len(self._accounts) else None
+                rows, end = yield from self._accounts_to_scan(query, first)
+        # A full page may not have used all of `rows`, so the next page begins right after its last account.
+        if len(sizes) == query.limit or sum(sizes.values()) > self._metadata_max:
+            end = max(sizes) + 1
+        return [self._accounts.record(row, known.get(row)) for row in sizes], end if end < len(self._accounts) else None
 
-    def _with_prefix(self, query: AccountsQuery, first: int) -> Slices[tuple[list[int], int]]:
-        """Return the accounts from `first` on that a page must look at, and the number at which they end."""
+    def _accounts_to_scan(self, query: AccountsQuery, first: int) -> Slices[tuple[list[int], int]]:
+        """Return the accounts from `first` on that a page must look at, and the number at which that scan ends.
+
+        They include all accounts in that range that have the prefix. Blocks that IdOrder does not search are included
+        whole.
+        """
         parts = list[Sequence[int]]()
         end = first
         count = 0
         has_filter = (query.currency, query.status, query.reference) != (None, None, None)
-        sure = 0
+        # How many of the collected accounts are known to have the prefix. Without another filter, each is a match.
+        prefixed_count = 0
         wanted = SCANNED_MAX if has_filter else query.limit
-        while end < min(len(self._accounts), first + _SKIPPED_MAX) and count < SCANNED_MAX and sure < wanted:
-            if found := (yield from self._order.try_find(query.prefix, end, len(self._accounts))):
-                end, rows = found
+        while end < min(len(self._accounts), first + _SKIPPED_MAX) and count < SCANNED_MAX and prefixed_count < wanted:
+            if block_matches := (yield from self._order.try_find(query.prefix, end, len(self._accounts))):
+                end, rows = block_matches
                 parts.append(rows)
-                sure += len(rows)
+                prefixed_count += len(rows)
                 yield
             else:
                 block_end = end - end % id_order.BLOCK_ACCOUNTS + id_order.BLOCK_ACCOUNTS
@@ -80,33 +95,38 @@ class AccountLister:
         return [*chain(*parts)], end
 
     def _search(self, query: AccountsQuery, hashes: list[int], first: int, *, is_limited: bool) -> Slices[_Listed]:
-        """Return a page of a search. Unless it ends for its work, the next one begins at a matching account."""
-        found = list[AccountRecord]()
+        """Return a page of a search by reference or metadata. `hashes` has the hash of each key of the query.
+
+        The next page begins at a matching account. The exception is a caller who is not limited: that page also ends
+        after CANDIDATES_MAX candidates, and the next one begins at the next candidate.
+        """
+        records = list[AccountRecord]()
         size = 0
         limit = min(query.limit, CANDIDATES_MAX)
         known: dict[int, Details] = {}
         while True:
             yield from self.index.update()
+            # One extra candidate shows whether more follow, and where.
             rows = list(islice(self.index.candidates(hashes, first), CANDIDATES_MAX + 1))
-            some = rows[:CANDIDATES_MAX]
+            candidates = rows[:CANDIDATES_MAX]
             size_left = self._metadata_max - size
             chosen = self._try_choose(
-                some, query, known, count_max=limit - len(found), size_max=size_left, has_next=True
+                candidates, query, known, count_max=limit - len(records), size_max=size_left, has_next=True
             )
             if chosen is None:
-                yield from self._read_more(some, query, known)
+                yield from self._read_more(candidates, query, known)
                 continue
             for row, length in chosen.items():
-                if len(found) == limit or size > self._metadata_max:
-                    return found, row
-                found.append(self._accounts.record(row, known.get(row)))
+                if len(records) == limit or size > self._metadata_max:
+                    return records, row
+                records.append(self._accounts.record(row, known.get(row)))
                 size += length
             if len(rows) <= CANDIDATES_MAX:
-                return found, None
+                return records, None
             first = rows[-1]
             known = {}
             if not is_limited:
-                return found, first
+                return records, first
             yield _SEARCHING
 
     def _try_choose(
@@ -119,9 +139,11 @@ class AccountLister:
         size_max: int,
         has_next: bool = False,
     ) -> dict[int, int] | None:
-        """Return the first matching accounts with the length of their metadata, or None if `known` lacks details.
+        """Return the first matching accounts among `rows`, as a map from account number to length of metadata.
 
-        They end with the one that reaches `count_max` or exceeds `size_max`, or with the next one if `has_next`.
+        The result ends with the account that fills the page, by reaching `count_max` accounts or exceeding `size_max`
+        characters. With `has_next` it includes one more match, at which the next page can begin. Returns None if an
+        account's details are on disk and not in `known`.
         """
         accounts = self._accounts
         pairs = query.metadata
@@ -147,8 +169,8 @@ class AccountLister:
     def _read_more(self, rows: Sequence[int], query: AccountsQuery, known: dict[int, Details]) -> Slices[None]:
         """Add the details of the next accounts that may match to `known`."""
         unread = (row for row in rows if row not in known and self._may_match(row, query))
-        some = list(islice(unread, max(len(known), min(_FIRST_READ, query.limit + 1))))
-        known.update(zip(some, (yield from self._accounts.details.read(some)), strict=True))
+        batch = list(islice(unread, max(len(known), min(_FIRST_READ, query.limit + 1))))
+        known.update(zip(batch, (yield from self._accounts.details.read(batch)), strict=True))
         yield
 
     def _may_match(self, row: int, query: AccountsQuery) -> bool:

@@ -1,11 +1,14 @@
 """Produces the change feed: all events of the ledger in one total order. The events are its rows, with each account's
-opening inserted at the position where it happened.
+opening inserted at the position where it happened. A *row* is a transfer, the expiry of a hold, or a *note*, which
+records an account change or ends a transaction (row.py). A *position* is the pair (next row, next account). A cursor
+is a position together with its lineage.
 
 `ChangeFeed` decides the order: at each position, whether an account's opening or a row comes next. `_Page` turns those
 into events. A page never ends inside a *chain*, which is a group of rows that were applied atomically.
 
-Events are built on demand from the same rows that queries read, so they add no cost to a payment. Each row first gets
-a transfer event, built column by column. The events of notes, audit rows and expiries then replace theirs one by one.
+Events are built on demand from the same rows that queries read, so they add no cost to a payment. For speed, every row
+is first turned into a transfer event, column by column. For a note, an expiry or a row of the audit log, that event is
+then replaced by the right one.
 
 Before command version 4, the ledger did not record where among the rows an account was opened. The opening of such an
 account is placed before the first row that proves that the account existed. That is a row that names this or a later
@@ -53,7 +56,7 @@ from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX
 EVENTS_PER_SLICE: Final = 500
 EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
-# Only this many rows are read at once where they may have much metadata.
+# Where rows may have much metadata, only this many are read at once.
 _HEAVY_ROWS: Final = 64
 # Fewer transfers than this are not worth the column format.
 _PACKED_ROWS_MIN: Final = 4
@@ -65,7 +68,7 @@ _OPTIONAL: Final = ("value_date", "hold_total")
 # can have eight times as much metadata as a request, because posts and reversals inherit their targets' metadata.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
-# For each kind of row, the kind of its event and the status that its record has then.
+# For each kind of row, the kind of its event and the status in the event's record. 0 is an ordinary transfer.
 _KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
     0: ("transfer.made", ""),
     REVERSAL: ("transfer.reversed", ""),
@@ -153,15 +156,17 @@ class ChangeFeed:
         return LedgerPosition(row, bisect_left(self._tables.accounts.first_rows, row, self._v4_start.account))
 
     def has(self, position: LedgerPosition) -> bool:
+        """Return whether the position lies within the rows and accounts that this ledger has."""
         return self.start.row <= position.row <= self.extent.row and position.account <= self.extent.account
 
     def is_end(self, position: LedgerPosition) -> bool:
+        """Return whether no event follows the position yet."""
         return position.row == self.extent.row and not self._is_account_next(position, None)
 
     def page(
         self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
     ) -> Slices[ChangePage]:
-        """Return a page of events from position `at` on. A page ends where the ledger has had a data loss.
+        """Return a page of events from position `at` on. No page crosses a loss, where the lineage changes.
 
         `prefix` limits the events to accounts whose ids start with it. `since` skips all events before the first one at
         or after that time. Until that event is found, the page's cursor ends in "@" and `since`.
@@ -191,6 +196,7 @@ class ChangeFeed:
         """
         start = page.at
         limit = min(limit, ITEMS_PER_PAGE_MAX)
+        # A position's `order` grows by one with each event, whether or not the reader may see it.
         order_max = start.order + EVENTS_PER_PAGE_MAX
         # The rows that were read last, or None if all of them have been added.
         chains: _Chains | None = None
@@ -235,10 +241,12 @@ class ChangeFeed:
         return chains.end_of(last_row)
 
     def _first_action_time(self, at: LedgerPosition) -> Slices[int]:
-        """If the ledger's first admin action opened the next account, return that action's time. Otherwise return 0.
+        """Return the time to show for the next account's opening if its stored time is 0, or 0 to show the stored time.
 
-        The audit log's accounts are stored with the time 0 in an empty ledger, so that older accounts can be imported.
-        Before command version 6 their events showed that time too, and published events must not change.
+        In an empty ledger, the first admin action opens the audit log's accounts with the time 0, so that older
+        accounts can still be imported. Their events show the time of that action instead. The exception is an action
+        from before command version 6, whose row has no stored subject: those events showed 0, and published events must
+        not change.
         """
         accounts = self._tables.accounts
         if accounts.created_at[at.account] or accounts.ids[0] != AUDIT_ACCOUNT:
@@ -258,7 +266,9 @@ class ChangeFeed:
             assert first < last, "the ledger has only whole chains"
             rows = yield from self._history.balanced_columns(first, last)
             chains.columns.extend(rows)
-            chains.ends.extend([row for row, is_linked in enumerate(_links(rows), first + 1) if not is_linked])
+            chains.ends.extend(
+                [row for row, is_linked in enumerate(_are_linked_to_next(rows), first + 1) if not is_linked]
+            )
             if prefix:
                 chains.are_shown.extend(self._are_shown(rows, prefix))
             if chains.ends:
@@ -342,7 +352,7 @@ class ChangeFeed:
         return accounts.created_at[account] < time
 
 
-def _links(rows: BalancedColumns) -> list[bool]:
+def _are_linked_to_next(rows: BalancedColumns) -> list[bool]:
     """Return for each row whether the next row belongs to the same atomic group, such as a chain or a transaction."""
     flags = rows["flags"]
     transactions = rows["transaction_id"]
@@ -398,14 +408,20 @@ class _Page:
         return self._sequence - self.at.row + 1
 
     def drop_if_before(self, since: int) -> int:
-        """Drop the events if even the last is before the time `since`, and return `since`. Otherwise return 0."""
+        """Drop the page's events if even the last is before the time `since`.
+
+        Returns the `since` that still applies: the same value, or 0 once an event at or after that time was found.
+        """
         if self.items and self.items[-1].time >= since:
             return 0
         self.items.clear()
         return since
 
     def add_accounts(self, first_action_time: int) -> Slices[None]:
-        """Add the opening of the next account, and of the accounts that are linked to it."""
+        """Add the opening of the next account, and of the accounts that are linked to it.
+
+        `first_action_time` is the time of the event for an account whose stored time is 0.
+        """
         accounts = self._accounts
         is_linked = True
         while is_linked:
@@ -442,7 +458,8 @@ class _Page:
         columns = chains.columns
         row_count = capacity
         if self._prefix:
-            # Only rows that the reader may see count towards the capacity.
+            # Only rows that the reader may see count towards the capacity. Find how many rows must be taken to include
+            # `capacity` visible ones, or take all rows if there are fewer.
             counts_with_shown_row = compress(range(1, len(columns) + 1), chains.are_shown[start:])
             row_count = next(islice(counts_with_shown_row, capacity - 1, None), len(columns))
         running_sizes = [*accumulate(map(len, columns["metadata"][start : start + row_count]))]
@@ -465,7 +482,7 @@ class _Page:
                 are_shown = chains.are_shown[self.at.row - chains.first : stop - chains.first]
                 rows = BalancedColumns([*compress(cells, are_shown)] for cells in rows.all)
             if packs and len(rows) >= _PACKED_ROWS_MIN and self._are_transfers(rows):
-                self.columns.append(self._moves(rows))
+                self.columns.append(self._transfer_events(rows))
                 self._packed_count += len(rows)
             else:
                 self.items += yield from self._events(rows)
@@ -477,7 +494,7 @@ class _Page:
             self._end_chains(chains, first_new)
 
     def _end_chains(self, chains: _Chains, first: int) -> None:
-        """Among the events from the place `first` on, end each chain at the last event that the reader sees of it."""
+        """Clear `is_linked` on the last visible event of each chain, among the items from index `first` on."""
         offset = self._sequence_offset
         ends = [chains.end_of(change.sequence - offset) for change in self.items[first:]]
         for place, (end, next_end) in enumerate(pairwise([*ends, None]), first):
@@ -496,7 +513,7 @@ class _Page:
 
     def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
         """Return the events of these rows that the reader may see."""
-        moves = self._moves(columns).changes()
+        moves = self._transfer_events(columns).changes()
         if self._prefix:
             self._hide_balances(moves)
         if self._are_transfers(columns):
@@ -527,12 +544,12 @@ class _Page:
                 events.append(event)
         return events
 
-    def _hide_balances(self, moves: list[Change]) -> None:
+    def _hide_balances(self, events: list[Change]) -> None:
         """Remove from each event the balances of the accounts that the reader may not see."""
-        for move in moves:
-            hidden = [account_id for account_id in move.balances if not is_shown(account_id, self._prefix)]
+        for event in events:
+            hidden = [account_id for account_id in event.balances if not is_shown(account_id, self._prefix)]
             for account_id in hidden:
-                del move.balances[account_id]
+                del event.balances[account_id]
 
     def _expired_holds(self, rows: Sequence[BalancedRow]) -> Slices[dict[int, LedgerRow]]:
         """Return the hold of each expiry among the rows, by the hold's row number."""
@@ -577,7 +594,7 @@ class _Page:
             currency=now.currency,
         )
 
-    def _moves(self, rows: BalancedColumns) -> TransferColumns:
+    def _transfer_events(self, rows: BalancedColumns) -> TransferColumns:
         """Build a transfer event for each row. For rows that are not transfers, only sequence and cursor are valid."""
         names = self._accounts.ids
         currencies = self._accounts.currencies
@@ -589,7 +606,7 @@ class _Page:
             sequence=[row + offset for row in rows["row"]],
             cursor=[f"{head}{row + 1}{tail}" for row in rows["row"]],
             kind=[_KINDS[bits & KINDS][0] for bits in rows["flags"]],
-            is_linked=_links(rows),
+            is_linked=_are_linked_to_next(rows),
             debit_account=[names[account] for account in rows["debit"]],
             credit_account=[names[account] for account in rows["credit"]],
             currency=[currencies[account] for account in rows["debit"]],
@@ -601,6 +618,10 @@ class _Page:
     def _transaction(
         self, note: LedgerRow, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]
     ) -> Change | None:
+        """Build the event of a transaction from its note, or return None if the reader may see none of its accounts.
+
+        `move` is the note's provisional transfer event, which supplies the sequence number and the cursor.
+        """
         transaction = transaction_of(note, legs, records, self._prefix)
         if transaction is None:
             return None
@@ -615,6 +636,7 @@ class _Page:
         )
 
     def _account_change(self, note: LedgerRow, move: Change) -> Change | None:
+        """Build the event of a note that changed an account, or return None if the reader may not see the account."""
         account_id = self._accounts.ids[note.debit]
         details = note_details(note)
         if not is_shown(account_id, self._prefix):
@@ -632,6 +654,7 @@ class _Page:
         )
 
     def _audit_change(self, row: LedgerRow, move: Change) -> Change | None:
+        """Build the event of a row of the audit log, or return None if the reader may not see it."""
         audit = AuditRecord.of(row.id, row.reference)
         change = Change(move.sequence, move.cursor, "admin.acted", audit.time, audit.by, act=audit.what)
         # Before command version 4, this audit row is the only record of an account change, so it is reported as that

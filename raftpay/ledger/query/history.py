@@ -3,6 +3,11 @@
 The *base* is the row number below which rows are read from disk. A query that spans the base reads one side first and
 then the other, so no result, page or cursor depends on where the base is. queries.py builds on this module, and
 ledger.py calls `prefetch` before it applies a command.
+
+A *row* is a transfer, the expiry of a hold, or a NOTE, which records an account change or ends a transaction (row.py).
+Applying a command must not wait for the disk, so the old rows that it needs are *prefetched* into the tables first.
+Rows can also be read earlier still, and *kept* here until that prefetch. A method that returns `Slices` is a generator
+that yields wherever other work may run (slices.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -107,13 +112,18 @@ NamedIds = tuple[Sequence[str], Sequence[str], Sequence[str]]
 
 
 def _number_to_try(low: int, high: int) -> int:
-    """Return the next guess in a search for the last number that exists: double `low` until `high` is known."""
+    """Return the next guess in a search for the last number that exists.
+
+    `low` is the highest number known to exist, and `high` the lowest known not to, or 0 if none is known yet. The guess
+    doubles until `high` is known, and then bisects.
+    """
     if high:
         return (low + high) // 2
     return max(1, 2 * low)
 
 
 def _is_before(found: LedgerRow | FailedId, block: RowBlock) -> bool:
+    """Return whether the row or the refusal is older than everything in the block."""
     if isinstance(found, LedgerRow):
         return found.row < block.first
     return found.number < block.first_failed
@@ -133,24 +143,30 @@ class OldRows:
     newest: dict[str, LedgerRow] = field(default_factory=dict)
     # The status of each hold, by its number.
     statuses: dict[int, int] = field(default_factory=dict)
-    # For each other row, the total of its refunds below the row number `refunds_end`, or None if there are none.
+    # By row number, for each posted transfer: the total of its refunds below the row `refunds_end`, or None if there
+    # are none.
     refunds: dict[int, TargetTotals | None] = field(default_factory=dict)
     refunds_end: int = 0
-    # How much of a row's refunds was itself reversed, and `reversed_refund_changes` from before that was read.
+    # By row number, how much of the row's refunds was itself reversed. `refund_changes` is the value that
+    # `ReversedAmounts.reversed_refund_changes` had before this was read, which shows whether it is outdated.
     reversed_refunds: dict[int, int] = field(default_factory=dict)
     refund_changes: int = 0
 
 
 class RowHistory:
+    """Finds rows by id, number, time or account, in memory and on disk, and prefetches those that a command needs."""
+
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
         self._tables = tables
         self._sealed = sealed
         self._recent = RecentHistory(tables)
+        # The rows and refusals that `prefetch` has put into the tables for the current command, by id.
         self._prefetched: dict[str, LedgerRow | FailedId] = {}
         # What `keep_rows` has read: rows and refusals by their ids, and legs by the id of their transaction.
         self._kept: dict[str, LedgerRow | FailedId] = {}
         self._kept_legs: dict[str, list[LedgerRow]] = {}
-        # What `targeting` has returned for each of those rows, if anything, and the `end` for which that holds.
+        # By row number, what `targeting` has returned for the kept rows, or None if nothing targets the row.
+        # `_kept_end` is the `end` that it was called with.
         self._kept_totals: dict[int, TargetTotals | None] = {}
         self._kept_end = 0
 
@@ -164,8 +180,8 @@ class RowHistory:
         """Read all that applying a command needs from disk. Return None if that is certainly nothing.
 
         This is the only function that decides what a command needs. `prefetch` installs its result, `keep_rows` keeps
-        it for later, and a rehearsal discards it. It changes nothing, so commands may be applied while it is suspended,
-        but then its totals and statuses can be out of date.
+        it for later, and `Ledger.rehearse` discards it. It changes nothing, so commands may be applied while it is
+        suspended, but then its totals and statuses can be out of date.
         """
         ids, refunded_ids, reversed_ids = named
         candidates = yield from self.sealed_among(ids)
@@ -179,6 +195,7 @@ class RowHistory:
             yield from self._read_outcomes(old)
         amounts = self._tables.transfers.reversed_amounts
         old.refund_changes = amounts.reversed_refund_changes
+        # For each old row that has refunds, read how much of them was reversed, unless the cache has that amount.
         for row in dict.fromkeys(refunded):
             on_disk = old.refunds.get(row) or TargetTotals()
             if row not in amounts.reversed_refunds and (amounts.in_memory(row) or on_disk.amount):
@@ -212,8 +229,8 @@ class RowHistory:
             if note.flags == NOTE:
                 level += old.legs[note.id] if note.id in old.legs else transfers.legs_of(note)
         for levels_left in reversed(range(LEVELS_MAX)):
-            refunded += [one.row for one in level if one.row < transfers.firsts[0]]
-            ids = list(dict.fromkeys(one.target_id for one in level if one.flags & REVERSAL))
+            refunded += [row.row for row in level if row.row < transfers.firsts[0]]
+            ids = list(dict.fromkeys(row.target_id for row in level if row.flags & REVERSAL))
             if not ids or not levels_left:
                 break
             yield
@@ -240,6 +257,7 @@ class RowHistory:
         return list(filter(None, rows))
 
     def _add_old(self, old: OldRows, rows: Sequence[LedgerRow]) -> None:
+        """Add to `old` those of the rows that are not in memory."""
         in_memory = self._tables.transfers.rows
         old.rows.update((row.id, row) for row in rows if row.id not in in_memory)
 
@@ -278,7 +296,8 @@ class RowHistory:
         self._kept_end = old.refunds_end
         for row, amount in old.reversed_refunds.items():
             transfers.reversed_amounts.cache_reversed_refunds(row, amount, changes=old.refund_changes)
-        # This reads nothing, unless there are holds among the rows, or more rows have left memory meanwhile.
+        # Keep the totals for holds too, and bring all totals up to the first row in memory. This reads from disk only
+        # if there are holds among the rows, or if more rows have left memory meanwhile.
         rows = [row.row for row in old.rows.values() if not row.flags & (VOID | NOTE)]
         end = transfers.firsts[0]
         totals = yield from self.targeting(rows, end=end)
@@ -286,10 +305,10 @@ class RowHistory:
         self._kept_end = end
 
     def is_at_hand(self, target_id: str) -> bool:
-        """Return whether a transfer can target this one without its rows on disk.
+        """Return whether a transfer that targets `target_id` can be applied without reading the target from disk.
 
-        That is so if its newest row is in memory, unless that is an old hold which has ended. Such a hold may have been
-        continued in rows that are only on disk.
+        That is so if the target's newest row is in memory. The exception is a hold that has ended and whose block has
+        left memory, because it may have been continued in rows that are only on disk.
         """
         transfers = self._tables.transfers
         row = transfers.newest.get(target_id)
@@ -298,9 +317,10 @@ class RowHistory:
         return row >= transfers.firsts[0] or self._tables.pendings.is_open(transfers.ledger_row(row).link)
 
     def ids_named_by(self, command: Command) -> NamedIds:
-        """Return the ids that `old_rows` begins with.
+        """Return the ids in the command that `old_rows` must look for on disk.
 
-        A command names just what its requests name alone. Compiled code (`ids_to_prefetch`) names a part of the same.
+        The result is the union of what each request would name in a command of its own. The compiled counterpart,
+        `ids_to_prefetch`, returns a subset of these ids.
         """
         events = transfers_in(command.requests)
         targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_at_hand(id_)]
@@ -380,6 +400,7 @@ class RowHistory:
             if not wanted:
                 break
             if block.end > first:
+                # Yield first if there is much to do: `endings` scans the rows that it has not indexed yet.
                 if len(wanted) + len(block.ids) - block.endings_known > 4 * ROWS_PER_SLICE:
                     yield
                 offsets = block.endings()
@@ -428,10 +449,11 @@ class RowHistory:
         """Return the row with each id, or None for an id that is unknown when this generator finishes."""
         transfers = self._tables.transfers
         older: dict[str, LedgerRow | FailedId] = {}
-        losses = 0
-        while losses < transfers.dropped_blocks + transfers.retained.shrinks:
+        # Counts the times that rows have left memory. If that has never happened, the disk is not searched.
+        evictions = 0
+        while evictions < transfers.dropped_blocks + transfers.retained.shrinks:
             # More rows may leave memory while the disk is being read. If any do, the loop searches again.
-            losses = transfers.dropped_blocks + transfers.retained.shrinks
+            evictions = transfers.dropped_blocks + transfers.retained.shrinks
             older |= yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in older])
         sealed = {id_: ledger_row for id_, ledger_row in older.items() if isinstance(ledger_row, LedgerRow)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
@@ -459,7 +481,7 @@ class RowHistory:
         """Return the recorded refusal of each transfer id, or None if the id has none."""
         tables = self._tables
         found = dict[str, Refusal]()
-        dropped = -1
+        dropped = -1  # This makes the loop run at least once.
         while dropped < tables.transfers.dropped_blocks:
             # More blocks may leave memory while the disk is being read. If any do, the loop searches again.
             dropped = tables.transfers.dropped_blocks
@@ -511,11 +533,13 @@ class RowHistory:
 
         `first` is the first row at or after `time_from`, and `end` follows the last row at or before `time_to`.
         """
+        # If timestamps ascend, the first row at or after a time is simply the one that follows the earlier rows.
         if self._tables.transfers.is_out_of_order:
             return (yield from self._first_from(time_from)), (yield from self._end_before(time_to + 1))
         return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
 
     def _first_from(self, time: int) -> Slices[int]:
+        """Return the number of the first row at or after `time`, or of the next row if there is none."""
         transfers = self._tables.transfers
         if time <= 0:
             return transfers.first_number
@@ -523,6 +547,7 @@ class RowHistory:
         return self._recent.first_from(time) if first is None else first
 
     def _end_before(self, time: int) -> Slices[int]:
+        """Return the row number that follows the last row before `time`, or the first row's number if there is none."""
         base = self._tables.transfers.base
         first = self._tables.transfers.first_number
         if time <= 0:
@@ -555,6 +580,7 @@ class RowHistory:
         return (yield from self.balanced_columns(first, last)).rows()
 
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
+        """Return the same rows and balances as `balanced_rows`, as columns."""
         found = BalancedColumns()
         for part, is_sealed in self._parts(RowQuery(first, last, last - first)):
             if is_sealed:
@@ -586,7 +612,7 @@ class RowHistory:
     # Queries on the rows of one account.
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
-        """Return the account's rows that match the query, from disk and from memory."""
+        """Return the account's matching rows from disk and from memory, scanning at most `looked_at_max` rows."""
         found: list[AccountRow] = []
         looked_at = 0
         next_row = None

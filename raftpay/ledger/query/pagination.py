@@ -13,6 +13,7 @@ Item = TypeVar("Item")
 
 def pages(ask: Callable[[Query], Page[Item]], query: Query) -> Iterator[list[Item]]:
     """Run the query with `ask`, follow its cursor to the end, and yield the items of each page."""
+    # "" asks for the first page. A page's own cursor is "" if it is the last page, and None then ends the loop.
     cursor: str | None = ""
     while cursor is not None:
         page = ask(replace(query, cursor=cursor))

@@ -3,6 +3,10 @@
 A page cursor consists of a letter for the kind of query, a letter for its direction, and the number of the row to
 continue from. A row keeps its number permanently, in memory and on disk. So a cursor is valid on every node, and stays
 valid while new transfers arrive and old ones leave memory.
+
+For example, "tn41" continues a query for transfers, newest first, at row 41. A *row* is a transfer, the expiry of a
+hold, or a NOTE, which records an account change or ends a transaction (row.py). `Accounts.rows` is different: it maps
+an account's id to the account's number, and a cursor for accounts has such a number.
 """
 
 import re
@@ -64,6 +68,7 @@ METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
 _DIRECTIONS: Final = get_args(Direction)
+# The first letter of a cursor. _HISTORY is for the transfers or the balances of one account.
 _ACCOUNTS = "a"
 _TRANSFERS = "t"
 _HISTORY = "h"
@@ -106,6 +111,7 @@ def account_cursor(query: AccountQuery, row: int | None) -> str:
 
 
 def _order(*, newest_first: bool) -> str:
+    """Return the second letter of a cursor: "n" for newest first, or "o" for oldest first."""
     return "n" if newest_first else "o"
 
 
@@ -158,6 +164,7 @@ def _has_second_key(query: TransferQuery) -> bool:
 
 
 def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
+    """Return whether the encoded metadata `text` contains all these key-value pairs."""
     return not pairs or pairs.items() <= decode_metadata(text).items()
 
 
@@ -239,22 +246,25 @@ class Queries:
         accounts = self._tables.accounts
         account = accounts.rows.get(query.account_id)
         states = dict[str, HoldState]()
-        size = 0
+        metadata_size = 0
         if query.account_id and (account is None or not self._has_open_holds(account)):
             return Page([])
 
         def take(row: LedgerRow) -> bool:
-            nonlocal size
-            if len(states) == min(query.limit, ROWS_PER_SLICE) or size > METADATA_PER_PAGE_MAX:
+            nonlocal metadata_size
+            if len(states) == min(query.limit, ROWS_PER_SLICE) or metadata_size > METADATA_PER_PAGE_MAX:
                 return False
             states[hold_id(row.id)] = HoldState.of(row)
-            size = size + len(row.metadata)
+            metadata_size = metadata_size + len(row.metadata)
             return True
 
-        rest = yield from self._status.open_holds(first, account, lambda at: is_shown(accounts.ids[at], prefix), take)
+        next_row = yield from self._status.open_holds(
+            first, account, lambda number: is_shown(accounts.ids[number], prefix), take
+        )
+        # The state came from each hold's newest row, but its record is built from its original row.
         holds = filter(None, (yield from self._history.lookup(list(states))))
         records = [states[hold.id].applied_to(self.record_of(hold, "")) for hold in holds]
-        return Page(records, write_cursor(_HOLDS, rest, newest_first=False))
+        return Page(records, write_cursor(_HOLDS, next_row, newest_first=False))
 
     def _has_open_holds(self, account: int) -> bool:
         accounts = self._tables.accounts
@@ -273,6 +283,7 @@ class Queries:
         Transactions are read one at a time to bound memory. `keep` may raise.
         """
         found = dict[str, Answer]()
+        # For each transaction, the row numbers of its first leg and of the NOTE row that follows its legs.
         spans = list[tuple[int, int]]()
         yield from self._history.visit(
             ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None
@@ -281,6 +292,7 @@ class Queries:
             yield
             *legs, note = yield from self._history.balanced_rows(first, last + 1)
             records = {leg.ledger_row.id: self._lookup_record(leg.ledger_row) for leg in legs}
+            # A successor row reserves the rest of a changed hold. The ledger added it, so the result omits it.
             sent = [leg.ledger_row for leg in legs if not is_successor(leg.ledger_row.flags)]
             yield from self._status.complete(sent, records)
             if record := transaction_of(note.ledger_row, legs, [*records.values()], prefix):
@@ -288,6 +300,7 @@ class Queries:
         return list(map(found.get, ids))
 
     def receipts(self, ids: Sequence[str], prefix: str) -> Slices[dict[str, Receipt]]:
+        """Return the receipts of the stored transactions among `ids`, by id, for the replies to retries."""
         return stored_receipts(self._history, self._tables.accounts.ids, ids, prefix)
 
     def audit_subjects(self, ids: Sequence[str], prefix: str = "") -> Slices[list[AuditSubject | None]]:
@@ -354,13 +367,14 @@ class Queries:
         """
         answer, cursor = yield from self._account_rows(query, with_balances=with_balances, is_reply=True)
         items = list[object](answer.rows)
-        if left := {at: row for at, row in enumerate(items) if type(row) is AccountRow}:
-            rows = left.values()
-            made = (
+        # Convert the items that are still rows, rather than encoded records, and put each back in its place.
+        if unconverted := {place: row for place, row in enumerate(items) if type(row) is AccountRow}:
+            rows = unconverted.values()
+            records = (
                 map(_balance, rows) if with_balances else (yield from self._records([row.ledger_row for row in rows]))
             )
-            for at, record in zip(left, made, strict=True):
-                items[at] = record
+            for place, record in zip(unconverted, records, strict=True):
+                items[place] = record
         return Page(items, cursor)
 
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
@@ -379,12 +393,15 @@ class Queries:
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
         span = yield from self._history.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
-        row_query, rest = _row_query(query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit)
-        found, last = yield from self._search(row_query, query, prefix)
-        if last is not None:
-            next_row = last + (-1 if newest_first else 1)
-            rest = next_row if span[0] <= next_row < span[1] else None
-        return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
+        # If rows are filtered after they are read, more than `limit` of them may be needed to fill the page.
+        row_query, resume_row = _row_query(
+            query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit
+        )
+        found, last_examined = yield from self._search(row_query, query, prefix)
+        if last_examined is not None:
+            next_row = last_examined + (-1 if newest_first else 1)
+            resume_row = next_row if span[0] <= next_row < span[1] else None
+        return Page((yield from self._records(found)), write_cursor(_TRANSFERS, resume_row, newest_first=newest_first))
 
     def _search(
         self, row_query: RowQuery, query: TransferQuery, prefix: str
@@ -396,21 +413,22 @@ class Queries:
         """
         found = list[LedgerRow]()
         ids = self._tables.accounts.ids
-        looked_at = hidden = size = last = 0
+        looked_at = hidden = metadata_size = last_examined = 0
         part = replace(row_query, limit=min(row_query.limit, ROWS_PER_SLICE))
         while True:
             rows = yield from self._history.rows(part)
             for row in rows:
                 if prefix and not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
                     hidden += 1
-                elif len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
-                    return found, last
+                elif len(found) == query.limit or metadata_size > METADATA_PER_PAGE_MAX:
+                    return found, last_examined
                 else:
                     looked_at = looked_at + 1
-                    last = row.row
+                    last_examined = row.row
                     if self._matches(row, query):
                         found.append(row)
-                        size += len(row.metadata)
+                        metadata_size += len(row.metadata)
+                # End the page once either the visible or the hidden rows have reached the limit.
                 if row_query.limit in (looked_at, hidden):
                     return found, row.row
             if len(rows) < part.limit:
@@ -457,7 +475,7 @@ class Queries:
         if row is None or not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
             return []
         related = yield from related_ids(self._history, row, len(self._tables.transfers))
-        return [one for one in (yield from self.lookup_transfers(related)) if one]
+        return [record for record in (yield from self.lookup_transfers(related)) if record]
 
     def value_transfers(self, query: ValueQuery, end: int) -> Slices[Page[TransferRecord]]:
         """Return a page of an account's transfers in value date order, ignoring rows from number `end` on."""
@@ -466,6 +484,7 @@ class Queries:
         return Page([self.record_of(row, "") for row in rows if row.amount], cursor)
 
     def partial_sum(self, query: BalancesQuery, end: LedgerPosition, names: tuple[str, str]) -> PartialSum:
+        """Prepare one request's share of a sum of balances as of `end`, for the groups in `names` = (after, until)."""
         return PartialSum(self._tables, self._history, query, end, names, order=self._order)
 
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
@@ -476,6 +495,10 @@ class Queries:
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
     ) -> Slices[tuple[AccountRows, str]]:
+        """Return the rows for one page of a query about an account, and the cursor of the next page.
+
+        With `is_reply`, rows may come back already encoded for the client (RowQuery.names).
+        """
         cursor = check_account_query(query)
         newest_first = query.newest_first
         account = self._tables.accounts.rows.get(query.account_id)
@@ -513,6 +536,7 @@ class Queries:
         return transfers.first_number if row is None else row.ledger_row.row + 1
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
+        """Return the records of these rows, with the current status of each row that is a hold."""
         holds = [row for row in rows if row.flags & PENDING]
         statuses = iter((yield from self._history.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
@@ -525,6 +549,10 @@ class Queries:
         return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
 
     def record_of(self, ledger_row: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
+        """Build a row's record. `status` is "" if the row is not a hold, or if its status is not reported here.
+
+        An audit row's metadata is left out. It has the row's structured subject, which `audit_subjects` returns.
+        """
         accounts = self._tables.accounts
         debit_account = accounts.ids[ledger_row.debit]
         return SentRecord(

@@ -1,6 +1,9 @@
 """Rebuilds the receipts of stored transactions from their rows, for the replies to retries.
 
-It builds no TransferRecord, because decoding the metadata and finding the status of each leg would be most of the work.
+No TransferRecord is built, because decoding the metadata and finding the status of each leg would be most of the work.
+
+A *receipt* says what each leg (transfer) of a transaction moved, and which balances resulted. In the ledger's rows, a
+transaction is its legs followed by a NOTE row, which has the transaction's id and links to the first leg.
 """
 
 from collections.abc import Sequence
@@ -18,12 +21,14 @@ from raftpay.ledger.system_rows import is_successor
 def stored_receipts(
     history: RowHistory, account_ids: Sequence[str], ids: Sequence[str], prefix: str
 ) -> Slices[dict[str, Receipt]]:
-    """Return the receipts of those transactions among `ids` that exist and touch an account that has the `prefix`.
+    """Return, by id, the receipts of those transactions among `ids` that exist and touch an account with the `prefix`.
 
-    Each has only the legs that touch such an account, and only the balances of such accounts.
+    Each receipt has only the legs that touch such an account, and only the balances of such accounts. An empty prefix
+    matches every account. `account_ids` has the id of each account, by its number.
     """
+    # For each transaction: its id, its timestamp, and the range [first, last) of the rows of its legs.
     spans = list[tuple[str, int, int, int]]()
-    found = dict[str, Receipt]()
+    receipts = dict[str, Receipt]()
 
     def take(row: LedgerRow) -> None:
         if row.flags == NOTE:
@@ -34,8 +39,8 @@ def stored_receipts(
         yield
         receipt = _receipt_of((yield from history.balanced_rows(first, last)), timestamp, account_ids, prefix)
         if receipt.balances:
-            found[id_] = receipt
-    return found
+            receipts[id_] = receipt
+    return receipts
 
 
 def _receipt_of(rows: Sequence[BalancedRow], timestamp: int, account_ids: Sequence[str], prefix: str) -> Receipt:
@@ -48,6 +53,7 @@ def _receipt_of(rows: Sequence[BalancedRow], timestamp: int, account_ids: Sequen
         for account_id, after in ((debit, balanced.debit), (credit, balanced.credit)):
             if not prefix or is_in_prefix(account_id, prefix):
                 balances[account_id] = AccountBalances(account_id, *after)
+        # A successor row reserves the rest of a changed hold. The ledger added it, so it is not one of the legs.
         if (debit in balances or credit in balances) and not is_successor(row.flags):
             legs.append(MovedLeg(row.id, debit, credit, row.amount))
     return Receipt(timestamp, tuple(legs), tuple(balances.values()))

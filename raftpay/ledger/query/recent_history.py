@@ -1,4 +1,7 @@
-"""Answers queries about the transfer rows that are still in memory.
+"""Answers queries about the transfer rows that are still in memory. history.py joins the answers with those from disk.
+
+Rows are kept as columns, in *blocks* of a few thousand (row.py). Rows below `RowStore.base` count as being on disk. An
+account's balances are a tuple of debits pending, debits posted, credits pending and credits posted.
 
 These rows have no index for references or metadata, so payments need not update one. A search scans each block's column
 in one piece. Memory has at most a few segments, so that is about as fast as an index on disk.
@@ -17,13 +20,14 @@ from raftpay.ledger.row import LedgerRow, RowBlock, balance_change
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 
+# The placeholder for balances that the query does not want, or that a NOTE row does not have.
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
 _NO_ROWS: Final = AccountRows((), 0, None)
 # Past balances are slow to compute, so each read of a range of rows caches the balances at its end. These constants
 # limit how many such cache entries are kept, how many accounts each has, and over how many rows an entry is reused.
-_WALKS_MAX: Final = 4
-_WALK_ACCOUNTS_MAX: Final = 16_384
-_WALK_ROWS_MAX: Final = 2048
+_CACHE_ENTRIES_MAX: Final = 4
+_CACHE_ACCOUNTS_MAX: Final = 16_384
+_CACHE_DISTANCE_ROWS_MAX: Final = 2048
 
 
 class RecentHistory:
@@ -32,7 +36,7 @@ class RecentHistory:
     def __init__(self, tables: LedgerTables) -> None:
         self._tables = tables
         # A cache of past balances. Each entry is a row number, and the balances of some accounts before that row.
-        self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
+        self._balance_cache: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_CACHE_ENTRIES_MAX)
         # The earliest and the latest timestamp of each block, by its range of rows. Only a ledger whose timestamps are
         # out of order needs them.
         self._times: dict[tuple[int, int], tuple[int, int]] = {}
@@ -46,8 +50,10 @@ class RecentHistory:
         for block in reversed(transfers.blocks):
             if not transfers.is_out_of_order:
                 end = block.first + bisect_left(block.timestamps, time)
-            elif block.timestamps and self._times_of(block)[0] < time:
-                end = block.end - next(at for at, found in enumerate(reversed(block.timestamps)) if found < time)
+            elif block.timestamps and self._time_range_of(block)[0] < time:
+                end = block.end - next(
+                    distance for distance, timestamp in enumerate(reversed(block.timestamps)) if timestamp < time
+                )
             else:
                 continue
             if end > max(block.first, transfers.base):
@@ -57,14 +63,17 @@ class RecentHistory:
     def first_from(self, time: int) -> int:
         """Return the number of the first row in memory at or after `time`, or of the next row if there is none."""
         for block in self._tables.transfers.blocks:
-            if block.timestamps and self._times_of(block)[1] >= time:
-                return block.first + next(at for at, found in enumerate(block.timestamps) if found >= time)
+            if block.timestamps and self._time_range_of(block)[1] >= time:
+                return block.first + next(
+                    offset for offset, timestamp in enumerate(block.timestamps) if timestamp >= time
+                )
         return len(self._tables.transfers)
 
-    def _times_of(self, block: RowBlock) -> tuple[int, int]:
+    def _time_range_of(self, block: RowBlock) -> tuple[int, int]:
+        """Return the block's earliest and latest timestamp. A cache miss also evicts the entries of outdated ranges."""
         if (rows := (block.first, block.end)) not in self._times:
-            current = {(one.first, one.end) for one in self._tables.transfers.blocks}
-            self._times = {known: times for known, times in self._times.items() if known in current}
+            current = {(live.first, live.end) for live in self._tables.transfers.blocks}
+            self._times = {span: times for span, times in self._times.items() if span in current}
             self._times[rows] = min(block.timestamps), max(block.timestamps)
         return self._times[rows]
 
@@ -78,101 +87,120 @@ class RecentHistory:
         return found
 
     def balanced_columns(self, first: int, last: int) -> BalancedColumns:
-        found = BalancedColumns()
-        known = self._known_before(first, min(_WALK_ROWS_MAX, 32 * (last - first)))
-        found["row"].extend(range(first, last))
+        """Return all rows in [first, last) as columns, each with the balances of its two accounts right after it."""
+        columns = BalancedColumns()
+        # The running balances by account number. An account that is missing is looked up at its first row. A short read
+        # accepts only a near cache entry, because the rows in between must be applied to that entry.
+        known = self._take_cached_balances(first, min(_CACHE_DISTANCE_ROWS_MAX, 32 * (last - first)))
+        columns["row"].extend(range(first, last))
         for block, span in self._spans(first, last):
-            for cells, stored in zip(found.all[1:], block.all, strict=False):
+            # A block has every column except the first, the row numbers, and the last eight, the balances.
+            for cells, stored in zip(columns.all[1:], block.all, strict=False):
                 cells.extend(stored[span])
+        # Eight numbers for each row: the four balances of its debit account, and then those of its credit account.
         balances: list[int] = []
         for row, (debit, credit, flags, amount, reserved) in enumerate(self._moves(first, last), first):
             if flags == NOTE:
                 balances += 2 * _NOT_ASKED_FOR
                 continue
             pending, posted = balance_change(flags, amount, reserved) if flags else (0, amount)
+            # `b` has one account's four balances: first those before the row (None if unknown), then those after it.
             b = known.get(debit)
             b = known[debit] = (b[0] + pending, b[1] + posted, b[2], b[3]) if b else self._balances_after(debit, row)
             balances += b
             b = known.get(credit)
             b = known[credit] = (b[0], b[1], b[2] + pending, b[3] + posted) if b else self._balances_after(credit, row)
             balances += b
-        found.all[-8:] = [balances[place::8] for place in range(8)]
-        if len(known) <= _WALK_ACCOUNTS_MAX:
-            self._walks.append((last, known))
-        return found
+        columns.all[-8:] = [balances[place::8] for place in range(8)]
+        if len(known) <= _CACHE_ACCOUNTS_MAX:
+            self._balance_cache.append((last, known))
+        return columns
 
-    def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
+    def _take_cached_balances(self, row: int, distance_max: int) -> dict[int, Balances]:
         """Return the balances that some accounts had before `row`, computed from the nearest cached balances.
 
         The result is empty if no cache entry is within `distance_max` rows.
         """
-        near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._tables.transfers.base]
+        # (distance in rows, index in the cache) of each entry that does not lie before the rows in memory.
+        near = [
+            (abs(cached_row - row), index)
+            for index, (cached_row, _) in enumerate(self._balance_cache)
+            if cached_row >= self._tables.transfers.base
+        ]
         if not near or min(near)[0] > distance_max:
             return {}
-        at, known = self._walks[min(near)[1]]
-        del self._walks[min(near)[1]]
-        sign = 1 if at < row else -1
-        for debit, credit, flags, amount, reserved in self._moves(min(at, row), max(at, row)):
+        cached_row, balances = self._balance_cache[min(near)[1]]
+        # The entry is changed in place below, so it must leave the cache.
+        del self._balance_cache[min(near)[1]]
+        sign = 1 if cached_row < row else -1
+        for debit, credit, flags, amount, reserved in self._moves(min(cached_row, row), max(cached_row, row)):
             pending, posted = (0, 0) if flags == NOTE else balance_change(flags, sign * amount, sign * reserved)
-            if b := known.get(debit):
-                known[debit] = b[0] + pending, b[1] + posted, b[2], b[3]
-            if b := known.get(credit):
-                known[credit] = b[0], b[1], b[2] + pending, b[3] + posted
-        return known
+            if before := balances.get(debit):
+                balances[debit] = before[0] + pending, before[1] + posted, before[2], before[3]
+            if before := balances.get(credit):
+                balances[credit] = before[0], before[1], before[2] + pending, before[3] + posted
+        return balances
 
     def _spans(self, first: int, last: int) -> Iterator[tuple[RowBlock, slice]]:
+        """Yield each block that has some of the rows [first, last), and the slice of its columns with those rows."""
         while first < last:
             block = self._tables.transfers.block_of(first)
             yield block, slice(first - block.first, last - block.first)
             first = block.end
 
     def _moves(self, first: int, last: int) -> Iterator[tuple[int, ...]]:
+        """Yield (debit account, credit account, flags, amount, target's amount) for each row in [first, last)."""
         for block, span in self._spans(first, last):
             columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts
             yield from zip(*(cells[span] for cells in columns), strict=True)
 
     def _balances_after(self, account: int, row: int) -> Balances:
+        """Return the account's balances right after one of its rows. After its last row, they are the current ones."""
         rows = self._tables.histories.rows[account]
         if rows[-1] != row:
             return self._tables.histories.balances_at(account, [bisect_left(rows, row)])[0]
-        dp, d, cp, c = self._tables.accounts.balance_columns()
-        return dp[account], d[account], cp[account], c[account]
+        debits_pending, debits_posted, credits_pending, credits_posted = self._tables.accounts.balance_columns()
+        return debits_pending[account], debits_posted[account], credits_pending[account], credits_posted[account]
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
+        """Return the account's rows that match the query, scanning at most `looked_at_max` of them."""
         rows = self._tables.histories.rows[account]
         if not rows or rows[-1] < query.first:
             return _NO_ROWS
-        live = self._tables.histories.first_live(account)
-        span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
-        walk = span[::-1] if query.newest_first else span
+        first_live = self._tables.histories.first_live(account)
+        span = range(bisect_left(rows, query.first, first_live), bisect_left(rows, query.last, first_live))
+        positions = span[::-1] if query.newest_first else span
         # The matching rows are keyed by their position in the account's history.
         found: dict[int, LedgerRow] = {}
         looked_at = 0
         side = query.direction
-        for block, offset in self._tables.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
+        for block, offset in self._tables.transfers.places(map(rows.__getitem__, positions[:looked_at_max])):
             if len(found) == query.limit:
                 break
             is_of_side = not side or (block.debits[offset] == account) == (side == "debit")
             if is_of_side and self._is_wanted(query, block, offset):
-                found[walk[looked_at]] = block.ledger_row(offset)
+                found[positions[looked_at]] = block.ledger_row(offset)
             looked_at += 1
         balances = [_NOT_ASKED_FOR] * len(found)
         if query.with_balances:
-            balances = self._tables.histories.balances_at(account, sorted(found))[:: walk.step]
-        next_row = rows[walk[looked_at]] if looked_at < len(walk) else None
+            # `balances_at` needs ascending positions. A step of -1 turns its result back to newest first.
+            balances = self._tables.histories.balances_at(account, sorted(found))[:: positions.step]
+        next_row = rows[positions[looked_at]] if looked_at < len(positions) else None
         return AccountRows([*map(AccountRow, found.values(), balances)], looked_at, next_row)
 
     def last_account_row(self, account: int, *, time: int) -> AccountRow | None:
+        """Return the account's last row in memory at or before `time`, with its balances, or None if there is none."""
         position = self._tables.histories.last_not_after(account, time)
         if position is None:
             return None
         balances = self._tables.histories.balances_at(account, [position])[0]
-        return AccountRow(self._movement(account, position), balances)
+        return AccountRow(self._row_at(account, position), balances)
 
-    def _movement(self, account: int, position: int) -> LedgerRow:
+    def _row_at(self, account: int, position: int) -> LedgerRow:
         return self._tables.transfers.ledger_row(self._tables.histories.rows[account][position])
 
     def _walk(self, query: RowQuery) -> Iterator[tuple[RowBlock, int]]:
+        """Yield the block and the offset of each row in the query's range, in the query's order."""
         rows = range(query.first, query.last)
         return self._tables.transfers.places(rows[::-1] if query.newest_first else rows)
 
@@ -200,13 +228,15 @@ def search(tables: LedgerTables, query: RowQuery) -> Iterator[LedgerRow]:
 
 
 def _candidates(block: RowBlock, query: RowQuery) -> Sequence[int]:
+    """Return the ascending offsets of the block's rows that may have the query's key. The caller checks each row."""
     if query.value_key is not None:
         account, first_day, days = query.value_key
-        found = sorted(chain(*(some for day, some in block.dated().items() if 0 <= day - first_day < days)))
+        found = sorted(chain(*(offsets for day, offsets in block.dated().items() if 0 <= day - first_day < days)))
         if account == ANY_ACCOUNT:
             return found
         return [offset for offset in found if account in (block.debits[offset], block.credits[offset])]
     if query.target is not None:
+        # Skip a block quickly if no row has a flag, or if the target's bytes occur nowhere in the column of links.
         if block.is_plain or array("q", (query.target,)).tobytes() not in block.links.tobytes():
             return ()
         return [offset for offset, link in enumerate(block.links) if link == query.target]

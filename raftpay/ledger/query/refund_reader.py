@@ -1,4 +1,11 @@
-"""Follows the chain of a transfer's refunds, their reversals and so on, on disk and in memory."""
+"""Follows the chain of a transfer's refunds, their reversals and so on, on disk and in memory.
+
+A refund is a reversal of a payment, and can be reversed in turn. Level 1 is the payment's refunds, level 2 is their
+reversals, and so on. The *reversed refunds* are level 2, minus level 3, plus level 4, and so on. For example, if 30 is
+refunded, 10 of that is reversed, and 4 of those 10 is reversed again, the reversed refunds are 6. history.py and
+transfer_status.py use this to find a transfer's net refund, which here is 24. Transfers are identified by their row
+numbers.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -21,6 +28,7 @@ class RefundReader:
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
         self._sealed = sealed
         self._currencies = tables.accounts.currencies
+        # The blocks of rows in memory and the row count are fixed now, because commands run while this reader yields.
         self._blocks = tables.transfers.blocks[:]
         self._end = len(tables.transfers)
 
@@ -59,7 +67,7 @@ class RefundReader:
         return amounts
 
     def _sealed_reversals_of(self, target: int, end: int) -> Slices[dict[int, int]]:
-        """Return the same for one target, from the rows on disk before the row number `end`."""
+        """Return the amounts of one target's reversals on disk before the row number `end`, keyed by row number."""
         amounts = dict[int, int]()
         first = target + 1
         while first < end:

@@ -2,6 +2,10 @@
 still open, and which transfers belong to the same payment. queries.py calls this module.
 
 All of it is derived from the later rows that target the transfer, so it adds no cost to a payment.
+
+Rows never change, so an adjustment or a partial capture ends a hold's current row and adds a *successor*, a new row
+that reserves the rest. The hold "ID" thus has the rows "ID", "ID 1", "ID 2" and so on, and its *newest* row gives its
+state (system_rows.py).
 """
 
 from array import array
@@ -76,7 +80,9 @@ class TransferStatusReader:
         # Read everything else that is needed from memory now, because commands may change it after the next yield.
         uncached = [number for number in old_ids if number not in amounts.reversed_refunds]
         reader = RefundReader(self._tables, self._history.sealed) if uncached else None
+        # This counter lets the cache reject an amount that has become outdated while it was read.
         changes = amounts.reversed_refund_changes
+        # If this is set, `amounts` counts only the reversals in memory, and the older ones must be read from disk.
         evicts_outcomes = self._tables.evicts_outcomes
 
         if holds:
@@ -104,8 +110,10 @@ class TransferStatusReader:
         transfers = self._tables.transfers
         status_of = self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
+        # A status is None if it has left memory, which means that the hold has ended.
         statuses = {row.row: status_of(row.link) for row in newest.values()}
         newest |= yield from self._history.last_successors(holds)
+        # The row that ended a hold is needed if the status is unknown, or for the amount that was posted.
         endings = yield from self._history.endings(
             {row.row for row in newest.values() if statuses.get(row.row) in (None, POSTED)}
         )
@@ -124,15 +132,17 @@ class TransferStatusReader:
         """Call `take` with the newest row of each open hold, from row `first` on. Open holds are always in memory.
 
         `account`, if given, selects the holds that debit or credit it. `is_shown` says whether the caller may see an
-        account. If `take` returns False because the page is full, the number of that row is returned.
+        account. If `take` returns False because the page is full, the number of that row is returned. Returns None if
+        no open hold is left.
         """
         # Searching the bytes of a column is ten times as fast as comparing its numbers. A false match only costs time.
-        wanted = b"" if account is None else array("i", [account]).tobytes()
-        while found := self._rows_from(first):
-            rows, cells = found
+        # Without an account, b"" matches every column.
+        account_bytes = b"" if account is None else array("i", [account]).tobytes()
+        while group := self._rows_from(first):
+            rows, cells = group
             start = bisect_left(rows, first)
             first = rows[-1] + 1
-            if wanted in cells.debits.tobytes() or wanted in cells.credits.tobytes():
+            if account_bytes in cells.debits.tobytes() or account_bytes in cells.credits.tobytes():
                 for place in compress(range(start, len(rows)), self._tables.pendings.open_among(cells)[start:]):
                     sides = cells.debits[place], cells.credits[place]
                     is_wanted = (account is None or account in sides) and any(map(is_shown, sides))
@@ -162,21 +172,24 @@ def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[st
     """
     for _ in range(RELATED_MAX):
         # Go back to the row's target. From a hold's later row, whose id is like "ID 2", go back to the hold "ID".
-        earlier = (row.id if row.flags & PENDING else row.target_id).partition(" ")[0]
-        if earlier in ("", row.id):
+        earlier_id = (row.id if row.flags & PENDING else row.target_id).partition(" ")[0]
+        if earlier_id in ("", row.id):
             break
-        row = (yield from history.lookup([earlier]))[0] or row
+        row = (yield from history.lookup([earlier_id]))[0] or row
         yield
-    found = list[str]()
-    waiting = [row]
-    while waiting and len(found) < RELATED_MAX:
-        row, *waiting = waiting
+    # `row` is now the payment's first row. Go forward from it in row order, to the successors of each hold and to the
+    # rows that target each row.
+    ids = list[str]()
+    unvisited = [row]
+    while unvisited and len(ids) < RELATED_MAX:
+        row, *unvisited = unvisited
+        # `hold_id` is "" unless the row is a hold, and `number` is "" unless it is a successor.
         hold_id, _, number = row.id.partition(" ") if row.flags & PENDING else ("", "", "")
         if not number:
-            found.append(row.id)
+            ids.append(row.id)
         if hold_id:
-            waiting += filter(None, (yield from history.lookup([f"{hold_id} {int(number or 0) + 1}"])))
-        waiting += yield from history.rows(RowQuery(row.row + 1, end, RELATED_MAX - len(found), target=row.row))
-        waiting = nsmallest(RELATED_MAX, (one for one in waiting if one.row < end), key=attrgetter("row"))
+            unvisited += filter(None, (yield from history.lookup([f"{hold_id} {int(number or 0) + 1}"])))
+        unvisited += yield from history.rows(RowQuery(row.row + 1, end, RELATED_MAX - len(ids), target=row.row))
+        unvisited = nsmallest(RELATED_MAX, (later for later in unvisited if later.row < end), key=attrgetter("row"))
         yield
-    return found
+    return ids
