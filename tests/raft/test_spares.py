@@ -305,7 +305,7 @@ def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_bei
 
 def test_a_successor_that_leads_removes_the_old_member_once_it_has_all_history(clock):
     lab = cluster(clock, spares=0)
-    with taken_out([Returns(MemberChanges._has_history, value=False)]):
+    with taken_out([Returns(MemberChanges._has_all_history, value=False)]):
         leader(lab).changes.add("n4", new_member("n4:1", "n4:2", replaces="n3"), nothing)
         lab.join("n4")
         wait(lab, 1)
@@ -325,7 +325,7 @@ def test_a_successor_that_leads_removes_the_old_member_once_it_has_all_history(c
 
 def test_a_member_that_is_about_to_be_removed_is_not_used_as_a_spare(clock):
     lab = cluster(clock, spares=0)
-    with taken_out([Returns(MemberChanges._has_history, value=False)]):
+    with taken_out([Returns(MemberChanges._has_all_history, value=False)]):
         leader(lab).changes.add("n4", new_member("n4:1", "n4:2", replaces="n3"), nothing)
         lab.join("n4")
         wait(lab, AFTER_S)
@@ -411,7 +411,7 @@ WITHOUT = {
     ),
     "promote first": (Around(rules.with_replacement_begun, _at_once), _IN_ORDER),
     "never remove": (Instead(rules.without_vote, rules.without_member), _IN_ORDER),
-    "the second change": (Returns(MemberChanges._demoted, None), test_a_new_leader_makes_the_second_change),
+    "the second change": (Returns(MemberChanges._plan_demotion, None), test_a_new_leader_makes_the_second_change),
 }
 
 

@@ -16,7 +16,11 @@ ProposalDone = Callable[[object, Exception | None], None]
 
 
 class Applier:
-    """Feeds committed entries to the state machine's `prepare` and `apply` functions (see `Engine`)."""
+    """Feeds committed entries to the state machine.
+
+    `prepare` is called with an entry's index and command until it returns True. Then `apply` is called once with the
+    same arguments, and its result goes to the entry's proposer.
+    """
 
     def __init__(
         self,
@@ -67,13 +71,13 @@ class Applier:
         last = state.commit_index
         if first > last:
             return
-        # Ask the gate even during a pause, so that the entry is backed up and the followers can apply it. A leader
-        # that stays behind its followers hands over (`stuck` in reasons.py).
+        # The gate holds entries back for the synchronous backup. Ask it even during a pause, so that the entry is
+        # backed up and the followers can apply it. A leader that stays behind them hands over (`stuck` in reasons.py).
         if not self._gate.try_admit(first) or self.is_paused:
             return
         self.due_index = last
         if self._is_preparing:
-            last = first  # Later entries would probably be read in vain.
+            last = first  # Read only this entry. It is probably still not prepared, so no later one is reached.
         for entry in self._log.read_slice(first, last):
             if entry.index > first and not self._gate.try_admit(entry.index):
                 return

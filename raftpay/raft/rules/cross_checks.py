@@ -33,6 +33,7 @@ _DRIFT_PARTS: Final = 1000
 # The latest time that fits into a log entry, in the year 2262.
 _CLOCK_MAX: Final = 2**63 - 1
 
+# Returns whether the named members are a majority of the voters.
 IsMajority = Callable[[Iterable[str]], bool]
 
 
@@ -52,7 +53,9 @@ class ClockOffset(Struct, frozen=True, gc=False):
 def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], tolerance: int, is_majority: IsMajority) -> int | None:
     """Return a time that is within `tolerance` of the clocks of a majority, preferring `own`. Return None if none is.
 
-    `clocks` gives the earliest and the latest time that each member's clock may show.
+    `own` is this node's clock, and `clocks` gives the earliest and the latest time that each member's clock may show.
+    Say the tolerance is 5, and three clocks show exactly 100, 102 and 900. If `own` is 100, the result is 100. If it
+    is 900, the result is a time between 97 and 105, which the other two clocks agree on.
     """
 
     # For each member, the times that are within the tolerance of whatever its clock shows.
@@ -102,7 +105,8 @@ class ClusterClock:
         """
         now_ns = self._monotonic_ns()
         if not 0 < sent_ns <= now_ns:
-            return
+            return  # No heartbeat of ours can have been sent at that time.
+        # The peer read its clock at some moment between `sent_ns` and `now_ns`.
         low = clock_ns - now_ns
         high = clock_ns - sent_ns
         if peer in self._offsets:
@@ -181,6 +185,7 @@ def _describe_reading(low: int, high: int) -> str:
     return utc_text((low + high) // 2, "T") + "Z"
 
 
+# Each collection of samples keeps this many of the latest log indexes.
 _SAMPLES_KEPT: Final = 64
 # Differing digests block requests only after this delay, because the digests of some followers are still on their way.
 _DISPUTE_GRACE_S: Final = 1.0
@@ -190,8 +195,10 @@ _DISPUTE_GRACE_S: Final = 1.0
 class DigestDispute:
     """Records that members reported different ledger digests, and that no digest has a majority."""
 
+    # The latest entry after which the digests differed, and the members that reported a digest for it.
     index: int
     names: list[str]
+    # When the dispute began.
     since_s: float
     # The dispute ends after a majority has agreed on this many more digests. Each digest covers part of the ledger.
     agreements_needed: int
@@ -212,6 +219,7 @@ class DivergenceDetector:
         self._reported: dict[int, dict[str, int]] = {}
         # Each digest covers part of the ledger. This many digests in a row cover all of it.
         self._digests_per_cycle = 1
+        # Only a leader finds a dispute. A follower knows just whether its leader's last heartbeat reported one.
         self._dispute: DigestDispute | None = None
         self._is_leader_in_doubt = False
         # True if a digest of this node or of the majority has been added since the last comparison.
@@ -223,12 +231,16 @@ class DivergenceDetector:
         self._keep(self._own, index, digest)
 
     def majority_report(self) -> tuple[int, int, bool]:
-        """Return the newest index and digest on which a majority agrees, and whether there is a dispute."""
+        """Return the newest index and digest on which a majority agrees, and whether there is a dispute.
+
+        The index and the digest are 0 if no majority has agreed on any yet.
+        """
         index, digest = _newest_sample(self._majority)
         return index, digest, self._dispute is not None
 
     def record_majority(self, index: int, digest: int, is_in_doubt: bool) -> None:
         """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
+        # This node follows now, so it drops the dispute and the reports that it may have collected as a leader.
         self._dispute = None
         self._is_leader_in_doubt = is_in_doubt
         self._reported.clear()
@@ -238,7 +250,7 @@ class DivergenceDetector:
         self._check()
 
     def latest_sample(self) -> tuple[int, int]:
-        """Return this node's newest ledger digest as (log index, digest), to send in a heartbeat reply."""
+        """Return this node's newest sample as (log index, digest) for a heartbeat reply, or (0, 0) if it has none."""
         return _newest_sample(self._own)
 
     def record_follower_sample(self, peer: str, index: int, digest: int) -> None:
@@ -267,8 +279,8 @@ class DivergenceDetector:
                 self._count_agreement(index)
                 return
         dispute = self._dispute
-        is_news = dispute is None or index > dispute.index
-        if len(distinct_digests) > 1 and is_news:
+        is_later_entry = dispute is None or index > dispute.index
+        if len(distinct_digests) > 1 and is_later_entry:
             since_s = self._now() if dispute is None else dispute.since_s
             self._dispute = DigestDispute(
                 index=index, names=sorted(digests), since_s=since_s, agreements_needed=self._digests_per_cycle
@@ -284,11 +296,13 @@ class DivergenceDetector:
             self._dispute = None
 
     def _keep(self, samples: dict[int, int], index: int, digest: int) -> None:
+        """Add a sample to `samples`, drop the oldest beyond the limit, and have `_check` compare the digests again."""
         samples[index] = digest
         self._is_check_due = True
         _drop_oldest(samples)
 
     def _check(self) -> None:
+        """Raise DivergedLedgerError if one of this node's digests differs from the majority's for the same entry."""
         if not self._is_check_due:
             return
         for index, digest in self._majority.items():
@@ -358,6 +372,7 @@ class CrossChecks:
         self._logged_dispute = ""
 
     def make_leader_check(self) -> LeaderCrossCheck:
+        """Return the cluster's time and the majority's digest for a heartbeat. Log when a dispute begins or ends."""
         if self.divergence.dispute != self._logged_dispute:
             self._logged_dispute = self.divergence.dispute
             logger.critical("all requests blocked: %s", self._logged_dispute or "no longer; the ledgers agree again")
@@ -369,6 +384,7 @@ class CrossChecks:
         return LeaderCrossCheck(time_ns=time_ns, sample_index=index, sample_digest=digest, is_in_doubt=is_in_doubt)
 
     def on_leader_check(self, check: LeaderCrossCheck) -> None:
+        """Adopt the time in a leader's heartbeat. Raises DivergedLedgerError if the majority has another digest."""
         if check.time_ns:
             self.clocks.adopt_time(check.time_ns)
         self.divergence.record_majority(check.sample_index, check.sample_digest, check.is_in_doubt)
@@ -378,6 +394,7 @@ class CrossChecks:
         return FollowerCrossCheck(clock_ns=self.clocks.wall_ns(), sample_index=index, sample_digest=digest)
 
     def on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
+        """Record a follower's clock and digest. Raises DivergedLedgerError if a majority disagrees with this leader."""
         check = reply.cross_check
         self.clocks.record_reply(peer, sent_ns=reply.sent_us * 1000, clock_ns=check.clock_ns)
         self.divergence.record_follower_sample(peer, check.sample_index, check.sample_digest)

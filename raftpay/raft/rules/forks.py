@@ -1,5 +1,9 @@
 """Keeps committed entries safe when a peer's whole disk was rolled back, which that peer cannot notice by itself.
 
+The engine passes each *hello* to `Forks`. That is the first message on a connection, and has the *outline* of the
+sender's log: where its latest terms begin, and how far it is committed. A fork is saved in the peer's *watermark*,
+the durable record of how far that peer's disk has come (membership.py).
+
 Say n1 and n2 commit entries 4 to 200 while n3 is down. Then n2 is restored from a copy that ends with entry 3.
 
 1. If n1 runs, its hello shows what it has committed. No node then supports a candidate whose log ends before that.
@@ -36,7 +40,8 @@ class Forks:
         self._watermarks = membership.watermarks
         # For each forked peer, an index from which its log differs.
         self.peers = self._watermarks.forks()
-        # The forks that peers have reported, by the reporter and the forked node. The next hello of either ends one.
+        # The forks that peers have reported, as (reporter, forked node) -> an index from which the two logs differ. The
+        # next hello of either node removes the report.
         self._reports: dict[tuple[str, str], int] = {}
         # Whether a peer's latest outline began after the end of this node's log, so that a fork may have gone unseen.
         self._is_too_far_ahead: dict[str, bool] = {}
@@ -63,6 +68,11 @@ class Forks:
             self.record(peer, own.starts[-1].first_index)  # This term has had another leader.
 
     def _update_reports(self, hello: Hello) -> None:
+        """Drop the reports that involve the hello's sender, and record the forks that it reports now.
+
+        A fork from this node, or from a node that is connected to it, is left out: this node compares those logs
+        itself.
+        """
         self._reports = {pair: index for pair, index in self._reports.items() if hello.sender not in pair}
         for name, index in hello.forked_members.items():
             can_compare_itself = name == self._membership.name or name in self._membership.incoming_peers
@@ -101,6 +111,7 @@ class Forks:
         return self._membership.hellos[peer].bootstrap_id != self._log.bootstrap_id
 
     def record(self, peer: str, index: int) -> None:
+        """Durably record that the peer's log differs from `index` on, and reconnect to tell the peers in new hellos."""
         if peer not in self.peers:
             message = "the log has forked: keep all data directories, and run `raftpay doctor`"
             log_line(logger, logging.CRITICAL, message, peer=peer, index=index)
@@ -111,6 +122,7 @@ class Forks:
         self._store(peer, index=0)
 
     def _store(self, peer: str, index: int) -> None:
+        """Save the index from which the peer's log differs. An index of 0 erases the record of a fork."""
         self._watermarks.save_fork(peer, index)
         self.peers = self._watermarks.forks()
 
@@ -132,6 +144,7 @@ class Forks:
 
     @property
     def forked_members(self) -> dict[str, int]:
+        """Return `peers` without the nodes that have been removed from the cluster."""
         return {peer: index for peer, index in sorted(self.peers.items()) if self._membership.is_member(peer)}
 
     @property
@@ -142,6 +155,7 @@ class Forks:
         membership = self._membership
         if forked := self.forked_members:
             return _describe_fork(membership.name, forked)
+        # No member's log has forked from this node's own, so describe a fork that a member has reported.
         by_reporter: dict[str, dict[str, int]] = {}
         for (reporter, name), index in sorted(self._reports.items()):
             if membership.is_member(reporter) and membership.is_member(name) and not self._is_foreign(reporter):

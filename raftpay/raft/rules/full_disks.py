@@ -37,6 +37,7 @@ class FullDisks:
         self._recheck_due_s = 0.0
 
     def tick(self) -> None:
+        """Have the journal check its free space again, a few times a second."""
         if self._now() >= self._recheck_due_s:
             self._recheck_due_s = self._now() + _RECHECK_EVERY_S
             self._journal.recheck_space()
@@ -79,6 +80,7 @@ class FullDisks:
         if self._state.role is not LEADER or not self.blocking:
             return False
         unapplied = range(self._state.applied_index + 1, self._journal.last_index + 1)
+        # An entry that is no longer cached gives None, and so does not count as a no-op.
         return all(self._journal.payload_in_memory(index) == NO_OP for index in unapplied)
 
 

@@ -31,7 +31,7 @@ class NodeInvariants:
         self._commit_index = self._applied_index = 0
         # The term of the entry at `_commit_index`, or None if that entry was not in the log.
         self._commit_term: int | None = None
-        # The journal's `cut_count` at the previous check.
+        # How often the journal had been truncated or reset at the previous check. Only that can replace an entry.
         self._cut_count = log.journal.cut_count
         # The term in which this node last led, and the end of its log at that time.
         self._led_term = self._led_last_index = 0
@@ -41,7 +41,7 @@ class NodeInvariants:
     def check_state(self) -> None:
         """Check that the term, vote and indexes are consistent, and have not gone back since the previous call.
 
-        This runs seven times for each entry in a cluster of three, so it avoids calls.
+        This runs seven times for each entry in a cluster of three, so it avoids function calls.
         """
         state = self._state
         journal = self._journal
@@ -85,20 +85,21 @@ class NodeInvariants:
             assert journal.term_at(index) == term, f"the committed entry {index} of term {term} was replaced"
         self._cut_count = journal.cut_count
 
-    def _check_leader(self, term: int, last: int) -> None:
+    def _check_leader(self, term: int, last_index: int) -> None:
+        """Check that the leader's log only grows, ends in its own term, and covers each follower's progress."""
         last_term = self._journal.last_term
         if term == self._led_term:
-            assert last >= self._led_last_index, (
-                f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
+            assert last_index >= self._led_last_index, (
+                f"the leader's log shrank from {self._led_last_index} to {last_index} entries in term {term}"
             )
         assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"
         self._led_term = term
-        self._led_last_index = last
+        self._led_last_index = last_index
         # This does not check that match indexes only grow, because one drops when a follower's disk is replaced.
         for peer, progress in self._replication.followers.items():
-            assert progress.match_index < progress.next_index <= last + 1, (
+            assert progress.match_index < progress.next_index <= last_index + 1, (
                 f"{peer} has match index {progress.match_index} and next index {progress.next_index}, and the log "
-                f"ends at {last}"
+                f"ends at {last_index}"
             )
 
     # ---- before an action

@@ -1,7 +1,8 @@
 """Proposes membership changes on the leader, one at a time (Raft thesis chapter 4).
 
 An operator adds and removes members. The leader itself demotes a member with a replaced disk to learner, and promotes a
-learner once it has caught up. configurations.py computes each new configuration.
+learner once it has caught up. configurations.py computes each new *configuration*, the list of members that an entry
+of the log carries. A *hello* is the message with which a peer describes its data directory when it connects.
 
 Replacing a member takes two changes: the new member gains a vote, then the old member loses its vote. So the number of
 voters never drops. The first change marks the old member, so that any later leader can make the second. A member that
@@ -71,6 +72,7 @@ class MemberChanges:
         self._append = append
         self._spares = spares
         self._now = state.now
+        # The current round of each learner that is catching up.
         self._rounds: dict[str, CatchUpRound] = {}
 
     def begin_term(self) -> None:
@@ -106,6 +108,7 @@ class MemberChanges:
         self._change(lambda members: with_upgrade_finished(members, self._membership.connected_hellos(), version), done)
 
     def _change(self, change: Callable[[Members], Members], done: ProposalDone) -> None:
+        """Append the configuration that `change` derives from the current one, if this leader may change it now."""
         if not self._state.is_ready:
             raise NotLeaderError(self._state.leader)
         if self.is_under_way:
@@ -113,6 +116,7 @@ class MemberChanges:
         self._append(MEMBERS + encode_members(change(self._membership.members)), done)
 
     def _with_added(self, members: Members, name: str, new: Member) -> Members:
+        """Return the configuration with the new member. Raises MembershipError if it cannot be added."""
         membership = self._membership
         if (new.is_spare or new.zone) and membership.command_version < SPARES_VERSION:
             raise MembershipError(
@@ -137,6 +141,8 @@ class MemberChanges:
                 f"without {name}, {voter_count} voters are left, of which only {connected_count} can be reached and "
                 "have their data: the cluster would lose its majority. Bring one of the others back first"
             )
+        # A commit also needs the disks of a majority of the regular members, whether they vote or not. If that is more
+        # than a majority of the voters, enough learners must be available too.
         copies_min = len(regular_members(remaining)) // 2 + 1
         unavailable = self._replication.unavailable_followers()
         available = [other for other in remaining if other not in unavailable]
@@ -191,6 +197,7 @@ class MemberChanges:
             # Propose a member's new disk or version only if that can commit. Even uncommitted, the change takes effect,
             # so the member's vote would not count if it came back with its old disk.
             return self._if_committable(changed)
+        # Promote a learner that has caught up. Voters and disconnected members need no catch-up round.
         for name, member in members.items():
             if member.is_voter or name not in self._membership.incoming_peers:
                 self._rounds.pop(name, None)
@@ -200,10 +207,11 @@ class MemberChanges:
         replaced = [name for name, member in members.items() if member.is_voter and member.is_spare]
         if replaced:
             # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
-            return self._demoted(members, replaced[0]) or self._plan_requested_replacement(members)
+            return self._plan_demotion(members, replaced[0]) or self._plan_requested_replacement(members)
         return self._plan_requested_replacement(members) or self._plan_automatic_replacement()
 
     def _plan_automatic_replacement(self) -> Members | None:
+        """Return the configuration in which a spare begins to replace a silent voter, or None if none is due."""
         return self._spares.plan_replacement(self._replication.followers, self._state.commit_index, self._now())
 
     def _may_record_hello(self, name: str) -> bool:
@@ -215,7 +223,7 @@ class MemberChanges:
             return True
         return self._try_finish_catch_up(name, self._log.journal.last_index, self._now())
 
-    def _demoted(self, members: Members, name: str) -> Members | None:
+    def _plan_demotion(self, members: Members, name: str) -> Members | None:
         """Return the configuration in which the replaced member `name` no longer votes, or None if that must wait.
 
         It must wait while that member is the leader, and while another member is catching up to get its vote back.
@@ -237,12 +245,13 @@ class MemberChanges:
             if is_new_member_waiting and not old_member.is_spare:
                 return with_replacement_begun(members, old=member.replaces, new=name)
             # Keep the old member and its copy of the history until the new member has fetched all of that.
-            if not old_member.is_voter and self._has_history(name):
+            if not old_member.is_voter and self._has_all_history(name):
                 with contextlib.suppress(MembershipError):  # If too few voters are reachable, a later tick tries again.
                     return self._with_removed(members, member.replaces)
         return None
 
-    def _has_history(self, name: str) -> bool:
+    def _has_all_history(self, name: str) -> bool:
+        """Return whether the member has all sealed history up to the entry of the current configuration."""
         membership = self._membership
         if name == self._state.leader:
             return not membership.history.is_partial
@@ -251,6 +260,7 @@ class MemberChanges:
         return membership.history.has_up_to(name, membership.index)
 
     def _is_fit_to_vote(self, name: str) -> bool:
+        """Return whether a learner may be promoted now. This can begin its next catch-up round."""
         membership = self._membership
         is_too_old = membership.members[name].command_version < membership.command_version
         if name not in membership.incoming_peers or is_too_old:
@@ -262,8 +272,8 @@ class MemberChanges:
     def _would_hide_last_copy(self, name: str) -> bool:
         """Return whether promoting this learner would hide from the operator that only one voter has all history.
 
-        Up to 0.4.0, every voter had all history. So a script may wait for the promotion, and then replace the next
-        disk, which could be that last copy.
+        Up to release 0.4.0, every voter had all history. So a script may wait for the promotion, and then replace the
+        next disk, which could be that last copy.
         """
         history = self._membership.history
         all_voters = voters(self._membership.members)
@@ -272,13 +282,15 @@ class MemberChanges:
         return has_one_copy_left and not history.has_up_to(name, history.needed_index)
 
     def _is_known_partial(self, name: str) -> bool:
+        """Return whether the member, which may be this leader, is known to lack some of the sealed history."""
         history = self._membership.history
         return history.is_partial if name == self._state.leader else history.is_known_partial(name)
 
     def _try_finish_catch_up(self, name: str, last_index: int, now_s: float) -> bool:
-        """Return whether a learner can catch up with the log within an election timeout plus two round trips.
+        """Return whether a learner has finished a catch-up round quickly enough to vote (Raft thesis 4.2.1).
 
-        A slower learner begins another round. It is not promoted, because commits would have to wait for it.
+        The round must take less than an election timeout plus two round trips. A slower learner begins another round,
+        up to `last_index`. It is not promoted, because commits would have to wait for it.
         """
         timeouts = self._membership.timeouts
         round_ = self._rounds.setdefault(name, CatchUpRound(target_index=last_index, began_s=now_s))

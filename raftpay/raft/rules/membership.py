@@ -1,7 +1,8 @@
 """Decides whose votes and acknowledgements the engine counts, and detects data directories that were rolled back.
 
-`Membership` combines the log's configurations with the hellos that peers send when they connect. A voter counts only
-while it has the incarnation (the random id of its data directory) that the configuration names.
+`Membership` combines the log's *configurations* (its lists of members) with the *hellos*, the messages with which peers
+describe themselves when they connect. A voter counts only while it has the *incarnation* (the random id of its data
+directory) that the configuration names.
 
 A peer's watermark is the highest term and committed index that it has acknowledged. `PeerWatermarks` remembers it, and
 each hello tells the peer its watermark. A node whose disk is behind its watermark was restored from an old copy, such
@@ -31,7 +32,7 @@ class PeerWatermarks:
     def __init__(self, log: RaftLog) -> None:
         self._log = log
         self._by_peer = saved_watermarks(log.hard_state)
-        # The last term in which this process was the leader.
+        # The last term in which this process was the leader, or None if it has not led.
         self.led_term: int | None = None
 
     def of(self, peer: str) -> Watermark:
@@ -46,7 +47,7 @@ class PeerWatermarks:
         hard_state = self._log.hard_state
         is_first_contact = not hard_state.watermarks and not hard_state.bootstrap_config
         if is_first_contact:
-            # Leave a trace. If the journal is lost later, the directory then does not look new.
+            # Save the watermarks at once. If the journal is lost later, they show that this directory is not new.
             self.save()
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
@@ -101,15 +102,18 @@ class Membership:
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
         self.history = HistoryCopies(now)
+        # The latest hello of each peer. It stays here after the peer has disconnected.
         self.hellos: dict[str, Hello] = {}
         # The peers that have an open connection to this node.
         self.incoming_peers: set[str] = set()
+        # The `generation` of the configurations that `adopt_change` has last seen.
         self._adopted_generation = log.configurations.generation
         # The other voters whose hello shows the data directory that the configuration names. Only they are counted.
         self._counted_peers: frozenset[str] = frozenset()
         self._has_own_vote = False
         self._voters_count = 0
-        # An entry must be on this many disks before it commits: a majority of the cluster's size.
+        # An entry must be on this many disks before it commits: a majority of the cluster's size. That size also
+        # counts the members that have lost their vote for now (`regular_members`).
         self.copies_min = 1
         # True if so many members are learners that a majority of the voters is less than `copies_min`.
         self.needs_learners = False
@@ -141,6 +145,7 @@ class Membership:
 
     @property
     def other_voters(self) -> list[str]:
+        """Return the other members that the configuration lists as voters. Without one, return all other nodes."""
         if not self.members:
             return self.others
         return [name for name in voters(self.members) if name != self.name]
@@ -151,6 +156,7 @@ class Membership:
 
     @property
     def preferred_leaders(self) -> tuple[str, ...]:
+        """Return the members of the leader zone if one is set, and otherwise the nodes that the options prefer."""
         if zone := self._options.leader_zone:
             return tuple(name for name in self.members if self.zone_of(name) == zone)
         return self._options.preferred_leaders
@@ -178,6 +184,7 @@ class Membership:
         return True
 
     def hello(self, receiver: str) -> Hello:
+        """Return this node's hello to a peer. The engine adds the log's outline and the forked members."""
         options = self._options
         log = self._log
         return Hello(
@@ -220,7 +227,10 @@ class Membership:
         return previous is not None and previous.incarnation != hello.incarnation
 
     def connected_hellos(self) -> dict[str, Hello]:
-        """Return the latest hello of this node and of every peer that is connected to it."""
+        """Return the latest hello of this node and of every peer that is connected to it.
+
+        A command version that a node holds back is raised to the highest that the cluster has already used.
+        """
         hellos = {name: self.hellos[name] for name in sorted(self.incoming_peers) if name in self.hellos}
         hellos[self.name] = self.hello(self.name)
         return {
@@ -251,6 +261,7 @@ class Membership:
         if any(member.is_spare for member in self.members.values()):
             # An older release would mistake a spare for a learner. The higher version makes such a node stop instead.
             self.command_version = max(self.command_version, SPARES_VERSION)
+        # `since(0)` gives every configuration that this node still knows.
         logged_versions = map(configurations.version_of, self._log.configurations.since(0))
         self._highest_version = max([self.command_version, *logged_versions])
         self._voters_count = len(voting)
@@ -269,6 +280,7 @@ class Membership:
         self.is_settled = self._are_all_plain_voters() and not self._has_outdated_member()
 
     def _are_all_plain_voters(self) -> bool:
+        """Return whether every member votes, and none is a spare or takes part in a replacement."""
         return all(member.is_voter and not member.is_spare and not member.replaces for member in self.members.values())
 
     def _has_outdated_member(self) -> bool:
@@ -311,6 +323,7 @@ class Membership:
         return peer in self._counted_peers
 
     def is_member(self, peer: str) -> bool:
+        """Return whether the peer is in the configuration. Without a configuration, every peer counts as a member."""
         members = self._log.configurations.members
         return not members or peer in members
 
@@ -347,7 +360,10 @@ class Membership:
         return reached[-majority] if len(reached) >= majority else 0
 
     def stored_by_majority(self, own: int, others: Sequence[tuple[str, int]]) -> int:
-        """Return the highest log index that a majority of the voters has, and that is on `copies_min` disks."""
+        """Return the highest log index that a majority of the voters has, and that is on `copies_min` disks.
+
+        `own` is this node's fsynced index, and `others` has that of each other member, including the learners.
+        """
         index = self.reached_by_majority(own, others)
         if not self.needs_learners:
             return index

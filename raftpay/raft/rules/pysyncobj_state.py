@@ -4,6 +4,9 @@ PySyncObj holds a node's role, term, vote, commit index and applied index. It st
 a new leader's no-op, and makes a leader step down when no majority answers. The other modules of this package decide
 when, and replace the rest of it.
 
+`RaftState` subclasses PySyncObj's `SyncObj`. A name such as `_SyncObj__raftState` is how Python spells that class's
+private `__raftState`, so defining such a name here overrides a private attribute or method of the library.
+
 Importing this module replaces PySyncObj's pickle and journal for the whole process. A test pins the version that this
 was written for. Ids such as S1 refer to the defects in docs/internals/raft.md, and line numbers refer to syncobj.py in
 PySyncObj 0.3.17.
@@ -45,6 +48,7 @@ class _PickleRefused:
 
 
 def _journal_as_given(journal: Any) -> Any:  # The type is Any because PySyncObj has no type annotations.
+    """Return the `journalFile` setting unchanged. PySyncObj expects a path there, but it is given our `RaftLog`."""
     return journal
 
 
@@ -135,9 +139,11 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def __init__(self, options: RaftOptions, log: RaftLog, now: Clock, on_role: Callable[[RaftRole], None]) -> None:
         self.now = now
         self._log = log
+        # PySyncObj's object for each node, by name.
         self._nodes: dict[str, Node] = {}
         # The peers to which this node has an open connection.
         self.connected_peers: set[str] = set()
+        # True only during `campaign`. At all other times, PySyncObj must not start an election.
         self._may_campaign = False
         self._outgoing = _CollectingTransport(self)
         initialize = partial(
@@ -194,7 +200,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         """
         self._may_campaign = True
         try:
-            self._call(self.doTick, 0.0)
+            self._call(self.doTick, 0.0)  # The argument is how long the tick may wait for sockets.
         finally:
             self._may_campaign = False
         return self._outgoing.take()

@@ -1,7 +1,8 @@
 """Tracks linearizable reads for the engine, by the read index method of Raft thesis 6.4. No clock is involved.
 
-A leader notes its commit index, and confirms with a new *round* that a majority still follows it. A follower asks the
-leader for that index. Either node answers the read once it has applied that far.
+A leader notes its commit index as the *read index*, and confirms that a majority still follows it. For that it starts a
+new *round*: it sends a higher number to its followers, and waits until a majority has echoed it. A follower asks the
+leader for the read index. Either node answers the read once it has applied that far.
 
 The leader asks only as many followers as a majority needs, and chooses those that answered its last heartbeat first.
 Every heartbeat carries the round too. So if a chosen follower falls silent, the next heartbeat confirms the read, and
@@ -28,6 +29,8 @@ ReadConfirmed = Callable[[int], None]
 
 
 class _UnconfirmedRead(Struct, frozen=True):
+    """A read on the leader that waits until a majority has answered `round`."""
+
     round: int
     # The leader's commit index when the read arrived.
     read_index: int
@@ -35,6 +38,8 @@ class _UnconfirmedRead(Struct, frozen=True):
 
 
 class _UnappliedRead(Struct, frozen=True):
+    """A read whose leader is confirmed, and that waits until this node has applied `read_index`."""
+
     read_index: int
     done: ReadDone
 
@@ -51,6 +56,7 @@ class PendingReads:
         self._unconfirmed: list[_UnconfirmedRead] = []
         # A follower's read index requests that the leader has not answered yet, by request number.
         self._asked: dict[int, ReadDone] = {}
+        # The number of the latest request.
         self._number = first_number
         # The confirmed reads whose read index this node has not applied yet.
         self._unapplied: list[_UnappliedRead] = []
@@ -92,11 +98,11 @@ class PendingReads:
 
     def advance(self, confirmed_round: int, applied_index: int) -> None:
         """Complete the reads whose heartbeat round is confirmed, and then those whose read index is applied."""
-        count = 0
-        while count < len(self._unconfirmed) and self._unconfirmed[count].round <= confirmed_round:
-            count += 1
-        confirmed = self._unconfirmed[:count]
-        self._unconfirmed = self._unconfirmed[count:]
+        confirmed_count = 0
+        while confirmed_count < len(self._unconfirmed) and self._unconfirmed[confirmed_count].round <= confirmed_round:
+            confirmed_count += 1
+        confirmed = self._unconfirmed[:confirmed_count]
+        self._unconfirmed = self._unconfirmed[confirmed_count:]
         for read in confirmed:
             read.on_confirmed(read.read_index)
         if self._unapplied:

@@ -1,5 +1,8 @@
 """Holds committed entries back from the state machine until they are released, which the synchronous backup needs.
 
+A *synchronous* backup has each payment in the backup target before anybody can see it. The applier (applier.py) asks
+`ReleaseGate.try_admit` before each entry.
+
 Raft commits as always. But while the backup is synchronous, a node applies the next entry only if
 
 1. this node leads, and its server has *released* the entry, because the backup has it; or
@@ -21,7 +24,8 @@ class ReleaseGate:
     def __init__(self, state: RaftState) -> None:
         self._state = state
         self._now = state.now
-        # Since this node became leader, the synchronous backup has confirmed the entries up to this index.
+        # The backup has confirmed the entries up to this index since this node became leader. It is 0 if the backup
+        # has confirmed none, if the backup is not synchronous, and on a follower.
         self.released_index = 0
         # Some node is known to have applied the entries up to this index.
         self._applied_elsewhere_index = 0
@@ -50,6 +54,7 @@ class ReleaseGate:
         return False
 
     def note_applied_elsewhere(self, index: int) -> None:
+        """Let the entries up to `index` pass, because some node has applied them or begun to (rule 2)."""
         self._applied_elsewhere_index = max(self._applied_elsewhere_index, index)
 
     @property

@@ -240,12 +240,13 @@ class Replication:
         progress.heard_s = self._now()
         progress.confirmed_round = max(progress.confirmed_round, reply.round)
         progress.answered_us = max(progress.answered_us, reply.sent_us)
-        self._confirmers = None
+        self._confirmers = None  # This reply may have changed which followers are the quickest.
 
     def confirmers(self) -> list[str]:
-        """Return the quickest voters that make a majority with this node.
+        """Return the voters to ask, before a read, whether this node still leads: the quickest that make a majority.
 
-        Return [] if one of them is too old to know the message `Confirm`. Heartbeats must then confirm the read.
+        This node counts towards that majority. Return [] if one of those voters runs a release without the message
+        `Confirm`. Heartbeats must then confirm the read.
         """
         if self._confirmers is None:
             membership = self._membership
@@ -287,7 +288,7 @@ class FollowerProgress:
     in_flight_bytes: int = 0
     # The highest heartbeat round that the follower has answered in this term. Reads wait for it (Raft thesis 6.4).
     confirmed_round: int = 0
-    # When the last heartbeat that the follower has answered was sent.
+    # When this leader sent the latest heartbeat that the follower has answered, or 0 if it has answered none.
     answered_us: int = 0
 
     def reset_connection(self) -> None:
@@ -324,7 +325,7 @@ class FollowerProgress:
             return
         answers_older_message = self.has_probed_with_entries and reply.prev_index != self.next_index - 1
         if answers_older_message:
-            return  # Otherwise each message that was in flight would start a probe of its own.
+            return  # Ignore it. Otherwise the rejection of each message in flight would start a probe of its own.
         # The logs differ at `prev_index`. Lowering `match_index` is always safe, and is necessary if the follower's
         # disk was replaced.
         possible_match_index = min(self.match_index, reply.match_index, reply.prev_index - 1)
@@ -339,6 +340,7 @@ class FollowerProgress:
         return max(next_index, self.match_index + 1)
 
     def _record_match(self, match_index: int) -> None:
+        """Record an acknowledgement: stop probing, and take the messages up to `match_index` out of the window."""
         self.match_index = max(self.match_index, match_index)
         if self.is_probing and self.in_flight:
             # Continue after the probe's entries. The follower has them, even if it has not fsynced them yet.
@@ -363,7 +365,7 @@ class FollowerLog:
         self._state = state
         self._membership = membership
         self._events = events
-        # Our log is known to match the log of `leader` in `term` up to `match_index`.
+        # Our log is known to match the log of `leader` in `term` up to `match_index`. `leader` is None until a match.
         self.leader: str | None = None
         self.term = 0
         self.match_index = 0
@@ -407,7 +409,8 @@ class FollowerLog:
         until then, because one of them may be the last copy of a payment.
         """
         journal = self._log.journal
-        may_be_rolled_back = self._membership.is_listed_with_old_disk  # A rolled-back disk gets a new id.
+        # A rolled-back data directory gets a new id, while the configuration still lists the old one.
+        may_be_rolled_back = self._membership.is_listed_with_old_disk
         if not may_be_rolled_back:
             return journal.last_index
         compared_index = self.match_index if self._has_matched(self._state.leader, self._state.term) else 0
@@ -429,7 +432,10 @@ class FollowerLog:
         return (self.leader, self.term) == (leader, term)
 
     def committable_index(self, commit_index: int) -> int:
-        """Return the leader's commit index, capped at the index up to which our log is known to match the leader's."""
+        """Return the leader's commit index, capped at the index up to which our log is known to match the leader's.
+
+        Return 0, which commits nothing, if no match with the current leader is known yet.
+        """
         if not self._has_matched(self._state.leader, self._state.term):
             return 0
         return min(commit_index, self.match_index)
@@ -439,6 +445,7 @@ class FollowerLog:
         return min(self.match_index, self._log.journal.synced_index)
 
     def acknowledge(self) -> AppendReply:
+        """Return a reply that acknowledges all matching, fsynced entries, and record them as acknowledged."""
         self._acknowledged_index = self.durable_index()
         # The leader reads `prev_index` only in a rejection, so any valid index will do.
         return AppendReply(term=self.term, matched=True, match_index=self._acknowledged_index, prev_index=1)
@@ -484,7 +491,8 @@ def append_entries(
 ) -> int:
     """Append the entries that the log lacks, and truncate it only where an entry differs (Raft paper figure 2).
 
-    Return the index of the last of these entries that is now in the log. A full disk may leave some out.
+    Return the index of the last of these entries that is now in the log, or `prev_index` if none is. A full disk may
+    leave some out. Beyond `trusted_index`, entries with equal terms are also compared by their bytes.
     """
     journal = log.journal
     match_index = prev_index

@@ -22,8 +22,8 @@ from raftpay.raft.rules.cross_checks import ClusterClock
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.replication import FollowerProgress
 
-# A spare is *current* once it has kept up with the log for _CURRENT_S, lagging by at most _LAG_S. Both are capped at
-# half of `replace_after_s`.
+# A spare is *current* once it has kept up with the log for _CURRENT_S, lagging by at most _LAG_S. A follower is
+# *silent* once it has not answered for _LAG_S. Both times are capped at half of `replace_after_s`.
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
 # The followers are checked this many times within the allowed lag.
@@ -53,6 +53,7 @@ class SparePolicy:
         self._host = host
 
     def begin_term(self) -> None:
+        """Forget all observations, because a new leader judges only by what it has seen itself."""
         self.outlook = ""
         # When the followers were last checked. It means nothing while `_commit_indexes` is empty.
         self._checked_s = 0.0
@@ -60,7 +61,7 @@ class SparePolicy:
         self._commit_indexes: deque[int] = deque(maxlen=_CHECKS_PER_LAG)
         # Since when each follower has kept up with the log. Those that lag are left out.
         self._current_since_s: dict[str, float] = {}
-        # For how long each follower had been silent at the last check.
+        # How long ago each follower had last answered, at the last check. The leader itself is not in here.
         self._silent_s: dict[str, float] = {}
         # The spares that could not take over, and since when.
         self._unusable_since_s: dict[str, float] = {}
@@ -77,6 +78,7 @@ class SparePolicy:
             if problem is None:
                 continue
             problems.append(problem)
+            # The cluster writes the lowest command version of any member. A spare's is 0 until it has connected.
             version = members[name].command_version
             if version and version < min(members[voter].command_version for voter in intended_voters(members)):
                 problems.append(f"It holds the cluster at command version {version}")
@@ -97,6 +99,7 @@ class SparePolicy:
         if membership.history.is_known_partial(spare):
             return f"{spare} is still fetching history"
         if spare in self._current_since_s:
+            # It keeps up and has all history, so only one condition of `_is_usable` can have failed.
             return f"{spare} has not seen the backup target"
         return f"{spare} lags behind the log"
 
@@ -165,26 +168,33 @@ class SparePolicy:
             return f"The spare {spare} replaces {failed} as soon as it and all other voters answer"
         evidence = (
             f"{failed} silent for {self._silent_s[failed]:.0f} s; {', '.join(others)} in touch; "
-            f"{spare} current for {self._current_s(spare):.0f} s"
+            f"{spare} current for {self._kept_up_for_s(spare):.0f} s"
         )
         why = Replaced(by=spare, time_ns=self._clocks.agreed_ns or self._clocks.wall_ns(), evidence=evidence)
         return with_replacement_begun(members, old=failed, new=spare, why=why)
 
     def _is_gone(self, name: str) -> bool:
+        """Return whether the voter has been silent for long enough to be replaced (rule 1)."""
         return self._silent_s[name] >= self._replace_after_s
 
     def _has_just_answered(self, name: str) -> bool:
+        """Return whether the member is connected, and has answered within an election timeout (rule 7)."""
         membership = self._membership
         silent_s = self._silent_s.get(name, 0.0)
         return name in membership.connected_hellos() and silent_s < membership.timeouts.election_timeout_min_s
 
     def _missing_voters(self, others: list[str]) -> list[str]:
+        """Return those of `others` that are silent, or whose vote does not count now (rule 2)."""
         followers = (name for name in others if name in self._silent_s)  # This leaves out the leader.
         return [
             name for name in followers if self._silent_s[name] >= self._lag_s or not self._membership.has_vote(name)
         ]
 
     def _unfit_reason(self, spare: str, failed: str, others: list[str]) -> str | None:
+        """Return why the spare cannot replace the voter `failed` (rules 4 to 6), or None if it can.
+
+        `others` are the remaining voters. The reason is a phrase that follows the spare's name.
+        """
         if not self._is_current(spare):
             return f"has not kept up with the log for the last {self._current_min_s:g} s"
         if not self._host.has_peer_seen_target(spare):
@@ -195,12 +205,12 @@ class SparePolicy:
             return f"would give the zone {self._membership.zone_of(spare)} a majority"
         return None
 
-    def _current_s(self, name: str) -> float:
+    def _kept_up_for_s(self, name: str) -> float:
         """Return for how long a follower has kept up with the log."""
         return self._checked_s - self._current_since_s.get(name, self._checked_s)
 
     def _is_current(self, spare: str) -> bool:
-        return self._current_s(spare) >= self._current_min_s
+        return self._kept_up_for_s(spare) >= self._current_min_s
 
     def _gives_majority(self, spare: str, failed: str, others: list[str]) -> bool:
         """Return whether the spare's zone would gain a majority of the voters by the replacement."""

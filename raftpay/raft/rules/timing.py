@@ -19,7 +19,7 @@ Clock = Callable[[], float]
 RISE_FACTOR_MAX: Final = 1.002
 # The timeouts never grow by more than this factor, whatever round trip is measured.
 FACTOR_MAX: Final = 10.0
-# A slower ping counts as this slow.
+# A ping's round trip is capped at this value.
 _PING_S_MAX: Final = 1.0
 
 
@@ -30,7 +30,8 @@ class AdaptiveTimeouts:
         self._options = options
         # The round trip to a majority by heartbeats, or 0 until measured. It rises slowly, and scales the timeouts.
         self.round_trip_us = 0
-        # The same by pings. It can rise at once, so that a leader soon keeps more commands in flight on a slow link.
+        # The round trip to a majority by pings (node_health.py), or 0 until measured. It does not scale the timeouts.
+        # It can rise at once, so that a leader soon keeps more commands in flight on a slow link.
         self.distance_us = 0
         # The round trip to each peer, by heartbeats.
         self.round_trips_us: dict[str, int] = {}
@@ -49,7 +50,11 @@ class AdaptiveTimeouts:
         self.round_trips_us[peer] = max(1, estimate_us)  # 0 would mean "not measured".
 
     def record_ping(self, round_trip_s: float, *, is_quiet: bool) -> None:
-        """Record the ping time to a majority. Ignore an increase unless `is_quiet`, as heavy traffic could cause it."""
+        """Record the round trip of pings to a majority.
+
+        `is_quiet` says that this node sends little. Otherwise an increase is ignored, because this node's own traffic
+        could have caused it.
+        """
         round_trip_us = int(min(round_trip_s, _PING_S_MAX) * 1e6)
         if is_quiet or round_trip_us < self.distance_us:
             self.distance_us = round_trip_us
@@ -58,7 +63,7 @@ class AdaptiveTimeouts:
         self.distance_us = 0
 
     def scale_to(self, round_trip_us: int) -> None:
-        """Scale the timeouts to this round trip. A value of 0 changes nothing."""
+        """Scale the timeouts to this round trip to a majority. 0 means "not measured", and changes nothing."""
         if round_trip_us in (0, self.round_trip_us):
             return
         self.round_trip_us = round_trip_us
