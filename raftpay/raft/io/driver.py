@@ -2,6 +2,9 @@
 
 Everything runs on one asyncio loop, except fsync, which has its own thread. A fatal engine error completes the
 `failure` future, and after that the engine is never called again.
+
+All work happens in `_step`. The timer runs a step with the engine's full `tick`. After a network event or an fsync,
+`call` schedules a lighter step if work is waiting, which only starts an fsync, applies entries and answers reads.
 """
 
 import asyncio
@@ -26,6 +29,7 @@ class FsyncRunner(Protocol):
     def stop(self) -> None: ...
 
 
+# Makes a runner, given the event loop and a callback for each finished job. The callback's error is None on success.
 FsyncRunnerFactory = Callable[[asyncio.AbstractEventLoop, Callable[[SyncJob, StorageError | None], None]], FsyncRunner]
 
 
@@ -43,6 +47,7 @@ class Driver:
         self._on_tick = on_tick
         self._on_fsync = on_fsync
         self._now = engine.now
+        # When the latest fsync began, and when the timer last fired.
         self._sync_begun_s = 0.0
         self._ticked_s = self._now()
         self._loop = asyncio.get_running_loop()
@@ -52,6 +57,7 @@ class Driver:
         self._is_syncing = False
         # True when an fsync has just started. A follower then delays applying entries, so the fsync finishes sooner.
         self._has_just_begun_sync = False
+        # True while a call of `_step` is scheduled for the next iteration of the event loop.
         self._is_step_due = False
         self._timer: asyncio.TimerHandle | None = None
         # This event wakes the callers of `until` each time the engine has run, and when the driver stops.
@@ -109,7 +115,10 @@ class Driver:
         self._step(is_timer=True)
 
     def _step(self, *, is_timer: bool = False) -> None:
-        """Start an fsync of new entries, let the engine do what is due, and wake the callers of `until`."""
+        """Start an fsync of new entries, let the engine do what is due, and wake the callers of `until`.
+
+        With `is_timer`, the engine does all its periodic work. Otherwise it only applies entries and answers reads.
+        """
         self._is_step_due = False
         if self.failure.done():
             return
@@ -139,7 +148,10 @@ class Driver:
             self._step_soon()
 
     def sync(self, *, saves_commit: bool = False) -> None:
-        """Start an fsync of the new entries. If an fsync is running, the next one starts when it ends."""
+        """Start an fsync of the new entries. If an fsync is running, the next one starts when it ends.
+
+        With `saves_commit`, an fsync starts even without new entries if the commit index is not on disk yet.
+        """
         if self._is_syncing or self._fsync_runner is None:
             return
         job = self._journal.begin_sync(saves_commit=saves_commit)

@@ -2,6 +2,10 @@
 
 The node introduces itself truthfully, but ignores all messages of Raft, so it neither votes nor acknowledges anything.
 To its peers it looks like a node that is paused. It serves its files and entries, so such nodes can repair each other.
+
+replica/start_repair.py runs a `FilePeer` in place of the `RaftNode` while it repairs the data directory. Files must not
+come from a peer whose log has *forked*, that is, has committed other entries than this node's. A fork shows in the
+*outline* of the peer's log (outline.py), which is part of its *hello*, the first message on a connection.
 """
 
 import asyncio
@@ -26,10 +30,13 @@ from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal_salvage import EntryId
 
+# While this node waits, it checks for timeouts and serves held-back chunks at least this often.
 _TICK_S = 0.02
+# The size limit for a peer's list of its snapshots.
 _LIST_BYTES_MAX = 1 << 20
 # The engine adds a byte to each payload, so the limit on an entry needs some slack.
 _ENTRY_SLACK_BYTES = 1024
+# A snapshot's file name, which gives the index and the term of its last entry.
 _SNAPSHOT = re.compile(rb"([0-9]{1,20})-([0-9]{1,20})\.snap")
 
 
@@ -47,6 +54,7 @@ class FilePeer:
         now = asyncio.get_running_loop().time
         self._membership = membership = Membership(options, log, now)
         self._entry_bytes_max = options.entry_bytes_max
+        # No commit index is known, so take the members of every configuration that the log still has.
         self.addresses = membership.addresses(commit_index=0)
         # The peers to which a connection is open now, and those to which one has ever been open.
         self._reached: set[str] = set()
@@ -57,7 +65,7 @@ class FilePeer:
         self._silent: set[str] = set()
         # The peers whose committed log differs (rules/forks.py). Their files would erase this node's payments.
         self.forked: set[str] = set()
-        # The outlines of the intact parts of this node's log.
+        # The outlines of the intact parts of this node's log. The caller sets them before `start`.
         self.outlines: list[LogOutline] = []
         self._hellos: dict[str, Hello] = {}
         self._woken = asyncio.Event()
@@ -96,6 +104,7 @@ class FilePeer:
 
     @property
     def are_all_running(self) -> bool:
+        """Return whether every peer is connected and runs Raft, so that none is down or under repair itself."""
         return all(peer in self._reached and peer in self._running for peer in self.addresses)
 
     @property
@@ -120,7 +129,7 @@ class FilePeer:
         await self._serve_until(lambda: has_news() or loop.time() > end_s)
 
     async def fetch(self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None]) -> bool:
-        """Fetch a file as `FileTransfers.fetch` does, and return whether the peer has delivered all of it."""
+        """Fetch a file from one peer, and return whether all of it came. `take` gets each chunk and its offset."""
         return await self._try_download(peer, name, size_max, take, following_count=0) is not None
 
     async def read_entries(self, peer: str, first: EntryId, count: int) -> list[bytes]:
@@ -129,6 +138,7 @@ class FilePeer:
         return await self._read(peer, name, self._entry_bytes_max + _ENTRY_SLACK_BYTES, following_count=count - 1)
 
     async def _read(self, peer: str, name: str, size_max: int, following_count: int) -> list[bytes]:
+        """Return the content of a file or entry and then up to `following_count` later entries, or [] on failure."""
         data = bytearray()
 
         def take(chunk: bytes, offset: int) -> None:
@@ -140,6 +150,7 @@ class FilePeer:
     async def _try_download(
         self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None], following_count: int
     ) -> Download | None:
+        """Download from one peer, and return the finished download. Return None if it failed or the peer has forked."""
         # When the download ends, this gets one item: the peer that has delivered the file, or None.
         senders: list[str | None] = []
         download = Download(
@@ -166,6 +177,7 @@ class FilePeer:
         return [EntryId(log_index=int(index), term=int(term)) for index, term in _SNAPSHOT.findall(names)]
 
     async def _serve_until(self, is_over: Callable[[], bool]) -> None:
+        """Keep the transfers going in both directions until `is_over` returns True."""
         while not is_over():
             timer = asyncio.get_running_loop().call_later(_TICK_S, self._woken.set)
             await self._woken.wait()
@@ -177,11 +189,13 @@ class FilePeer:
         self._hellos[hello.sender] = hello
         if self._has_forked(hello):
             self.forked.add(hello.sender)
+        # The peer may have restarted, so what was known of its previous connection no longer holds.
         self._running.discard(hello.sender)
         self._silent.discard(hello.sender)
         self._files.on_reconnected(hello.sender)
 
     def _has_forked(self, hello: Hello) -> bool:
+        """Return whether a fork from the sender's present data directory is on record, or shows in its outline."""
         watermark = self._membership.watermarks.of(hello.sender)
         has_recorded_fork = watermark.fork_index > 0 and watermark.incarnation == hello.incarnation
         if has_recorded_fork:

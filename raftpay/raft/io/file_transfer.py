@@ -30,7 +30,7 @@ WINDOW_BYTES: Final = 4 << 20
 TIMEOUT_S: Final = 5.0
 # The most requests that are queued for one peer. Beyond that, the oldest are dropped.
 WAITING_MAX: Final = 4096
-# After a pause, a sender may exceed its rate limit by this many seconds' worth of bytes, as chunks go out in bursts.
+# Chunks go out in bursts. So after a pause, a sender may exceed its rate limit by this many seconds' worth of bytes.
 CATCH_UP_S: Final = 0.05
 # A request for this name, which no snapshot has, gets a list of the node's snapshots. Release 0.5.0 answers "missing".
 SNAPSHOT_LIST_NAME: Final = f"{SNAPSHOTS_FOLDER}/0-0.snap"
@@ -67,6 +67,7 @@ class ByteRateLimit:
         return self._next_s is None or now_s >= self._next_s
 
     def spend(self, size_bytes: int, now_s: float) -> None:
+        """Record that these bytes were sent, and put off the next ones by the time that they take at this rate."""
         start_s = now_s - CATCH_UP_S
         if self._next_s is not None:
             start_s = max(start_s, self._next_s)
@@ -78,9 +79,11 @@ class Download:
     """Tracks the progress of one file that is being fetched."""
 
     name: str
+    # The most bytes that the file is expected to have.
     size_max: int
-    # See `FileTransfers.fetch` for these two callbacks.
+    # Gets each chunk and its offset. It starts again at offset 0 when the peer changes.
     take: Callable[[bytes, int], None]
+    # Gets the peer that has delivered the whole file, or None if none has.
     done: Callable[[str | None], None]
     # The peers that may still have the file. The first is being asked now.
     peers: list[str]
@@ -89,14 +92,19 @@ class Download:
     asked_bytes: int = 0
     # The size of the file, or None until the first chunk arrives.
     total_bytes: int | None = None
-    # For an entry: how many later ones are wanted, within how many bytes, and the payloads of those that have come.
+    # A request for a log entry can also ask for the entries that follow it in the same term. These fields say how many
+    # of those are wanted and within how many bytes, and hold the payloads that have come.
     following_count: int = 0
     following_bytes: int = 0
     following: tuple[bytes, ...] = ()
 
     @property
     def accepted_bytes_max(self) -> int:
-        """Return the size limit. A peer may compress the same sealed rows less well, so such files get a margin."""
+        """Return the largest file size that is accepted from a peer.
+
+        A peer may have compressed the same sealed rows less well. So a segment's files, and the `.list` files that name
+        them, get a generous margin beyond `size_max`.
+        """
         may_have_other_bytes = is_segment_file(self.name) or self.name.endswith(LIST_SUFFIX)
         return 4 * self.size_max + (1 << 20) if may_have_other_bytes else self.size_max
 
@@ -174,12 +182,13 @@ class FileTransfers:
         """Restart the transfers with a peer that has reconnected, because messages in flight may be lost."""
         self.waiting.pop(peer, None)
         if peer in self.early and self.is_reached(peer):
+            # Serve the requests that came before we could answer, unless the peer has given up on them by now.
             for asked_s, message in self.early.pop(peer):
                 if self.now() - asked_s <= TIMEOUT_S:
                     self.receive(peer, message)
         for download in self.downloads:
             if download.peers[0] == peer:
-                download.asked_bytes = download.have_bytes
+                download.asked_bytes = download.have_bytes  # The chunks in flight will be requested again.
 
     # ---- requesting
 
@@ -211,6 +220,7 @@ class FileTransfers:
         return self.begin(download)
 
     def begin(self, download: Download) -> Download:
+        """Start a download and return it. If it has no peer to ask, its `done` is called at once with None."""
         if download.peers:
             self.downloads.append(download)
             self._request_chunks()
@@ -288,6 +298,7 @@ class FileTransfers:
         self._request_chunks()
 
     def _end(self, download: Download, peer: str | None) -> None:
+        """Remove a download, and report the peer that has delivered the file, or None for a failure."""
         self.downloads.remove(download)
         download.done(peer)
 
@@ -334,7 +345,8 @@ class FileTransfers:
             try:
                 entries = self.journal.entries(index + 1, index + count, bytes_max=bytes_max)
             except StorageError:
-                count //= 2  # The damage is reported when the peer asks for that very entry.
+                # Try a shorter range. The damage is reported when the peer asks for the damaged entry itself.
+                count //= 2
             else:
                 return tuple(entry.payload for entry in entries if entry.term == term)
         return ()

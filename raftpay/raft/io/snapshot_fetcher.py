@@ -70,7 +70,11 @@ class _LoadedState:
 
 @dataclass(slots=True)
 class SnapshotFetcher:
-    """Downloads and loads an offered snapshot and its history files. `run` runs a job off the event loop."""
+    """Downloads and loads an offered snapshot and its history files.
+
+    `run` runs a job off the event loop, and `is_voter` returns whether this node has a vote. A file is downloaded under
+    a temporary name, its *part*, and is moved into place once it is verified.
+    """
 
     store: SnapshotStore
     machine: StateMachine
@@ -78,6 +82,7 @@ class SnapshotFetcher:
     run: Callable[[Steps, StepsDone], None]
     install: Install
     is_voter: Callable[[], bool]
+    # The leader whose offer was last accepted, or "" before the first.
     leader: str = ""
     # The offer that is being fetched from `leader`, or None.
     offer: SnapshotOffer | None = None
@@ -117,6 +122,7 @@ class SnapshotFetcher:
         return self._is_before(self.full_until_s)
 
     def _is_before(self, time_s: float | None) -> bool:
+        """Return whether the time `time_s` is still to come. None means that no such time is set."""
         now_s = self.files.now()
         return time_s is not None and now_s < time_s
 
@@ -130,7 +136,7 @@ class SnapshotFetcher:
             if self.leader != leader:
                 self.abandon()
             elif self.offer.digest == offer.digest:
-                return
+                return  # This very snapshot is being fetched already.
             else:
                 # Cancel only the old snapshot's download. The new snapshot needs the same history files.
                 obsolete = [download for download in self.downloads if _is_snapshot(download.name)]
@@ -215,11 +221,14 @@ class SnapshotFetcher:
             self.offer = None
             return
         logger.warning("file not fetched, will retry file=%s", file.name)
-        self.damaged.pop(file.name, None)
+        self.damaged.pop(file.name, None)  # The next attempt may ask every peer again.
         self.not_before_s = self.files.now() + RETRY_S
 
     def _on_downloaded(self, file: StateFile, peer: str) -> None:
-        """Verify a downloaded history file and add it to the archive, while other downloads continue."""
+        """Verify a downloaded history file and add it to the archive, while other downloads continue.
+
+        For the snapshot itself, this does nothing: `_read_snapshot` verifies it once all downloads have ended.
+        """
         part = part_name(file.digest)
 
         def done(error: StorageError | None) -> None:
@@ -237,6 +246,7 @@ class SnapshotFetcher:
 
         if not _is_snapshot(file.name):
             self.verifying.add(part)
+            # `keeps_own`: if this node has sealed the same file meanwhile, its own copy stays.
             receiving = self.store.receive_file(part, file, keeps_own=True)
             self.run(chain(receiving, self.machine.take_in(file.name)), done)
 
@@ -281,6 +291,7 @@ class SnapshotFetcher:
             elif written.info is not None:  # Nothing was missing, so the snapshot is stored and loaded.
                 self._install(written.info, loaded)
             elif self.offer is offer:  # Files are missing, and this snapshot is still wanted.
+                # Delete the partial downloads that this snapshot does not need, and fetch what it lacks.
                 wanted = {part_name(file.digest) for file in lacking}
                 wanted.update(other_copy_name(file.name) for file in lacking)
                 wanted.add(part_name(offer.digest))
@@ -296,17 +307,18 @@ class SnapshotFetcher:
         """List in `lacking` the files that must come first. If there are none, store the snapshot and load it."""
         part = part_name(offer.digest)
         yield from self.store.lacking(part, lacking)
-        named = self.store.header_of(part).files
-        is_lazy = has_summaries(named) and not self.is_voter()
+        listed_files = self.store.header_of(part).files
+        is_lazy = has_summaries(listed_files) and not self.is_voter()
         # The state machine fetches some files by itself: all segments if it is lazy, else those that it has begun.
         is_postponed = is_segment_file if is_lazy else self.machine.is_fetching
         lacking[:] = [file for file in lacking if not is_postponed(file.name)]
+        # A peer may have sent a file that encodes the right rows in other bytes. Such a copy will do as well.
         adopted: set[str] = set()
         yield from self.machine.adopt_other_copies([file.name for file in lacking], adopted)
         lacking[:] = [file for file in lacking if file.name not in adopted]
         if not lacking:
             # Register the history files first, because a restart relies on them once the snapshot is in place.
-            yield from self.machine.take_in_all(named, is_lazy=is_lazy)
+            yield from self.machine.take_in_all(listed_files, is_lazy=is_lazy)
             yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
             yield from self._load(written, loaded)
 
@@ -325,9 +337,10 @@ class SnapshotFetcher:
         except Exception as error:
             # Stop the node. The file is intact, so fetching it again would not help.
             raise StorageError(f"the snapshot of entry {info.index} could not be restored: {error}") from error
-        yield
+        yield  # This makes the method a generator of one step.
 
     def _install(self, info: SnapshotInfo, loaded: _LoadedState) -> None:
+        """End the fetch, and ask the engine to install the loaded state. Free whichever state is left unused."""
         self.abandon()
         try:
             is_installed = self.install(info, loaded.swap_in)

@@ -5,8 +5,11 @@ snapshots share. It is also taken on `Snapshotter.request`, which is called when
 
 - the node stops, unless there is little log to replay;
 - a snapshot or a part of the log is corrupt, or a repaired or fetched file has other bytes than the snapshot names;
-- no snapshot has summaries of the history yet;
+- no snapshot has the *summaries* of the sealed segments yet, with which a new node can start before it has their rows;
 - a synchronous backup has ended, or another cluster has written into the backup.
+
+The engine calls `Snapshotter.tick`, and the files are written in the background. A snapshot that a follower is
+fetching is *pinned*: it and the log after it are kept, even if a newer snapshot is taken meanwhile.
 
 See section 7 of the Raft paper, and snapshot_fetcher.py for the follower's side. PySyncObj's dumps are not used: it
 writes them from a fork and without fsync, installs older ones, and acknowledges ones that it could not load.
@@ -32,7 +35,8 @@ from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResu
 
 logger = logging.getLogger("raftpay.raft")
 
-# A snapshot is cheapest just after the state has shrunk. It is then taken early, at this share of `log_bytes_max`.
+# A snapshot is cheapest just after sealing has moved rows out of memory. It is then taken early, once the log has
+# reached this share of `log_bytes_max`.
 EARLY_SHARE: Final = 2 / 3
 # A snapshot counts as recent while the log after it is at most `log_bytes_max` divided by this.
 _RECENT_LOG_DIVISOR: Final = 8
@@ -52,7 +56,7 @@ class Compaction:
     pinned: SnapshotInfo | None = None
     # When the pinned snapshot was last offered to a follower, or None if none has been.
     offered_s: float | None = None
-    # The log is corrupt up to this index, so that part is not kept for lagging followers.
+    # The last entry that is known to be corrupt on this disk, or 0. No log up to there is kept for lagging followers.
     damaged_index: int = 0
 
     def tick(self, now_s: float) -> None:
@@ -82,6 +86,7 @@ class Compaction:
         covered_index = 0 if self.store.newest is None else self.store.newest.index
         if self.pinned is not None:
             covered_index = min(covered_index, self.pinned.index)
+        # The tail is the last `tail_bytes` of the log, but it begins after any corrupt entry.
         before_tail_index = max(self.damaged_index, self.journal.index_before(self.options.tail_bytes))
         self.journal.compact_to(min(covered_index, before_tail_index))
 
@@ -89,7 +94,10 @@ class Compaction:
 def write_snapshot(
     store: SnapshotStore, header: SnapshotHeader, snapshot: StateSnapshot, written: SnapshotResult
 ) -> Steps:
-    """Write a state's new table files, and then its snapshot. The state's files are filled into `header`."""
+    """Write a state's new table files, and then its snapshot.
+
+    The snapshot gets a copy of `header` that lists the state's files. `written.info` is set once it is verified.
+    """
     yield from snapshot.write_tables()
     yield from store.write(structs.replace(header, files=list(snapshot.files)), snapshot.chunks(), written)
 
@@ -98,7 +106,7 @@ class Snapshotter:
     """Takes snapshots when they are due, and replaces those that turn out to be corrupt.
 
     `members` returns the encoded configuration at a log index, or None, and `term_starts` the encoded outline up to
-    there. `install` and `is_voter` are passed to `SnapshotFetcher`.
+    there (outline.py). Both go into a snapshot's header. `install` and `is_voter` are passed to `SnapshotFetcher`.
     """
 
     def __init__(
@@ -126,13 +134,15 @@ class Snapshotter:
         )
         files.on_damaged.append(self.recheck)
         self.is_writing = False
-        # After a snapshot failed on a full disk, the log must grow to this size before the next attempt.
+        # After a snapshot failed on a full disk, the log must grow to this size before the next attempt. Otherwise 0.
         self._retry_bytes = 0
         # The applied index at which the log was last found too short for a snapshot, to avoid checking again.
         self._checked_index = 0
+        # True from `note_shrunk` until the next tick.
         self._has_shrunk = False
-        # Why a snapshot is needed however short the log is, or None. It is taken at `not_before_s` at the earliest.
+        # Why a snapshot is needed however short the log is, or None if none is requested.
         self._request_reason: str | None = None
+        # After a snapshot failed on a full disk, a requested or worthwhile one waits until this time.
         self.not_before_s: float | None = None
         # The applied index at the latest tick, and at the latest request. An earlier snapshot does not serve a request.
         self._applied_index = 0
@@ -215,7 +225,7 @@ class Snapshotter:
         self._has_shrunk = True
 
     def is_due(self, now_s: float) -> bool:
-        """Return whether a snapshot must be taken now, regardless of the length of the log."""
+        """Return whether a requested snapshot may be taken now, regardless of the length of the log."""
         return self.is_wanted and self._may_attempt(now_s)
 
     def compact_past(self, index: int) -> None:
@@ -227,6 +237,7 @@ class Snapshotter:
             self.compaction.compact()
 
     def _take_snapshot(self, index: int, log_bytes: int) -> None:
+        """Freeze the state after entry `index`, and write it in the background. `log_bytes` is the log's size now."""
         members = self._members(index)
         if members is None:
             return  # This node is joining, and does not know the configuration at this index yet.
@@ -285,6 +296,7 @@ class Snapshotter:
             self._run(self.store.sweep(), done)
 
     def _adopt(self, info: SnapshotInfo) -> None:
+        """Start to use a snapshot that was just written: delete the obsolete ones, and compact the log."""
         pinned = self.compaction.pinned
         pinned_name = None if pinned is None else pinned.name
         obsolete_names = self.store.adopt(info)

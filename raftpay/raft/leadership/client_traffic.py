@@ -2,6 +2,9 @@
 
 Any request that the leader serves shows that it is reachable. So one client with a bad route cannot cause a handover
 while others use the leader.
+
+Each node counts the clients that it redirects to the leader, and reports that count in its pings. If the peers' counts
+keep rising while the leader serves nobody, the leader hands over to one of those peers (`unreached` in reasons.py).
 """
 
 from collections import deque
@@ -24,7 +27,9 @@ class ClientTraffic:
     def __init__(self) -> None:
         # True if a client has written to the ledger or queried it at this node in the current second.
         self.has_served = False
+        # How many requests this node has redirected to a leader since its start.
         self.redirect_count = 0
+        # Each peer's `redirect_count` a second ago.
         self._peer_counts: dict[str, int] = {}
         # For each second since the leader last served a client: the peers that redirected one.
         self._redirecting: deque[set[str]] = deque(maxlen=_REMEMBERED_S)

@@ -1,6 +1,10 @@
 """Transfers leadership (Raft thesis 3.10) when an operator asks, the node stops, or one of reasons.py applies.
 
 Every transfer goes through `Handover.to_one_of`, which pauses writes until a successor has caught up and taken over.
+
+`RaftNode` calls `Handover.tick` at each tick of the engine. A *reason* is a function of reasons.py that returns the
+peers which would lead better. A `Flaw` grades what speaks against a peer as the successor (leader_view.py). To *step
+aside* is to hand over because this node is slow (node_health.py).
 """
 
 import asyncio
@@ -19,12 +23,14 @@ from raftpay.raft.role import LEADER
 
 logger = logging.getLogger("raftpay.raft")
 
-# A node that was asked for the same reason within this time comes last, so that each candidate gets its turn.
+# A node that was asked for the same reason within this time is tried last, so that each candidate gets its turn.
 _TURN_S: Final = 120.0
 # A handover's timeout allows this many round trips: for the last entries, a new measurement, and the election.
 _ROUND_TRIPS: Final = 3
 
+# Waits until the given condition is true.
 WaitUntil = Callable[[Callable[[], bool]], Awaitable[None]]
+# Gets the chosen successor's name just before it is asked to take over. Returning False cancels the handover.
 ConfirmSuccessor = Callable[[str], Awaitable[bool]]
 
 
@@ -39,6 +45,7 @@ class Handover:
         self.view = LeaderView(engine, health)
         # Each of these is called when this node asks another node to take over because this one is unhealthy.
         self.on_step_aside: list[Callable[[], None]] = []
+        # The latest handover that `tick` has started.
         self._task: asyncio.Task[None] | None = None
         # The calls of `to_one_of` in progress. A node may be told to stop while it hands over for another reason.
         self._running_count = 0
@@ -92,12 +99,12 @@ class Handover:
         term = engine.term
         if engine.role is not LEADER:
             return False
-        fit = list(takewhile(lambda name: self.view.flaw(name) < Flaw.BACKLOG, names))
+        able_to_serve = list(takewhile(lambda name: self.view.flaw(name) < Flaw.BACKLOG, names))
         half_time_s = self._now() + timeout_s / 2
 
         def ready_successor() -> str | None:
-            waits_for_fit = bool(fit) and self._now() < half_time_s
-            candidates = fit if waits_for_fit else names
+            waits_for_fit = bool(able_to_serve) and self._now() < half_time_s
+            candidates = able_to_serve if waits_for_fit else names
             return next((name for name in candidates if self.view.is_caught_up(name)), None)
 
         def is_wait_over() -> bool:
@@ -148,6 +155,7 @@ class Handover:
         view.applied_before = self._engine.applied_index
 
     async def _attempt(self, reason: Reason, successors: list[str], complaint: str | None) -> None:
+        """Try one handover for this reason, and log it. `complaint` is the server's text for `cannot_serve`."""
         engine = self._engine
         policy = REASONS[reason]
         slowness = self.view.survey.slowness(engine.options.name)
@@ -166,6 +174,7 @@ class Handover:
             return True
 
         if reason is not_preferred:
+            # The pings spread this time, so that no later leader asks a preferred one again too soon.
             self._health.asked_preferred_at_s = self._now()
         elif reason is unreached:
             # This starts a cooldown. Otherwise this node could get leadership back merely for being a preferred leader.
@@ -208,9 +217,11 @@ class Handover:
             step_aside.postpone(self._now())
 
     def _is_sending_bulk(self) -> bool:
-        """Return whether this leader has sent much in the last second, or still has much under way to every majority.
+        """Return whether this leader's own traffic may be filling its links.
 
-        A backlog or a large batch counts as sent when it is queued, but it fills the links for many seconds after that.
+        That is so if it has sent much in the last second, or if no majority can be formed from followers with little in
+        flight. The second test is needed because a backlog or a large batch counts as sent when it is queued, but fills
+        the links for many seconds after that.
         """
         if self._health.own.sent_bytes_s >= BULK_BYTES_S:
             return True

@@ -22,18 +22,23 @@ class LeadRequests:
     def __init__(self, engine: Engine, send: Callable[[str, Message], None]) -> None:
         self._engine = engine
         self._send = send
+        # On a follower: the number of its latest request, and the awaited replies by request number.
         self._number = 0
         self._replies: dict[int, asyncio.Future[LeadReply]] = {}
+        # On the leader: the requests that are being answered.
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def pass_on(self, successor: str, caller: str) -> int:
-        """Ask the leader to hand over, and return the new term. The caller sets a timeout, as a reply can be lost.
+        """Ask the leader to hand over, and return the new term. Await this with a timeout: a reply can be lost.
+
+        `caller` names the admin who asks, for the leader's record.
 
         Raises MembershipError if the successor cannot lead, and NotLeaderError if the request should be repeated.
         """
         leader = self._engine.leader
         hello = None if leader is None else self._engine.membership.hellos.get(leader)
         if hello is None or not hello.knows_lead_requests:
+            # No leader has introduced itself to this node, or its release cannot decode a `LeadRequest`.
             raise NotLeaderError(leader)
         self._number += 1
         request = LeadRequest(term=self._engine.term, number=self._number, successor=successor, caller=caller)
@@ -51,6 +56,7 @@ class LeadRequests:
         return reply.new_term
 
     def receive(self, peer: str, message: LeadRequest | LeadReply) -> None:
+        """Start to answer a follower's request, or pass the leader's reply to the waiting `pass_on`."""
         if isinstance(message, LeadRequest):
             task = asyncio.create_task(self._answer(peer, message))
             self._tasks.add(task)

@@ -3,6 +3,8 @@
 A handover needs a leader that still commits. The followers replace one that does not (stalled_leader.py).
 
 Each function is one reason. It returns the peers that would do better, or [] if it does not apply, and changes nothing.
+It reads a `LeaderView`, which holds what the leader knows of itself and its peers. The reason's `Policy` says how soon
+the leader acts, and the worst `Flaw` (such as a full disk or a wrong clock) that it accepts in a successor.
 """
 
 from collections.abc import Callable
@@ -36,6 +38,7 @@ def stuck(view: LeaderView) -> list[str]:
 
     The cause does not matter. It may be a damaged file, a disk that hangs, or a lack of memory.
     """
+    # `applied_before` is from the previous tick, so a leader that has applied anything since is not stuck.
     next_index = view.applied_before + 1
     is_waiting = view.engine.applied_index < next_index and next_index <= view.engine.commit_index
     if not is_waiting:
@@ -80,7 +83,8 @@ def lacks_history(view: LeaderView) -> list[str]:
         return []
     complete = history.complete_among(engine.membership.other_voters)
     handed_back = _peer_that_handed_back(view)
-    # The more this leader can still do, the more it demands of a successor.
+    # A leader that can still apply entries passes over peers that have a backlog or have just handed back. A leader
+    # that can answer requests accepts only a successor without any flaw.
     can_still_apply = not history.is_holding_up_log
     if can_still_apply:
         untried = [name for name in complete if name != handed_back]
@@ -91,10 +95,13 @@ def lacks_history(view: LeaderView) -> list[str]:
 
 
 def _peer_that_handed_back(view: LeaderView) -> str | None:
-    """Return the peer that this node has recently asked to take over, if this node has been elected again since."""
+    """Return the peer that this node recently asked to take over, if this node leads again in a later term.
+
+    Return None if there is no such peer.
+    """
     asked = view.last_asked
     if asked is not None and view.engine.term <= asked.term:
-        return None
+        return None  # The term is unchanged, so that peer has not taken over.
     now_s = view.engine.now()
     if asked is not None and now_s - asked.asked_s < _HANDED_BACK_S:
         return asked.name
@@ -111,7 +118,8 @@ def unhealthy(view: LeaderView) -> list[str]:
 def unreached(view: LeaderView) -> list[str]:
     """Clients reach only the followers (client_traffic.py).
 
-    Unlike a slow leader, this one does not wait after another handover, because it has no payments to interrupt.
+    An unhealthy leader waits for a while after any member has stepped aside. An unreached leader does not, because it
+    has no payments that a handover could interrupt.
     """
     if view.engine.options.steps_aside and view.engine.may_answer:
         return view.reached_by_clients
@@ -139,8 +147,13 @@ def not_preferred(view: LeaderView) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A leader acts once a reason has held for `after_s`, and at most once in `every_s`, as that pauses writes."""
+    """Says when a leader acts on one reason, and which successors it accepts.
 
+    The leader acts once the reason has held for `after_s`. It does so at most once in `every_s`, because each handover
+    pauses writes.
+    """
+
+    # The text of the log line. handover.py fills in {complaint}, {slowness} and {next_index}.
     message: str
     # The worst flaw that a successor may have.
     worst_successor: Flaw
