@@ -1,4 +1,13 @@
-"""Measures a follower's catch-up. Its log, status and metrics all show the one report that is made here."""
+"""Measures a follower's catch-up. The node's log lines, status and metrics all show the report that is made here.
+
+A busy follower always lacks the very latest entries, so lag is measured in time. The watch takes the leader's commit
+index as its *goal*, and sets a new goal whenever this node has applied the old one. A catch-up begins if a goal is
+still not reached after _BEHIND_S, or if a new leader's first heartbeat commits entries that this log lacks. It ends
+once this node has applied all that is committed, or reaches a goal in time.
+
+A report names the current *step*: "fetch" and "load" for a snapshot, "history" while the next entry needs sealed
+history that is still being fetched, and otherwise "log". The engine calls `tick` and `on_new_leader`.
+"""
 
 from collections import deque
 from collections.abc import Sequence
@@ -39,15 +48,17 @@ class CatchUpWatch:
         self._gate = gate
         self._fetcher = None if snapshots is None else snapshots.fetcher
         self._history = history
-        # The applied index when the next entry was last seen to wait for history.
+        # The applied index when the next entry was last seen to wait for history, or None if none has waited.
         self._held_at_index: int | None = None
-        # To measure lag, note the leader's commit index and the time. Both are renewed once that index is applied here.
+        # The current goal, and when it was set.
         self._goal_index = 0
         self._goal_s = 0.0
         # The latest reports on the current catch-up, oldest first. There are none if this node is not catching up.
         self._reports: deque[CatchUpInfo] = deque(maxlen=_REPORTS_MAX)
+        # When the current catch-up began, and the snapshot fetcher's running total of bytes at that time.
         self._began_s = 0.0
         self._fetched_before_bytes = 0
+        # When a report is next written to the event log.
         self._log_due_s = 0.0
 
     @property
@@ -62,7 +73,7 @@ class CatchUpWatch:
             self._add_report(commit_index, self._goal_s)
 
     def tick(self, commit_index: int | None) -> None:
-        """Compare this node with the commit index in its leader's latest heartbeat."""
+        """Compare this node with the commit index in its leader's latest heartbeat, which is None before the first."""
         state = self._state
         if state.role is LEADER:
             self._reports.clear()
@@ -105,19 +116,21 @@ class CatchUpWatch:
             self._reports.clear()
 
     def _add_report(self, commit_index: int, now_s: float) -> None:
+        """Record the progress now, and log it if that is due. The first report begins a catch-up."""
         if not self._is_catching_up:
             self._began_s = now_s
             self._log_due_s = now_s
             self._fetched_before_bytes = 0 if self._fetcher is None else self._fetcher.fetched_bytes
-        report = _with_speed(self._position(commit_index, now_s), self._reports)
+        report = _with_speed(self._measure_progress(commit_index, now_s), self._reports)
         self._reports.append(report)
         if now_s >= self._log_due_s:
             self._log_due_s = now_s + min(_LOG_EVERY_S_MAX, report.elapsed_s)  # This doubles the interval.
             self._events.note("catching_up", report.progress)
 
-    def _position(self, commit_index: int, now_s: float) -> CatchUpInfo:
+    def _measure_progress(self, commit_index: int, now_s: float) -> CatchUpInfo:
+        """Return a report with the current step and the work that is left, but without the speed."""
         fetcher = self._fetcher
-        position = CatchUpInfo(
+        report = CatchUpInfo(
             step="log",
             source=self._state.leader or "",
             elapsed_s=now_s - self._began_s,
@@ -125,17 +138,21 @@ class CatchUpWatch:
             fetched_bytes=0 if fetcher is None else fetcher.fetched_bytes - self._fetched_before_bytes,
         )
         if fetcher is None or fetcher.offer is None:
-            return self._with_history(position)
+            return self._with_history(report)
         step = "load" if fetcher.is_reading else "fetch"
-        return replace(position, step=step, source=fetcher.source, left_bytes=fetcher.left_bytes)
+        return replace(report, step=step, source=fetcher.source, left_bytes=fetcher.left_bytes)
 
-    def _with_history(self, position: CatchUpInfo) -> CatchUpInfo:
-        """If the next entry waits for history, report that. It stops waiting for a moment after each segment."""
+    def _with_history(self, report: CatchUpInfo) -> CatchUpInfo:
+        """Return the report with the step "history" if the next entry waits for history, and otherwise unchanged.
+
+        The wait is interrupted for a moment after each fetched segment. So the entry counts as waiting until the
+        applied index moves, and not only while `is_holding_up_log` is set.
+        """
         history = self._history
         if not history.is_partial or self._held_at_index != self._state.applied_index:
-            return position
-        fetched_bytes = position.fetched_bytes + history.fetched_bytes
-        return replace(position, step="history", fetched_bytes=fetched_bytes, left_bytes=history.left_bytes)
+            return report
+        fetched_bytes = report.fetched_bytes + history.fetched_bytes
+        return replace(report, step="history", fetched_bytes=fetched_bytes, left_bytes=history.left_bytes)
 
 
 def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpInfo:
@@ -145,20 +162,21 @@ def _with_speed(report: CatchUpInfo, earlier: Sequence[CatchUpInfo]) -> CatchUpI
     # No counter moves while a snapshot is loaded, so assume that the node gains then. One report of "load" is not
     # enough, because a fetch that keeps failing passes through that step at each retry.
     is_still_loading = report.step == "load" and earlier[-1].step == "load"
+    # Find the oldest report of the current step. Only since then do the counters measure the same work.
     step_start = report
     for earlier_report in reversed(earlier):
         if earlier_report.step != report.step:
             break
         step_start = earlier_report
     if report.step == "log":
-        done = step_start.left_entries - report.left_entries
-        left = report.left_entries
+        work_done = step_start.left_entries - report.left_entries
+        work_left = report.left_entries
     else:
-        done = report.fetched_bytes - step_start.fetched_bytes
-        left = report.left_bytes
+        work_done = report.fetched_bytes - step_start.fetched_bytes
+        work_left = report.left_bytes
     left_s = None
-    if done > 0 and left > 0:
-        left_s = left * (report.elapsed_s - step_start.elapsed_s) / done
+    if work_done > 0 and work_left > 0:
+        left_s = work_left * (report.elapsed_s - step_start.elapsed_s) / work_done
     oldest = earlier[0]
     is_gaining = report.left_entries < oldest.left_entries or report.fetched_bytes > oldest.fetched_bytes
-    return replace(report, is_gaining=is_gaining or done > 0 or is_still_loading, left_s=left_s)
+    return replace(report, is_gaining=is_gaining or work_done > 0 or is_still_loading, left_s=left_s)

@@ -8,14 +8,15 @@ A configuration names each member's incarnation, the random id of the data direc
 acknowledgements. A replaced disk has a new incarnation, so its node starts over as a learner. It votes again once it
 has caught up.
 
-Losing its vote does not take a node out of the cluster's size (`regular_members`). An entry commits only when a
-majority of that size has it. So if few voters are left, the learners' disks are needed. A new node counts for the size
+Losing its vote does not take a node out of the cluster's *size* (`regular_members`). An entry commits only when a
+majority of that size has it, in addition to a majority of the voters. Say two nodes of three get new disks, and become
+learners. The size is still three, so the last voter needs one learner's copy to commit. A new node counts for the size
 once it has caught up.
 
 The cluster writes its log in the lowest command version that the configuration lists. An operator can hold back an
 upgrade, which keeps the old version so that the nodes can return to their old release:
-1. A node that holds back the upgrade announces the old version in its hello. A leader of any release records that
-   version in the configuration. So one such node is enough, even while it is down.
+1. A node that holds back the upgrade announces the old version in its *hello*, the first message on a connection. A
+   leader of any release records that version in the configuration. So one such node is enough, even while it is down.
 2. An operator finishes the upgrade with a configuration in which all members have the new version.
 3. Holding back never lowers a version that the cluster has reached. So a finished upgrade stays finished, even if nodes
    still announce the old version.
@@ -69,14 +70,15 @@ class Member(Struct, frozen=True, array_like=True):
     # True for a spare, which has no vote until it replaces a failed voter. A voter that is being replaced is marked as
     # a spare first, and loses its vote in the next configuration.
     is_spare: bool = False
-    # The zone that the operator gave when adding the node.
+    # The zone that the operator gave when adding the node, or "" if none was given.
     zone: str = ""
-    # The member whose place this node is taking. That member is removed afterwards.
+    # The member whose place this node is taking at an operator's request, or "". That member is removed afterwards.
     replaces: str = ""
     # Set on a failed voter that a spare has replaced automatically. The failed voter is then a spare itself.
     replaced: Replaced | None = None
 
 
+# A configuration: each member by its name.
 Members = Mapping[str, Member]
 
 _decoder = msgspec.msgpack.Decoder(dict[str, Member])
@@ -217,6 +219,7 @@ def with_member(members: Members, name: str, new: Member) -> Members:
 
 
 def _check_replaceable(members: Members, old: str) -> None:
+    """Raise MembershipError unless `old` is a member that takes no part in another requested replacement."""
     if old not in members:
         raise MembershipError(f"{old} is not a member; the members are {', '.join(members)}")
     for name, member in members.items():
@@ -289,7 +292,10 @@ def without_vote(members: Members, name: str) -> Members:
 
 
 def with_replacement_begun(members: Members, *, old: str, new: str, why: Replaced | None = None) -> Members:
-    """Return the configuration in which the spare `new` votes, and `old` is marked to lose its vote next."""
+    """Return the configuration in which the spare `new` votes, and `old` is marked to lose its vote next.
+
+    `why` records an automatic replacement. It is None for one that an operator has requested.
+    """
     return {
         **members,
         new: replace(members[new], is_voter=True, is_spare=False, replaced=None),

@@ -50,6 +50,7 @@ class RaftEventLog:
         # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_refilled_at_s`.
         self._allowance = float(BURST_LINES)
         self._refilled_at_s: float | None = None
+        # How many events the rate limit has dropped since the last line.
         self._skipped_count = 0
         # The lines that `note_once` has logged since this node last got a leader.
         self._noted: set[str] = set()
@@ -63,7 +64,7 @@ class RaftEventLog:
         if not self.is_on:
             return
         if kind in ("follows", "elected"):
-            self._noted.clear()
+            self._noted.clear()  # The cluster has a leader again, so `note_once` starts afresh.
         now_s = self._now()
         if self._refilled_at_s is not None:
             self._allowance = min(BURST_LINES, self._allowance + (now_s - self._refilled_at_s) * LINES_PER_S)

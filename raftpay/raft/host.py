@@ -2,6 +2,9 @@
 
 The server is built after its `RaftNode`, so it is passed to `RaftNode.start` and not to the constructor. The methods
 have no defaults, so a node cannot run without a host.
+
+With a *synchronous backup*, a committed entry may be applied only once the backup target has it. The server *releases*
+the entry then. Until that moment, the *gate* (rules/release_gate.py) holds the entry back.
 """
 
 from typing import Protocol
@@ -13,7 +16,7 @@ class BackupHost(Protocol):
     """Tells Raft about the backup."""
 
     def is_fenced(self) -> bool:
-        """Return whether a standby cluster may have taken over, so that this leader's state may be stale."""
+        """Return whether this leader's state may be stale, as when a standby cluster may have taken over."""
 
     def has_seen_target(self) -> bool | None:
         """Return whether this node has checked the backup target for a takeover by another cluster.
@@ -50,12 +53,19 @@ class RaftHost(BackupHost, Protocol):
 class BackupGate(Protocol):
     """Tells the synchronous backup which entries wait for it. release_gate.py implements and explains this."""
 
+    # The last entry that the gate has let through under a synchronous backup, or 0 if none since this node started.
     passed_index: int
 
     @property
-    def is_holding(self) -> bool: ...
+    def is_holding(self) -> bool:
+        """Return whether the next entry to apply is committed, but waits for the synchronous backup."""
+        ...
 
     @property
-    def held_s(self) -> float: ...
+    def held_s(self) -> float:
+        """Return how long that entry has waited, or 0 if none is waiting."""
+        ...
 
-    def note_applied_elsewhere(self, index: int) -> None: ...
+    def note_applied_elsewhere(self, index: int) -> None:
+        """Let this node apply the entries up to `index`, because some node is known to have applied them."""
+        ...

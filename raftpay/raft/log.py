@@ -1,8 +1,11 @@
 """The Raft log of one node: its entry types, the configurations in it, and its restoration at startup.
 
-`RaftLog` wraps the journal and the hard state. It is also the journal object that PySyncObj uses.
+`RaftLog` wraps the journal and the *hard state*, the small file with the node's term and vote. It also tracks the
+*configurations*, the lists of members that the log contains. The engine and its rules change the log through it, and it
+is the journal object that the PySyncObj library uses.
 
-The first byte of an entry's payload is its type. PySyncObj defines 0 to 3, of which 2 and 3 are never used here.
+The first byte of an entry's payload is its type: REGULAR for a command, NO_OP for a new leader's first entry, or
+MEMBERS for a configuration. PySyncObj defines the types 0 to 3, of which 2 and 3 are never used here.
 
 To install a snapshot, a node first makes it durable and then resets the journal. A crash in between leaves a journal
 that lacks the snapshot's last entry. `align_journal` then does the reset at startup.
@@ -58,6 +61,7 @@ class RaftLog:
             self._install_members(snapshot)
         elif hard_state.bootstrap_config:
             self.configurations.append(BOOTSTRAP_INDEX, decode_members(hard_state.bootstrap_config))
+        # Add the configurations that the journal has after the one from the snapshot or the bootstrap.
         for index in journal.indexes_starting_with(MEMBERS[0]):
             if index > self.configurations.index:
                 encoded_members = journal.entry(index).payload.removeprefix(MEMBERS)
@@ -83,7 +87,7 @@ class RaftLog:
         return self.journal.last_index
 
     def __getitem__(self, position: int) -> tuple[bytes, int, int]:
-        """Return the last entry without its payload. PySyncObj reads only that entry's index and term."""
+        """Return the last entry as (payload, index, term), with an empty payload, which PySyncObj never reads."""
         assert position == -1, f"the engine reads the entry at place {position} of its log"
         return b"", self.journal.last_index, self.journal.last_term
 
@@ -102,6 +106,7 @@ class RaftLog:
         self._install_members(info, keeps_log=keeps_log)
 
     def _install_members(self, info: SnapshotInfo, *, keeps_log: bool = False) -> None:
+        """Adopt the snapshot's configuration, if it has one. With `keeps_log`, later configurations stay in force."""
         members = decode_members(info.header.members)
         if members:
             self.configurations.install(info.index, members, keeps_log=keeps_log)
@@ -179,6 +184,7 @@ class RaftLog:
 
 
 def saved_watermarks(hard_state: HardStateFile) -> dict[str, Watermark]:
+    """Return the highest term and committed index that this node has saved for each peer's disk, by peer."""
     if not hard_state.watermarks:
         return {}
     return msgspec.msgpack.decode(hard_state.watermarks, type=dict[str, Watermark])
@@ -231,7 +237,8 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
         restore_state_machine(journal, snapshots, machine)
         return
     except CorruptionError as error:
-        # Name the missing history files in the error. Checking them earlier is wrong, as loading may not need them all.
+        # If history files are missing, name them in the error. They are looked for only now, because a snapshot can
+        # load without some of the files that it lists.
         files = expand_file_lists(snapshots.disk, info.header.files)
         missing = [file.name for file, is_here in files if not is_here]
         if not missing:

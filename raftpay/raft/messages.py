@@ -1,6 +1,12 @@
 """The messages between Raft peers, as typed msgpack structs. Decoding validates them before they reach the engine.
 
 On the wire, a message is an array whose first element is its tag. Unlike in PySyncObj, nothing is ever unpickled.
+
+Some words that recur below:
+- A *configuration* is the list of the cluster's members, which is stored in the log (configurations.py).
+- A node's *incarnation* is the random id of its data directory. A new or rolled-back disk gets a new one.
+- Two logs have *forked* if they have committed different entries, which a rolled-back disk can cause (forks.py).
+- A leader *steps aside* when it hands over because it is unhealthy (node_health.py).
 """
 
 from typing import Annotated, Final, Self
@@ -17,7 +23,8 @@ from raftpay.wire.frames import FramePriority
 PROTOCOL_VERSION: Final = 4
 
 
-# Terms and heartbeat rounds are a `Count`, which starts at 0. Log indexes are an `Index`, which starts at 1.
+# These types give the ranges that decoding checks. A `Count`, such as a term, starts at 0. An `Index`, such as a log
+# index, starts at 1. A `Measure` is a duration or a share.
 Count = Annotated[int, Meta(ge=0)]
 Index = Annotated[int, Meta(ge=1)]
 Measure = Annotated[float, Meta(ge=0)]
@@ -94,7 +101,8 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     # Both are False in releases up to 0.6.0, which cannot decode a `Confirm` or a `LeadRequest`.
     knows_confirm: bool = False
     knows_lead_requests: bool = False
-    # The members whose logs have forked from the sender's, each with an index. Releases up to 0.9.0 do not say.
+    # The members whose logs have forked from the sender's, each with an index from which the logs differ. Releases up
+    # to 0.9.0 leave this empty.
     forked_members: dict[str, Count] = {}
 
 
@@ -134,6 +142,8 @@ class PreVoteReply(Struct, frozen=True, array_like=True, tag=6):
 
 
 class LogEntry(Struct, frozen=True, array_like=True, gc=False):
+    """One entry in an `AppendEntries`. The first byte of `payload` is the entry's type."""
+
     index: Index
     term: Count
     payload: bytes
@@ -165,8 +175,8 @@ class LeaderCrossCheck(Struct, frozen=True, array_like=True, gc=False):
 
     # The cluster's time, or 0 if the leader does not know it.
     time_ns: Count = 0
+    # The ledger digest that a majority has after the entry at `sample_index`. Both are 0 if none is known yet.
     sample_index: Count = 0
-    # The ledger digest that a majority has after the entry at `sample_index`.
     sample_digest: Count = 0
     # True if the members' digests differ and none has a majority.
     is_in_doubt: bool = False
@@ -190,7 +200,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     # When the leader sent this, by its monotonic clock. The follower echoes it, which gives the round trip.
     sent_us: Count
     cross_check: LeaderCrossCheck = LeaderCrossCheck()
-    # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py).
+    # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py). 0 if not measured.
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     synced_commit_index: Count = 0
@@ -268,10 +278,11 @@ class HealthStats(Struct, frozen=True, array_like=True):
     busy: Measure = 0.0
     # The median duration of recent fsyncs, or 0 if it is unknown.
     fsync_s: Measure = 0.0
+    # The bytes per second that the node sent to all its peers.
     sent_bytes_s: Count = 0
     # The round trips to each peer that answers pings.
     links: dict[str, LinkStats] = {}
-    # How long ago the node last gave up leadership because it was unhealthy.
+    # How long ago the node last stepped aside, or None if it has not since its start.
     aside_s: Measure | None = None
     # True if the node gave up leadership for bad health so recently that it should not lead again yet.
     is_resting: bool = False
@@ -287,7 +298,7 @@ class HealthStats(Struct, frozen=True, array_like=True):
     applied_index: Count = 0
     # How many requests the node has redirected to a leader since its start (client_traffic.py).
     redirect_count: Count = 0
-    # How long ago the node last asked a preferred leader to take over.
+    # How long ago the node last asked a preferred leader to take over, or None if it has not since its start.
     since_asked_preferred_s: Measure | None = None
     # True if the node leads, and has not committed in time (stalled_leader.py). Releases up to 0.10.0 omit it.
     is_late: bool = False
@@ -298,12 +309,14 @@ class Ping(Struct, frozen=True, array_like=True, tag=20):
 
     sent_us: Count
     health: HealthStats
-    # The sender has all history up to this entry (history_copies.py). That is its applied index, or 0 if it lacks any.
-    # Earlier releases do not send the field. They vote only when they have all history.
+    # The sender has all sealed history up to this entry (history_copies.py). This is its applied index, or 0 while it
+    # lacks some history. It is None from earlier releases, whose nodes vote only when they have all history.
     has_history_up_to: Count | None = None
 
 
 class Pong(Struct, frozen=True, array_like=True, tag=21):
+    """Answers a `Ping`, and echoes its `sent_us`."""
+
     sent_us: Count
 
 
@@ -317,6 +330,7 @@ class LeadRequest(Struct, frozen=True, array_like=True, tag=25):
     """A follower passes on an admin's request that `successor` lead (lead_requests.py)."""
 
     term: Count
+    # Identifies the request. The reply repeats it.
     number: Count
     successor: str
     # The admin's name, or "" in a cluster without TLS.
@@ -327,15 +341,19 @@ class LeadReply(Struct, frozen=True, array_like=True, tag=26):
     """Answers a `LeadRequest`. With neither a new term nor a refusal, the request should be repeated."""
 
     number: Count
+    # The successor's term, or 0 if it has not taken over.
     new_term: Count = 0
+    # Why the successor cannot lead, or "" if the request was not refused.
     refusal: str = ""
 
 
 class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
     """A follower asks its leader which index it must apply before it may serve a read (Raft thesis 6.4)."""
 
+    # Identifies the request. The reply repeats it.
     number: Count
-    # The follower's term and what it has applied. Releases before 0.5.0 send neither, and no leader has term 0.
+    # The follower's term and what it has applied. Releases before 0.5.0 send neither. The default term 0
+    # matches no leader's term, so such a request never counts as a confirmation of the leader (read_index.py).
     term: Count = 0
     applied_index: Count = 0
 

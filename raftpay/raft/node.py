@@ -1,6 +1,11 @@
 """`RaftNode`, the interface through which the rest of raftpay reads a node's Raft state and makes requests.
 
 It wires the engine to the transport and the driver. When the engine stops (`failure`), the process must exit.
+
+The *engine* (engine.py) holds Raft's rules and does no network I/O. The *transport* (io/transport.py) carries its
+messages, and the *driver* (io/driver.py) runs it on the event loop and starts the journal's fsyncs. A *configuration*
+is the list of the cluster's members in the log. A *hello* is the first message on a connection, which describes the
+sender's disk and log.
 """
 
 import asyncio
@@ -65,9 +70,11 @@ class PeerStatus:
 class RaftParts:
     """Holds a node's network, fsync thread, randomness and clocks, so that the simulator can replace them."""
 
+    # `links` makes the transport to the peers, and `syncs` makes the runner of the journal's fsyncs.
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     syncs: FsyncRunnerFactory = SyncThread
     rng: random.Random = field(default_factory=random.Random)
+    # The monotonic clock, the wall clock, and the CPU time that this process has used.
     now: Clock = time.monotonic
     clock_ns: Callable[[], int] = time.time_ns
     cpu_s: Callable[[], float] = time.process_time
@@ -77,7 +84,14 @@ class RaftNode:
     """One member of the Raft cluster. Construct it with an opened journal and hard state, then call `start`.
 
     If `snapshots` is None, the node keeps its whole log. Other packages never use the engine or its rules. They use
-    this class's methods, and five services that it holds: `gate`, `files`, `snapshots`, `history` and `health`.
+    this class's methods, and these services that it holds:
+
+    - `gate` holds committed entries back until the synchronous backup has them.
+    - `files` fetches files from peers, and serves this node's.
+    - `snapshots` takes snapshots and compacts the log.
+    - `history` knows which members have all of the sealed history.
+    - `health` measures this node, and collects the measurements of its peers.
+    - `lead_requests` passes an operator's request for another leader from a follower to the leader.
     """
 
     def __init__(
@@ -136,6 +150,7 @@ class RaftNode:
         self.failure = self._driver.failure
         self._hint_timer: asyncio.TimerHandle | None = None
         self._redial_handle: asyncio.Handle | None = None
+        # The data directory's random id as last seen. It changes if the engine finds that the disk is an old copy.
         self._incarnation = hard_state.incarnation
         self._handover = Handover(self._engine, self._driver.until, self.health)
         self.health.on_second.append(self._handover.view.end_second)
@@ -245,6 +260,7 @@ class RaftNode:
 
     @property
     def catch_up(self) -> CatchUpInfo | None:
+        """Return this node's progress while it is behind its leader, and otherwise None."""
         return self._engine.catch_up.report
 
     @property
@@ -309,6 +325,7 @@ class RaftNode:
 
     @property
     def is_spare(self) -> bool:
+        """Return whether this node is a spare. A voter that is being replaced counts only once it has lost its vote."""
         return self._engine.membership.is_spare and not self.is_voter
 
     @property
@@ -318,9 +335,11 @@ class RaftNode:
 
     @property
     def upgrade_holders(self) -> list[str]:
+        """Return the members that keep the cluster at an older command version although their release is newer."""
         return self._engine.membership.upgrade_holders
 
     def addresses(self) -> dict[str, str]:
+        """Return the peer address of each other member, including one whose removal is not committed yet."""
         return self._engine.membership.addresses(self._engine.commit_index)
 
     def peers(self) -> list[PeerStatus]:
@@ -338,12 +357,15 @@ class RaftNode:
 
     @property
     def spare_problem(self) -> str:
-        """Return which spares could not take over, and why, as a message. Only a ready leader has one."""
+        """Return which spares could not take over, and why, or "" if all could. Only a ready leader reports any."""
         return self._engine.spares.problem if self.is_ready else ""
 
     @property
     def spare_outlook(self) -> str:
-        """Return when a spare will replace a silent voter, or why not, as a message. Only a ready leader has one."""
+        """Return when a spare will replace a silent voter, or why none will.
+
+        Return "" if no voter is silent, if there are no spares, or if this node is not a ready leader.
+        """
         return self._engine.spares.outlook if self.is_ready else ""
 
     @property
@@ -374,9 +396,11 @@ class RaftNode:
         return self._engine.cross_checks.clocks.agreed_ns
 
     def wall_ns(self) -> int:
+        """Return this node's own wall clock."""
         return self._engine.cross_checks.clocks.wall_ns()
 
     def clock_offsets_ns(self) -> dict[str, int]:
+        """Return how far each known member's clock is ahead of the majority's time. Empty while that is unknown."""
         return self._engine.cross_checks.clocks.offsets_ns()
 
     @property
@@ -390,7 +414,10 @@ class RaftNode:
         return self._engine.forks.evidence
 
     def record_digest(self, index: int, digest: int, digests_per_cycle: int) -> None:
-        """Record the digest that this node's ledger had after entry `index`, for comparison with the other members."""
+        """Record the digest that this node's ledger had after entry `index`, for comparison with the other members.
+
+        Each digest covers a part of the ledger. `digests_per_cycle` consecutive digests cover all of it.
+        """
         self._engine.cross_checks.divergence.record_sample(index, digest, digests_per_cycle)
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -420,7 +447,7 @@ class RaftNode:
             self.request_handover(reason)
             raise DiskFullError(reason)
         future: asyncio.Future[object] = self._loop.create_future()
-        self.propose_then(payload, _completing(future))
+        self.propose_then(payload, _callback_for(future))
         return future
 
     def propose_then(self, payload: bytes, done: ProposalDone) -> None:
@@ -436,7 +463,7 @@ class RaftNode:
 
     async def _change_members(self, propose: Callable[[ProposalDone], object]) -> None:
         future: asyncio.Future[object] = self._loop.create_future()
-        self._append(propose, _completing(future))
+        self._append(propose, _callback_for(future))
         await future
 
     def _append(self, propose: Callable[[ProposalDone], object], done: ProposalDone) -> None:
@@ -462,12 +489,13 @@ class RaftNode:
     @property
     def waits_for(self) -> str:
         """Return a message for the operator on why this node cannot take part in the cluster, or "" if it can."""
-        why_empty = self._engine.bootstrapper.waits_for
+        empty_node_advice = self._engine.bootstrapper.waits_for
         refusal = self._transport.refusal()
-        mismatch = version_problem(refusal)
-        if why_empty:
-            return mismatch or refusal or why_empty
-        return self.dispute or mismatch or self._engine.elections.obstacle
+        release_mismatch = version_problem(refusal)
+        # Each of these texts is "" if it does not apply. A peer's refusal explains why an empty node stays empty.
+        if empty_node_advice:
+            return release_mismatch or refusal or empty_node_advice
+        return self.dispute or release_mismatch or self._engine.elections.obstacle
 
     @property
     def bootstrap_id(self) -> int:
@@ -501,7 +529,7 @@ class RaftNode:
         leader could be asked.
         """
         future: asyncio.Future[object] = self._loop.create_future()
-        done = _completing(future)
+        done = _callback_for(future)
         if self.failure.done():
             done(None, NotLeaderError(None))
             return future
@@ -586,6 +614,7 @@ class RaftNode:
             self.lead_requests.receive(peer, message)
         else:
             if isinstance(message, HeartbeatReply) and not message.is_keep_alive and self._leads_in(message.term):
+                # The reply echoes this leader's clock, so it gives a round trip for the health statistics too.
                 self.health.round_trips[peer].add(self._now() - message.sent_us / 1e6)
             self._driver.call(self._engine.receive, peer, message)
 
@@ -593,6 +622,7 @@ class RaftNode:
         return self._engine.role is LEADER and self._engine.term == term
 
     def _incoming_members(self) -> list[str]:
+        """Return the other members that have an open connection to this node."""
         membership = self._engine.membership
         return [name for name in membership.others if name in membership.incoming_peers]
 
@@ -652,7 +682,7 @@ class RaftNode:
             self._loop.call_soon(callback, role)
 
 
-def _completing(future: asyncio.Future[object]) -> ProposalDone:
+def _callback_for(future: asyncio.Future[object]) -> ProposalDone:
     """Return a callback that completes the future, unless the future was already cancelled."""
 
     def done(result: object, error: Exception | None) -> None:

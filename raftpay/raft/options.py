@@ -10,6 +10,7 @@ from raftpay.wire.tls import NodeTls
 class RaftOptions:
     """Configures one Raft node. The values are validated on construction."""
 
+    # This node's name, which is one of the keys of `peers`.
     name: str
     cluster_id: str
     # The peer address ("host:port") of each node in the cluster file, including this one. These take precedence over
@@ -28,11 +29,12 @@ class RaftOptions:
     append_bytes_max: int = 1024 * 1024
     # The most bytes of entries that may be in flight to one follower.
     window_bytes_max: int = 16 * 1024 * 1024
+    # The wait before a peer is dialled again grows from the first of these times to the second.
     reconnect_min_s: float = 0.02
     reconnect_max_s: float = 0.5
     # The client address of each node, which the first configuration records.
     clients: dict[str, str] = field(default_factory=dict, hash=False)
-    # The members of the cluster's first configuration.
+    # The members of the cluster's first configuration. If empty, all of `peers` are taken.
     founders: tuple[str, ...] = ()
     # The nodes that should lead. A leader that is not listed here hands over to one of them (reasons.py).
     preferred_leaders: tuple[str, ...] = ()
@@ -40,13 +42,15 @@ class RaftOptions:
     spares: tuple[str, ...] = ()
     # A spare replaces a voter that has been silent for this long.
     replace_after_s: float = 600.0
+    # The zone of each node for which the cluster file names one.
     zones: dict[str, str] = field(default_factory=dict, hash=False)
-    # Members in this zone are preferred leaders, including those that were added later.
+    # Unless this is "", the members in this zone are the preferred leaders, including those that were added later.
     leader_zone: str = ""
     # If true, a leader that has been unhealthy for `step_aside_s` hands over (node_health.py).
     steps_aside: bool = True
     step_aside_s: float = 8.0
-    # Followers replace a leader that has committed late in most of this many seconds (stalled_leader.py).
+    # Followers look back this many seconds, and replace a leader that committed late in most of them
+    # (stalled_leader.py).
     stall_s: int = 10
     # The newest command version that this node can apply.
     command_version: int = 1
@@ -54,7 +58,7 @@ class RaftOptions:
     held_version: int = 0
     # A command's timestamp differs from the clocks of a majority by at most half of this value (cross_checks.py).
     clock_error_max_s: float = 10.0
-    # The address to listen on, if it differs from this node's address in `peers`.
+    # The address to listen on, or "" for this node's address in `peers`.
     listen: str = ""
     # None disables TLS, for a cluster whose nodes are all on one machine.
     tls: NodeTls | None = field(default=None, compare=False)

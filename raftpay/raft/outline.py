@@ -7,6 +7,11 @@ Raft compares logs by the index and term of one entry. That fails after a whole 
 
 If one log ends before the other's outline begins, the two are compared by their terms and times. Within one log,
 neither of these ever decreases.
+
+Two logs have *forked* if they have committed different entries at one index. Say both outlines show that term 2 begins
+at entry 2, but only one shows a term 3, from entry 50 on. If both nodes have committed entry 50, their logs have forked
+there. Nodes send their outlines when they connect and in heartbeats, and rules/forks.py acts on the result of
+`try_find_fork`.
 """
 
 import re
@@ -26,7 +31,7 @@ from raftpay.storage.journal import Journal
 from raftpay.storage.journal_salvage import EntryId, SalvagedJournal
 from raftpay.storage.snapshots import SnapshotInfo
 
-# An outline has at most this many terms, so that it fits into a hello.
+# An outline has at most this many terms, so that it fits into a hello, the first message on a connection.
 TERMS_MAX: Final = 100
 # This captures a command's time. After the entry's type come the command version (one byte), the msgpack header of an
 # array of two (0x92), and the time as a 64-bit integer (0xcf).
@@ -65,6 +70,7 @@ class TermStarts:
                 index = bisect_right(range(journal.last_index + 1), entry.term, lo=index, key=journal.term_at)
 
     def append(self, index: int, term: int, payload: bytes) -> None:
+        """Record a new last entry, which may begin a term or be its term's first command."""
         last = self._starts[-1]
         if term != last.term and index > last.first_index:
             last = TermStart(term=term, first_index=index)
@@ -80,6 +86,7 @@ class TermStarts:
         return msgspec.msgpack.encode(self._up_to(index)[-TERMS_MAX:])
 
     def latest(self) -> tuple[TermStart, ...]:
+        """Return the starts of the newest terms, oldest first, as many as fit into an outline."""
         return tuple(self._starts[-TERMS_MAX:])
 
     def _up_to(self, index: int) -> list[TermStart]:
@@ -87,6 +94,7 @@ class TermStarts:
         starts = [start for start in self._starts if start.first_index <= index]
         last = starts[-1]
         if last.command_index > index:
+            # The term had no command yet at that point.
             starts[-1] = TermStart(term=last.term, first_index=last.first_index)
         return starts
 
@@ -148,11 +156,12 @@ def try_find_fork(ours: LogOutline, theirs: LogOutline) -> int | None:
     if shared_indexes(ours, theirs):
         conflict = _try_find_shared_conflict(ours, theirs)
     else:
+        # The outlines have no index in common, so only the order of their times and terms can show a fork.
         shorter, longer = sorted((ours, theirs), key=attrgetter("committed_index"))
         is_time_known = longer.committed_ns > 0
         if is_time_known and shorter.committed_ns > longer.committed_ns:
             return shorter.committed_index  # In one log, an earlier entry cannot have a later time.
-        conflict = _try_conflict_before(ours, theirs) or _try_conflict_before(theirs, ours)
+        conflict = _try_find_term_out_of_order(ours, theirs) or _try_find_term_out_of_order(theirs, ours)
     if conflict is not None and (_contradicts(ours, theirs, conflict) or _contradicts(theirs, ours, conflict)):
         return conflict
     return _try_find_second_leader(ours, theirs)
@@ -179,8 +188,12 @@ def _try_find_second_leader(ours: LogOutline, theirs: LogOutline) -> int | None:
     return None
 
 
-def _try_conflict_before(log: LogOutline, later: LogOutline) -> int | None:
-    """Return an index before the beginning of `later` at which `log` has a higher term than `later` begins with."""
+def _try_find_term_out_of_order(log: LogOutline, later: LogOutline) -> int | None:
+    """Return an index at which `log` must differ from `later`, although the outline `later` begins after it.
+
+    Terms never decrease within a log. So the logs differ where `log` already has a higher term than the one with which
+    `later` begins. Return None if there is no such index.
+    """
     beginning = later.starts[0]
     for start in log.starts:
         if start.first_index < beginning.first_index and start.term > beginning.term:

@@ -1,4 +1,9 @@
-"""Notices lost peers for the event log (events.py), by looking at the state ten times a second."""
+"""Notices lost peers for the event log (events.py), by looking at the state ten times a second.
+
+A peer is *lost* if this node has had no connection to it for longer than an election timeout. On a leader, a connected
+follower is also lost if it has answered no heartbeat for that long. The engine calls `tick`. Nothing but log lines
+depends on this module.
+"""
 
 from typing import Final
 
@@ -53,6 +58,7 @@ class PeerWatch:
                 self._events.note("peer_lost", f"has no connection to {peer}")
 
     def _watch_connected(self, peer: str, connected_since_s: float, now_s: float) -> None:
+        """Log that a connected peer is back. On a leader, also log when it falls silent or answers again."""
         if peer in self._unconnected:
             self._unconnected.remove(peer)
             self._events.note("peer_back", f"is connected to {peer}")

@@ -1,4 +1,11 @@
-"""The interface that Raft requires of the replicated state machine, and the settings for its snapshots."""
+"""The interface that Raft requires of the replicated state machine, and the settings for its snapshots.
+
+replica/state_machine.py implements the interface for the ledger. A snapshot file does not hold the whole state. It also
+names immutable files, which several snapshots can share: *table files* with parts of the state, such as accounts, and
+*history files* with the sealed segments. A segment has its rows and a small *summary*.
+
+A method that returns `Steps` is long work in the form of a generator, which the caller runs off the event loop.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +29,7 @@ class StateSnapshot(Protocol):
     def files(self) -> Sequence[StateFile]: ...
 
     def write_tables(self) -> Steps:
-        """Write the table files that this state still lacks. This comes before `files` and `chunks` are used."""
+        """Write the table files that this state still lacks. Run this before using `files` or `chunks`."""
         ...
 
     def note_stored(self) -> None:
@@ -62,14 +69,18 @@ class StateMachine(EntryConsumer, Protocol):
         ...
 
     def take_in_all(self, named: Sequence[StateFile], *, is_lazy: bool) -> Steps:
-        """Register the history of a snapshot that names these files, off the event loop and before `load`.
+        """Register the history files that a snapshot lists in `named`, off the event loop and before `load`.
 
         With `is_lazy`, only the summaries of the segments are on disk. The machine fetches the rows later.
         """
         ...
 
     def adopt_other_copies(self, lacking: Sequence[str], adopted: set[str]) -> Steps:
-        """Install the fetched files that encode the right rows differently, and add their names to `adopted`."""
+        """Install fetched history files whose bytes differ from what the snapshot names, but whose rows are right.
+
+        Peers can encode the same rows differently. `lacking` names the files that are still needed, and the name of
+        each file that is installed is added to `adopted`.
+        """
         ...
 
     def is_fetching(self, name: str) -> bool:
@@ -92,7 +103,7 @@ class SnapshotOptions:
     # A snapshot is taken when the log has grown by this much, and also by half the size of the last snapshot. Table
     # files do not count, so the second condition matters only for a large state that is written whole each time.
     log_bytes_max: int = 24 << 20
-    # Each entry adds this many extra bytes to the measured log size, because many small entries are slow to replay.
+    # The measured size of the log counts this many extra bytes for each entry, as many small entries replay slowly.
     entry_bytes: int = 0
     # This much log is always kept, for followers that lag a little.
     tail_bytes: int = 16 << 20
