@@ -1,8 +1,9 @@
-"""Describes the rows of the audit log, which rules/admin_actions.py writes.
+"""Describes the rows of the audit log, which records each admin action. rules/admin_actions.py writes the rows.
 
-A row's reference is a line for people: the caller's name, and a description of the action. Since command version 6 the
-row also has an `AuditSubject`, which says the same for programs. Recovery and SQL read only the subject, so a
-description may be reworded. For the rows of older command versions, see legacy_audit_text.py.
+Each row is a transfer of amount 0 with the id `act TIME`. Its field `reference` is a line for people: the caller's
+name, and a description of the action, as in "alice freeze shop:1". Since command version 6 the row also has an
+`AuditSubject`, which tells programs what was changed. Recovery and SQL read only the subject, so a description may be
+reworded. For the rows of older command versions, see legacy_audit_text.py.
 
 The subject is stored in the row's metadata column, but queries and exports do not show it as metadata.
 """
@@ -19,7 +20,7 @@ from raftpay.ledger.types import LOCAL_CALLER, UNIT_SETTINGS, Access, AuditEvent
 
 SUBJECT_KEY: Final = "audit subject"
 # The name of a local caller in the audit log. It contains spaces, so a row's text cannot be split at the first one.
-_NAMELESS: Final = "a program on this machine "
+_LOCAL_CALLER_TEXT: Final = "a program on this machine "
 
 
 class AuditRecord(NamedTuple):
@@ -31,7 +32,8 @@ class AuditRecord(NamedTuple):
 
     @classmethod
     def of(cls, id_: str, reference: str) -> "AuditRecord":
-        by, _, what = reference.replace(_NAMELESS, f"{LOCAL_CALLER} ", 1).partition(" ")
+        """Parse the id and the reference of a row of the audit log."""
+        by, _, what = reference.replace(_LOCAL_CALLER_TEXT, f"{LOCAL_CALLER} ", 1).partition(" ")
         return cls(int(id_.partition(" ")[2]), by, what)
 
 

@@ -1,9 +1,9 @@
 """The cursors and the wire format of the change feed, which lists the ledger's events in order. Nodes and clients both
 use this module; query/changes.py produces the events.
 
-A cursor has the form `LINEAGE-ROW-ACCOUNT`, for example `7f3a-1200-35`. ROW and ACCOUNT are the position after an
-event. LINEAGE is the ledger's lineage when the event happened, in hexadecimal. The cursor of a reader that is still
-skipping the events before some time ends in `@NANOSECONDS`, which is that time.
+A cursor has the form `LINEAGE-ROW-ACCOUNT`, for example `7f3a-1200-35`. ROW and ACCOUNT are the numbers of the next
+row and the next account after an event. LINEAGE is the ledger's lineage when the event happened, in hexadecimal. A
+reader may ask to begin at some time. While it is still skipping earlier events, its cursor ends in `@NANOSECONDS`.
 
 1. The lineage in a cursor is a bootstrap id: at first that of the ledger's first cluster. A switchover keeps the
    lineage. Any other recovery ends it, and the new cluster's bootstrap id becomes the lineage.
@@ -12,6 +12,9 @@ skipping the events before some time ends in `@NANOSECONDS`, which is that time.
 3. If a cursor lies beyond the end of its lineage, its event was lost. The reader must then rewind to that end.
 4. Rules 2 and 3 apply only to a reader that declares that it can rewind. Any other reader may have handled lost events
    beyond its saved cursor. So it gets cursors that name the newest lineage, and a loss invalidates all of them.
+
+For example, a recovery keeps the events up to `7f3a-1200-35`, and begins the lineage `9c01`. A reader at `7f3a-1250-35`
+must rewind to `7f3a-1200-35`. The next transfer then has the cursor `9c01-1201-35`.
 
 Transfer events are sent as columns, which takes half the CPU time and a quarter of the bytes of separate objects.
 """
@@ -50,6 +53,7 @@ def lineage_of(cursor: str) -> str:
 
 
 def try_position(cursor: str) -> LedgerPosition | None:
+    """Return the position in a cursor, or None if the text does not have the form of a cursor."""
     match = _CURSOR.fullmatch(cursor)
     return None if match is None else LedgerPosition(int(match["row"]), int(match["account"]))
 
@@ -61,7 +65,7 @@ def order_of(cursor: str) -> int:
 
 
 class Lineages(Struct, frozen=True):
-    """The lineages that one ledger has had, as its cursors write them."""
+    """The lineages that one ledger has had, each in the hexadecimal form that cursors use."""
 
     # The oldest lineage.
     first: str
@@ -87,16 +91,16 @@ class Lineages(Struct, frozen=True):
 
     def knows(self, cursor: str) -> bool:
         """Return whether the cursor belongs to one of this ledger's lineages."""
-        return lineage_of(cursor) in self._all
+        return lineage_of(cursor) in self._oldest_first
 
     @property
     def newest(self) -> "Lineages":
         """Return only the current lineage, for readers that cannot rewind."""
-        return Lineages(self._all[-1])
+        return Lineages(self._oldest_first[-1])
 
     def loss_after(self, cursor: str) -> Loss | None:
         """Return the data loss that ended the cursor's lineage, or None if that lineage is current or unknown."""
-        ended_lineages = self._all[:-1]
+        ended_lineages = self._oldest_first[:-1]
         loss_by_lineage = dict(zip(ended_lineages, self.losses, strict=True))
         return loss_by_lineage.get(lineage_of(cursor))
 
@@ -106,7 +110,7 @@ class Lineages(Struct, frozen=True):
         return loss if loss is not None and order_of(cursor) > order_of(loss.rewind_to) else None
 
     @property
-    def _all(self) -> list[str]:
+    def _oldest_first(self) -> list[str]:
         return [self.first, *(loss.lineage for loss in self.losses)]
 
 
@@ -172,6 +176,7 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
             metadata,
             self.by,
             self.transaction_id,
+            # These two columns are empty if the sender omitted them.
             value_dates or repeat(None),
             self.hold_total or repeat(0),
         )

@@ -1,5 +1,8 @@
 """Calendar days, as used for value dates and for closing accounting periods. They exist since command version 5.
 
+A transfer's *value date* is the day on which it counts in reports, which may be before the day of its booking. Once a
+day is *closed*, no new transfer may count on it or on an earlier day.
+
 A day is stored as the number of days since 1970-01-01. The ledger's UTC offset and its last closed day are settings,
 which only an audited admin action can change (rules/admin_actions.py).
 """
@@ -15,22 +18,24 @@ from raftpay.ledger.types import SetSetting
 # Days are counted from 1970-01-01. This day, in 2149, is the last that fits in 16 bits. Day 0 stands for "no date".
 DAY_MAX: Final = 65535
 OFFSET_MINUTES_MAX: Final = 14 * 60
+# The prefix of the keys of the two settings: the number of the last closed day, and the UTC offset in minutes.
 PERIOD_SETTINGS: Final = "period/"
 CLOSED_SETTING: Final = f"{PERIOD_SETTINGS}closed"
 OFFSET_SETTING: Final = f"{PERIOD_SETTINGS}offset"
 
-_EPOCH: Final = date(1970, 1, 1).toordinal()
-_MINUTE: Final = 60 * 10**9
-_DAY: Final = 24 * 60 * _MINUTE
+_EPOCH_ORDINAL: Final = date(1970, 1, 1).toordinal()
+_MINUTE_NS: Final = 60 * 10**9
+_DAY_NS: Final = 24 * 60 * _MINUTE_NS
+# The value of either setting is a decimal integer without leading zeros.
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,6}")
 
 
 def day_number(day: date) -> int:
-    return day.toordinal() - _EPOCH
+    return day.toordinal() - _EPOCH_ORDINAL
 
 
 def date_of(number: int) -> date:
-    return date.fromordinal(number + _EPOCH)
+    return date.fromordinal(number + _EPOCH_ORDINAL)
 
 
 def close_period_setting(day: date) -> SetSetting:
@@ -57,19 +62,20 @@ class Calendar(NamedTuple):
 
     def day_of(self, time: int) -> int:
         """Return the number of the day that contains `time`, which is in nanoseconds since the epoch."""
-        return (time + self.offset_minutes * _MINUTE) // _DAY
+        return (time + self.offset_minutes * _MINUTE_NS) // _DAY_NS
 
     def end_of(self, day: int) -> int:
         """Return the timestamp of the day's last nanosecond."""
-        return (day + 1) * _DAY - self.offset_minutes * _MINUTE - 1
+        return (day + 1) * _DAY_NS - self.offset_minutes * _MINUTE_NS - 1
 
     def value_day(self, value_date: int, timestamp: int) -> int:
         """Return the day on which a transfer counts: its value date, or else the day of its timestamp.
 
-        The result is never after the day of the timestamp, even if the UTC offset has changed since the booking.
+        `value_date` is a day's number, or 0 if the transfer has none. The result is never after the day of the
+        timestamp, even if the UTC offset has changed since the booking.
         """
-        booked = self.day_of(timestamp)
-        return min(value_date or booked, booked)
+        booking_day = self.day_of(timestamp)
+        return min(value_date or booking_day, booking_day)
 
     def is_closed_at(self, time: int) -> bool:
         return bool(self.closed) and self.day_of(time) <= self.closed
@@ -83,6 +89,7 @@ class Calendar(NamedTuple):
             if abs(number) > OFFSET_MINUTES_MAX:
                 return SettingResult.INVALID
             return SettingResult.PERIOD_CLOSED if self.closed and number != self.offset_minutes else SettingResult.DONE
+        # The number is a day to close. That day must be over, and a closed day is never reopened.
         if number < 1:
             return SettingResult.INVALID
         if number >= self.day_of(time):

@@ -3,6 +3,9 @@
 Each bit is defined only here. The public enums in types.py explain what a client can ask for with it, and the compiled
 code gets it through native/constants.toml. The bits are stored and sent, so none may change. They are plain integers,
 because an operation on an enum is too slow for code that runs for every transfer.
+
+A *row* is what the ledger stores for a transfer (row.py). A transfer's *target* is the earlier transfer that it posts,
+voids, adjusts or reverses.
 """
 
 from typing import Final
@@ -29,7 +32,7 @@ ADJUST: Final = 1 << 13
 NOTE: Final = 1 << 14
 # Marks a row as the expiry of a hold. Clients may not send this flag.
 EXPIRY: Final = 1 << 15
-# Rows never store this flag. They store the amount that the ledger computed for it.
+# Asks the ledger to compute the amount. A row stores that amount, and never this flag.
 TAKE_REST: Final = 1 << 16
 
 # Sets of the flags that a client sends with a transfer.
@@ -48,7 +51,7 @@ CARD_FLAGS: Final = FORCED | KEEP_REST | ADJUST | TAKE_REST
 
 # The row ends a hold.
 ENDING: Final = POST | VOID | EXPIRY
-# The row's `link` is the row number of its target.
+# The row has a target, whose row number is in the row's field `link`.
 TARGETED: Final = ENDING | REVERSAL
 # A transfer with none of these flags is an ordinary payment.
 KINDS: Final = PENDING | TARGETED
@@ -61,13 +64,14 @@ SUCCESSOR: Final = PENDING | KEEP_REST
 
 # The flags that an account is opened with, besides LINKED. They never change.
 
+# These two are DEBITS_MUST_NOT_EXCEED_CREDITS and CREDITS_MUST_NOT_EXCEED_DEBITS.
 LIMITS_DEBITS: Final = 1 << 1
 LIMITS_CREDITS: Final = 1 << 2
 OPENED_IMPORTED: Final = 1 << 3
 OPENED_CLOSED: Final = 1 << 4
 LIMITS: Final = LIMITS_DEBITS | LIMITS_CREDITS
 
-# The present state of an account. `Accounts.guards` holds these bits and the account's LIMITS.
+# The present state of an account. The column `Accounts.guards` holds these bits and the account's LIMITS.
 
 FROZEN: Final = 1 << 5
 CLOSED: Final = 1 << 6

@@ -15,9 +15,10 @@ FILES_ACCOUNT: Final = "raftpay:files"
 RUNS_ACCOUNT: Final = "raftpay:runs"
 # The ids of the transfers of a payment file begin with a hash of this many hexadecimal digits, and a colon.
 FILE_HASH_LENGTH: Final = 32
+# The ids of the accounts of `raftpay bench` start with this.
 BENCH_PREFIX: Final = "raftpay:bench:"
-# To record who placed a hold, the leader sends a transfer that is meant to fail, so that only its id is stored
-# (server/writes/ownership_marks.py). Such ids start with this prefix.
+# A hold from before command version 4 does not store who placed it. That was recorded by a *mark*: a transfer that is
+# meant to fail, so that only its id is stored (server/writes/ownership_marks.py). A mark's id starts with this prefix.
 MARK_PREFIX: Final = "raftpay:mark:"
 # These are the ISO 4217 codes for "no currency" and for testing.
 NO_CURRENCY: Final = "XXX"

@@ -1,5 +1,8 @@
 """Reads the audit rows of command versions 3 to 5 (releases up to 0.4.0), which have only a line of text.
 
+The line is the caller's name, a verb and its arguments, as in "alice set_unit USDC 6". A parameter `what` is the line
+without the name. Later rows also store an AuditSubject (audit.py), which says in fields what the action changed.
+
 This module is frozen: it knows the words that those releases wrote, and nothing else may parse a description. A newer
 release writes such rows too, until its rolling upgrade is finished. So the descriptions that are read here can be
 reworded only for commands of version 6 and later.
@@ -48,6 +51,7 @@ class AccountAction(NamedTuple):
 
     kind: NoteKind
     account_id: str
+    # The new limit, or None for a freeze or an unfreeze.
     overdraft_limit: int | None
 
 

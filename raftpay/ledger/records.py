@@ -16,8 +16,10 @@ from raftpay.ledger.types import TIME_MAX, Condition, Id, QueryTime
 
 QUERY_LIMIT_MAX: Final = 8190
 
+# Which of an account's transfers a query selects. "" selects both its debits and its credits.
 Direction = Literal["", "debit", "credit"]
 AccountStatus = Literal["open", "frozen", "closed"]
+# The state of a hold. A transfer that is not a hold has "".
 PendingStatus = Literal["", "pending", "posted", "voided", "expired"]
 
 Item = TypeVar("Item")
@@ -143,7 +145,7 @@ class TransferRecord(Struct, frozen=True, gc=False):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TransferRecord):
             return NotImplemented
-        return astuple(self)[:_COMPARED] == astuple(other)[:_COMPARED]
+        return astuple(self)[:_COMPARED_FIELD_COUNT] == astuple(other)[:_COMPARED_FIELD_COUNT]
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -151,6 +153,7 @@ class TransferRecord(Struct, frozen=True, gc=False):
     @property
     def hold_id(self) -> str:
         """Return the id of the hold that this transfer places, continues, posts, adjusts or voids, or else ""."""
+        # When the hold "ID" is changed, the ledger continues it in transfers with the ids "ID 1", "ID 2", and so on.
         if self.flags & PENDING:
             return self.id.partition(" ")[0]
         if self.flags & (POST | VOID):
@@ -163,12 +166,14 @@ class TransferRecord(Struct, frozen=True, gc=False):
         return bool(self.flags & PENDING) and " " in self.id
 
 
-_COMPARED: Final = TransferRecord.__struct_fields__.index("captured")
+# `==` compares only the fields before `captured`, because most queries leave the others None.
+_COMPARED_FIELD_COUNT: Final = TransferRecord.__struct_fields__.index("captured")
 
 
 class SentRecord(TransferRecord, frozen=True, gc=False, omit_defaults=True):
     """A TransferRecord for replies. Its encoding omits default values of the fields after `transaction_id`."""
 
+    # These fields are declared again without their defaults, so that they are always encoded.
     metadata: dict[str, str]
     by: str
     transaction_id: str
@@ -292,8 +297,8 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def is_internal(self) -> bool:
         """Return whether this event is raftpay's own: an audit event, or a record of `raftpay pay` or `bench`."""
-        if (one := self.transfer) is not None:
-            return are_internal(one.currency, one.debit_account, one.credit_account)
+        if (transfer := self.transfer) is not None:
+            return are_internal(transfer.currency, transfer.debit_account, transfer.credit_account)
         if self.transaction is not None:
             legs = self.transaction.legs
             return all(are_internal(leg.currency, leg.debit_account, leg.credit_account) for leg in legs)

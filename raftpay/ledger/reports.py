@@ -1,6 +1,8 @@
 """The query and result types for sums of balances and for statements by value date.
 
-query/report_queries.py answers these queries.
+query/report_queries.py answers these queries. A transfer's *value date* is the day on which it counts. The transfer is
+*back-dated* if that is before the day on which it was booked. A *position* is an opaque text that names one state of
+the ledger, so that all pages of a report can describe the same state.
 """
 
 from datetime import date
@@ -15,7 +17,9 @@ PART_WORK_MAX: Final = 1 << 18
 # A query for the transfers that belong to one payment (its hold, captures and refunds) returns at most this many.
 RELATED_MAX: Final = 256
 
+# An account's id, or the start of one.
 Name = Annotated[str, Meta(max_length=ID_LENGTH_MAX)]
+# A position or a cursor from an earlier answer, or "" for none.
 _Mark = Annotated[str, Meta(max_length=256)]
 
 
@@ -109,7 +113,7 @@ class SumProgress(Struct, array_like=True):
 
     time: only bookings up to this time count.
     account: the number of the next account to add.
-    row: the remaining accounts are added with the balances that they had before this row.
+    row: a row number of the ledger. The remaining accounts are added with the balances that they had before this row.
     looks_up: whether those balances are looked up one by one, rather than derived from the current balances.
     late: the (value day, row number) from which back-dated transfers have yet to be added, or None.
     """

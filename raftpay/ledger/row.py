@@ -11,6 +11,9 @@ and the SQL view are all derived from that declaration.
 2. Rows are hashed and stored only with the columns of their *version*, which is the highest `since` among the columns
    in which they have a value. Readers fill in the other columns. So a new column changes no byte and no digest until a
    command uses it, and nodes of two releases agree during an upgrade.
+
+For example, `value_date` has `since=5`. A block of rows in which no row has a value in a column of version 5 is hashed
+and stored without those columns. A *cell* is one value of a column, and an *offset* is a row's index in its block.
 """
 
 from array import array
@@ -34,6 +37,7 @@ INT64: Final = "q"
 FIRST_VERSION: Final = 1
 
 _Cells = TypeVar("_Cells", list[str], "array[int]")
+# A reversal stores this in `expires_at` to say that it refunds less than was left to refund.
 PARTIAL_REFUND_MARK: Final = 1
 
 
@@ -61,6 +65,7 @@ class Column(Struct, frozen=True):
 class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
     """One immutable row of the ledger: a transfer, a hold's expiry, or a note of another event (system_rows.py)."""
 
+    # The row's number. It has no column, because it follows from the row's place in its block.
     row: int
     # An expiry has an empty id.
     id: Annotated[str, Column("ids", TEXT)]
@@ -103,17 +108,22 @@ class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_partial_refund(self) -> bool:
-        """Whether this refund is marked as partial. Only those that follow a reversed refund of their payment are."""
+        """Whether this is a refund that is marked as partial.
+
+        Not every partial refund is marked: only one that is made after an earlier refund of its payment was reversed.
+        """
         return bool(self.flags & REVERSAL) and self.expires_at == PARTIAL_REFUND_MARK
 
 
+# The Column of each field of LedgerRow except `row`, taken from the field's annotation, and given the field's name.
 COLUMNS: Final[tuple[Column, ...]] = tuple(
     structs.replace(get_args(field.type)[1], name=field.name) for field in structs.fields(LedgerRow)[1:]
 )
 LATER_COLUMNS: Final = tuple(column for column in COLUMNS if column.since > FIRST_VERSION)
+# The command versions that added columns, oldest first.
 VERSIONS: Final = sorted({column.since for column in COLUMNS})
 assert [column.since for column in COLUMNS] == sorted(column.since for column in COLUMNS), "new columns go at the end"
-_all_of: Final = attrgetter(*(column.plural for column in COLUMNS))
+_get_all_columns: Final = attrgetter(*(column.plural for column in COLUMNS))
 
 
 def columns_of(version: int) -> list[Column]:
@@ -167,7 +177,8 @@ class RowColumns:
 
     @property
     def all(self) -> tuple[Any, ...]:
-        return _all_of(self)
+        """Return all columns, in the order of COLUMNS."""
+        return _get_all_columns(self)
 
     def texts(self, version: int = VERSIONS[-1]) -> list[list[str]]:
         """Return the text columns that exist in this command version."""
@@ -189,10 +200,11 @@ class RowColumns:
         f"lambda self, offset, row: LedgerRow(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
     )
 
-    def extend(self, movements: Sequence[LedgerRow]) -> None:
+    def extend(self, rows: Sequence[LedgerRow]) -> None:
         """Append the rows to the columns. Their row numbers are not stored."""
-        columns = islice(zip(*map(structs.astuple, movements), strict=True), 1, None)
-        for cells, values in zip(self.all, columns, strict=bool(movements)):
+        # Transpose the rows, and skip the first field, `row`. No rows give no columns, so then `zip` cannot be strict.
+        columns = islice(zip(*map(structs.astuple, rows), strict=True), 1, None)
+        for cells, values in zip(self.all, columns, strict=bool(rows)):
             cells.extend(array(cells.typecode, values) if isinstance(cells, array) else values)
 
     def pad(self) -> None:
@@ -205,6 +217,7 @@ class RowColumns:
             cells.extend(default * (len(self.ids) - len(cells)))
 
     def only(self, is_kept: Sequence[int]) -> "RowColumns":
+        """Return a copy with only the rows whose entry in `is_kept` is 1."""
         return RowColumns(selected(cells, is_kept) for cells in self.all)
 
 
@@ -245,6 +258,7 @@ def has_values(cells: "array[int] | list[str]") -> bool:
     return any(cells)
 
 
+# The `link` of a transfer that is not a hold and has no target.
 NO_LINK: Final = -1
 
 
@@ -266,7 +280,8 @@ def balance_change(flags: int, amount: int, reserved: int) -> tuple[int, int]:
 class RowBlock(RowColumns):
     """A few thousand consecutive rows, and the transfer ids that were refused while those rows were added.
 
-    A block never changes once the next block is open, so snapshots and segments can refer to it without a copy.
+    New rows go into the newest block, which is called *open*. A block never changes once the next block is open, so
+    snapshots and segments can refer to it without a copy.
     """
 
     __slots__ = (
@@ -305,12 +320,13 @@ class RowBlock(RowColumns):
 
     @property
     def end(self) -> int:
+        """Return the row number that follows the block's last row."""
         return self.first + len(self.ids)
 
     @property
     def is_plain(self) -> bool:
         """Return whether all rows are ordinary transfers, without any flag."""
-        return self.flags.tobytes() == bytes(2 * len(self.flags))
+        return self.flags.tobytes() == bytes(2 * len(self.flags))  # Each cell has two bytes.
 
     @property
     def metadata_bytes(self) -> int:
@@ -322,10 +338,11 @@ class RowBlock(RowColumns):
     def count_metadata_bytes(self) -> int:
         texts = self.metadata
         if native.IS_COMPILED and isinstance(texts, native.TextColumn):
-            return texts.ends()[-1] if texts else 0
+            return texts.ends()[-1] if texts else 0  # The byte offset at which the last text ends.
         return len("".join(texts).encode())
 
     def offsets_with(self, flags: int) -> Iterable[int]:
+        """Return the offsets of the rows that have any of these flags."""
         if native.IS_COMPILED:
             return native.applying.offsets_with(self.flags, flags)
         return () if self.is_plain else compress(count(), map(flags.__and__, self.flags))
@@ -335,28 +352,29 @@ class RowBlock(RowColumns):
 
         Call this only between commands, because the map is cached and a rollback would not update it.
         """
-        first = self.endings_known
+        first_unindexed = self.endings_known
         self.endings_known = len(self.flags)
-        if first < self.endings_known and not self.is_plain:
-            offsets = compress(count(first), map(ENDING.__and__, self.flags[first:]))
+        if first_unindexed < self.endings_known and not self.is_plain:
+            offsets = compress(count(first_unindexed), map(ENDING.__and__, self.flags[first_unindexed:]))
             self._endings.update((self.links[offset], offset) for offset in offsets)
         return self._endings
 
     def reversals(self) -> dict[int, list[int]]:
         """Map the row number of each reversed transfer to the offsets of its reversals. Call only between commands."""
-        first = self.reversals_known
+        first_unindexed = self.reversals_known
         self.reversals_known = len(self.flags)
-        if first < self.reversals_known and not self.is_plain:
-            for offset in compress(count(first), map(REVERSAL.__and__, self.flags[first:])):
+        if first_unindexed < self.reversals_known and not self.is_plain:
+            for offset in compress(count(first_unindexed), map(REVERSAL.__and__, self.flags[first_unindexed:])):
                 self._reversals.setdefault(self.links[offset], []).append(offset)
         return self._reversals
 
     def dated(self) -> dict[int, "array[int]"]:
         """Map each value date to the offsets of the rows that move money on that date. Call only between commands."""
-        first = self._dated_known
+        first_unindexed = self._dated_known
         self._dated_known = len(self.flags)
-        if (days := self.value_dates[first:]).tobytes() != bytes(days.itemsize * len(days)):
-            for offset in compress(count(first), days):
+        # Most rows have the value date 0, for none. Comparing bytes finds out quickly whether any new row has one.
+        if (days := self.value_dates[first_unindexed:]).tobytes() != bytes(days.itemsize * len(days)):
+            for offset in compress(count(first_unindexed), days):
                 if not self.flags[offset] & MOVES_NOTHING:
                     self._dated.setdefault(self.value_dates[offset], array("I")).append(offset)
         return self._dated

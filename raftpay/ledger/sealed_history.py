@@ -2,8 +2,8 @@
 be written. The history package implements the interface.
 
 The history is divided into *segments*. A segment is a range [first, last) of rows, with the accounts that were opened
-and the ids that were refused in that time. It may have only one of the three. The ledger ends a segment between two
-commands, based on counts of its contents, so all nodes choose the same boundaries. A segment never changes
+and the ids that were refused in that time. Up to two of these three parts may be empty. The ledger ends a segment
+between two commands, based on counts of its contents, so all nodes choose the same boundaries. A segment never changes
 again. So it leaves out how a hold ended and how much of a transfer was refunded, which later rows decide.
 
 A segment is *sealed* once it is safely on disk. Its rows may then be dropped from memory, and the ledger reads them
@@ -11,7 +11,9 @@ from a `SealedHistory`. The disk can even be ahead of the ledger, because a node
 log entries whose rows it has already sealed. So the ledger asks only about rows that it has dropped, and ignores any
 later row in an answer.
 
-Accounts are identified by their numbers in the Accounts table, which never change.
+A *row* is a stored transfer, the expiry of a hold, or a note of another change (row.py). Accounts are identified by
+their numbers in the Accounts table, which never change. A method that returns `Slices` is a generator, which yields so
+that the caller can do other work (slices.py).
 """
 
 from array import array
@@ -37,7 +39,9 @@ AccountNumbers: TypeAlias = "range | array[int]"
 Moves = Sequence["array[int]"]
 MOVES: Final = ("debit", "credit", "flags", "amount", "target_amount")
 
+# In a ValueKey, this stands in for an account's number and matches every account.
 ANY_ACCOUNT: Final = -1
+# Value dates are also indexed by aligned ranges of this many days, so that a search can skip a range without any.
 DAY_SPANS: Final = (1024, 32)
 
 
@@ -50,7 +54,8 @@ class ValueKey(NamedTuple):
     # DAY_SPANS, if `first_day` is a multiple of that value.
     days: int
 
-    def is_of(self, row: LedgerRow) -> bool:
+    def matches(self, row: LedgerRow) -> bool:
+        # A row with the value date 0 has none, and never matches.
         return (
             max(1, self.first_day) <= row.value_date < self.first_day + self.days
             and self.account in (ANY_ACCOUNT, row.debit, row.credit)
@@ -103,9 +108,10 @@ class RowQuery(Struct, frozen=True):
     value_key: ValueKey | None = None
     # Selects the rows that post, void or reverse the row with this number.
     target: int | None = None
-    # The ids and currencies of all accounts. Setting this lets the history encode one account's rows for a reply. It
-    # may then return any row as a msgspec `Raw` of its TransferRecord, or of its BalanceRecord if `with_balances` is
-    # set. In a run of consecutive `Raw`s, the first contains the bytes of the whole run and the others are empty.
+    # The ids and currencies of all accounts. A query about one account sets this if its rows go straight into a reply.
+    # The history may then return any row already encoded: as a msgspec `Raw` of its TransferRecord, or of its
+    # BalanceRecord if `with_balances` is set. In a run of consecutive `Raw`s, the first contains the bytes of the whole
+    # run and the others are empty.
     names: tuple[list[str], list[str]] | None = None
 
     @property
@@ -117,7 +123,7 @@ class RowQuery(Struct, frozen=True):
     def pair_text(self) -> str:
         """Return the `metadata` pair as it appears inside a row's JSON text."""
         assert self.metadata is not None
-        return encode_metadata(dict((self.metadata,)))[1:-1]
+        return encode_metadata(dict((self.metadata,)))[1:-1]  # Without the braces.
 
     def is_met_by(self, row: LedgerRow, currencies: Sequence[str]) -> bool:
         """Return whether the row passes the filters, ignoring the row range. `currencies` is indexed by account."""
@@ -128,7 +134,7 @@ class RowQuery(Struct, frozen=True):
             and (self.currency is None or self.currency == currencies[row.debit])
             and self.time_from <= row.timestamp <= self.time_to
             and (not self.metadata or self.metadata in decode_metadata(row.metadata).items())
-            and (self.value_key is None or self.value_key.is_of(row))
+            and (self.value_key is None or self.value_key.matches(row))
             and (self.target is None or (row.link == self.target and bool(row.flags & TARGETED)))
         )
 
@@ -159,6 +165,7 @@ class BalancedColumns:
         return len(self.all[0])
 
     def __getitem__(self, field: str) -> list[Any]:
+        """Return the column of this field of LedgerRow."""
         return self.all[_FIELDS[field]]
 
     def extend(self, later: "BalancedColumns") -> None:
@@ -174,10 +181,13 @@ class BalancedColumns:
         return list(map(BalancedRow, map(LedgerRow, *self.all[:-8]), debits, credits))
 
 
+# Maps each field of LedgerRow to the index of its column in `BalancedColumns.all`.
 _FIELDS: Final = {name: place for place, name in enumerate(LedgerRow.__struct_fields__)}
 
 
 class AccountRows(Struct, frozen=True):
+    """The result of scanning part of one account's history: the rows that matched, and where to continue."""
+
     rows: Sequence[AccountRow]
     # How many of the account's rows were scanned, including expiries and rows that did not match. The scan stops as
     # soon as it has found as many matches as the query's limit.
@@ -273,10 +283,12 @@ class SegmentAccounts(Struct, frozen=True):
 class SegmentRows(Struct, frozen=True):
     """The content of one segment of history, ready to be written to disk."""
 
+    # The segment's number, and the number of its first row.
     number: int
     first: int
     # The ledger's time at the end of the segment. Every later row comes from a command with a later time.
     time: int
+    # The segment's rows.
     cells: RowColumns
     # `failed` lists the ids refused in this segment, with one reason each in `refusals`. `first_failed` counts the ids
     # that failed in earlier segments.

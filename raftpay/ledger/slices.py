@@ -3,6 +3,9 @@ yields. The caller can do other work between slices.
 
 A slice that would wait for the disk yields a `DiskJob`. An event loop runs the job in a thread, and resumes the
 generator when it is done. Other callers can ignore what is yielded, because the next slice runs the job if nobody has.
+
+For example, a query reads a file with `data = yield from as_disk_job(read)`. A node serves other requests while a
+thread runs `read`. `run_slices(query)` gets the same result by blocking.
 """
 
 from collections import deque
@@ -27,9 +30,9 @@ class DiskJob:
 class HistoryWait(DiskJob):
     """A wait until the node has fetched one of the `segments` of history that it lacks.
 
-    An event loop does not run `steps`. It asks for the segments and sets `is_over`. It then resumes the generator when
-    one has arrived, or at once with an exception in `error`. Without an event loop, the next slice fetches the segments
-    itself.
+    An event loop does not run `steps`. It requests the segments, and resumes the generator when one has arrived, or at
+    once with an exception in `error`. It also sets `is_over`, to show that it has handled the wait. If `is_over` is
+    still False when the generator resumes, the generator fetches a segment itself.
     """
 
     __slots__ = ("is_over", "segments")
@@ -41,16 +44,16 @@ class HistoryWait(DiskJob):
 
 
 class ReadWait(DiskJob):
-    """A wait for pages that the disk has been asked for. The disk works on them even before the job runs."""
+    """A wait for pages of a file whose reading has already been started. It goes on even before the job runs."""
 
     __slots__ = ()
 
 
 class PageWait(ReadWait):
-    """A wait that queries which will run later can share.
+    """A wait for pages, to which queries that are still queued can add the pages that they will need.
 
-    `add` takes such a query's arguments, asks the disk for the pages that it needs next, and returns whether it may
-    need still more. Call it only before any other query runs. It raises nothing.
+    `add` takes the arguments of a queued query, asks the disk for the pages that this query needs next, and returns
+    whether the query may need still more. Call `add` only before any other query runs. It raises nothing.
     """
 
     __slots__ = ("add",)
@@ -69,7 +72,8 @@ class LongWork(NamedTuple):
     kind: str
 
 
-# The generator yields a DiskJob, a LongWork or None. Its type is Any, or mypy would refuse a bare `yield`.
+# `Slices[X]` is a generator that finally returns an X. It yields a DiskJob, a LongWork or None. The yielded type is
+# declared as Any, because mypy would otherwise refuse a bare `yield`.
 Slices = Generator[Any, None, Answer]
 # A function that runs a DiskJob in a thread, and then calls the given callback on the event loop.
 RunJob = Callable[[DiskJob, Callable[[], None]], None]
@@ -81,42 +85,46 @@ def as_disk_job(work: Callable[[], Answer], make_job: Callable[[Iterator[None]],
 
     def steps() -> Iterator[None]:
         answers.append(work())
-        yield from ()
+        yield from ()  # This makes the function a generator, so `work` runs only when the job does.
 
     job = make_job(steps())
     yield job
     if job.error is not None:
         raise detached(job.error)
-    next(job.steps, None)
+    next(job.steps, None)  # Do the work now, unless the caller has run the job.
     return answers[0]
 
 
 def side_by_side(generators: Iterable[Slices[Answer]], waiting_max: int) -> Slices[list[Answer]]:
-    """Return the generators' results in order. While up to `waiting_max` of them wait for pages, the next ones run."""
+    """Run the generators so that their disk reads overlap, and return their results in order.
+
+    When a generator yields a ReadWait, it is set aside and the next one starts. Once `waiting_max` are set aside, the
+    one that has waited longest is resumed.
+    """
     answers = dict[int, Answer]()
     waiting = deque[tuple[ReadWait, int, Slices[Answer]]]()
 
-    def run_until_wait(place: int, slices: Slices[Answer]) -> Slices[None]:
+    def run_until_wait(index: int, slices: Slices[Answer]) -> Slices[None]:
         try:
             while not isinstance(step := next(slices), ReadWait):
                 yield step
-            waiting.append((step, place, slices))
+            waiting.append((step, index, slices))
         except StopIteration as end:
-            answers[place] = end.value
+            answers[index] = end.value
             yield
 
     def resume_oldest() -> Slices[None]:
-        wait, place, slices = waiting.popleft()
+        wait, index, slices = waiting.popleft()
         yield wait
-        yield from run_until_wait(place, slices)
+        yield from run_until_wait(index, slices)
 
-    for place, slices in enumerate(generators):
-        yield from run_until_wait(place, slices)
+    for index, slices in enumerate(generators):
+        yield from run_until_wait(index, slices)
         while len(waiting) >= waiting_max:
             yield from resume_oldest()
     while waiting:
         yield from resume_oldest()
-    return [answers[place] for place in range(len(answers))]
+    return [answers[index] for index in range(len(answers))]
 
 
 def run_slices(slices: Slices[Answer]) -> Answer:
@@ -130,7 +138,7 @@ def run_slices(slices: Slices[Answer]) -> Answer:
 
 
 def try_slices(slices: Slices[Answer]) -> Answer | None:
-    """Run the generator to its end without pausing, and return its result. Return None if it would have to wait."""
+    """Run the generator to its end and return its result. Give up with None if it yields a DiskJob or a LongWork."""
     try:
         while next(slices) is None:
             continue

@@ -17,6 +17,8 @@ since command version 5.
    holds, posts and voids still gets every balance right.
 2. The successors of the hold `ID` are `ID 1`, `ID 2`, and so on. No request can use an id with a space.
 3. A request names `ID`, and affects the newest of these rows. The rules never need to read the earlier ones.
+
+For example, capturing 30 of the hold `h` of 100 with KEEP_REST adds two rows: a post of 30, and the hold `h 1` of 70.
 """
 
 from collections.abc import Iterable
@@ -64,9 +66,9 @@ def note_details(note: LedgerRow) -> NoteDetails:
     return _decode(note.reference) if note.reference else _NO_DETAILS
 
 
-def encode_note_details(found: NoteDetails) -> str:
+def encode_note_details(details: NoteDetails) -> str:
     """Encode a note's details for the row's reference. Digests depend on this encoding, so it must never change."""
-    return "" if found == _NO_DETAILS else msgspec.json.encode(found).decode()
+    return "" if details == _NO_DETAILS else msgspec.json.encode(details).decode()
 
 
 def is_successor(flags: int) -> bool:
@@ -108,4 +110,5 @@ def next_successor_id(row_id: str) -> str:
 
 def captured_before(hold: LedgerRow) -> int:
     """Return how much of the hold had already been captured when this row of the hold was added."""
+    # Only a successor has KEEP_REST. Its total is what was captured plus what it reserves.
     return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0

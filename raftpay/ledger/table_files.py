@@ -1,6 +1,8 @@
-"""What the ledger needs of table files, in which snapshots keep the parts of a large ledger that rarely change.
+"""The interface through which the ledger writes and reads table files. replica/table_files.py implements it.
 
-The ledger gives the blocks of a file their meaning, and does no I/O itself. replica/table_files.py implements this.
+A *table file* holds a part of a large ledger that rarely changes, such as a group of accounts. Successive snapshots
+refer to the same file, instead of writing that part again. A file is an immutable sequence of *blocks*, which are byte
+strings numbered from 0. Only the ledger (snapshot/) knows what the blocks mean, and it does no I/O itself.
 """
 
 from collections.abc import Container, Generator, Iterable, Iterator, Sequence
@@ -10,7 +12,9 @@ from msgspec import Struct
 
 from raftpay.ledger.slices import Slices
 
-# Files of the first two kinds are the same on every node, and every later snapshot needs them too.
+# "accounts" and "details" have what never changes about a group of accounts. These files are the same on every node,
+# and every later snapshot needs them too. "balances" has the values of a group that do change, and "changes" has
+# updates to those values. "holds" has open holds.
 TableKind = Literal["accounts", "details", "balances", "changes", "holds"]
 
 
@@ -27,7 +31,7 @@ class TableFiles(Protocol):
     """Stores immutable files of blocks. A read raises DamagedFileError if the file is damaged or missing."""
 
     def write(self, kind: TableKind, blocks: Iterable[bytes]) -> Generator[None, None, TableRef]:
-        """Write a file durably, in steps. Only one write may be in progress."""
+        """Write a file durably, yielding between steps, and return its reference. Only one write may be in progress."""
         ...
 
     def intact_digests(self) -> Container[bytes]:
@@ -35,7 +39,7 @@ class TableFiles(Protocol):
         ...
 
     def keep(self, ref: TableRef) -> None:
-        """Declare that memory no longer has the content of this file, so that it is never removed."""
+        """Protect this file from removal for good, because the ledger no longer has its content in memory."""
         ...
 
     def blocks(self, ref: TableRef, first: int = 0, last: int | None = None) -> Iterator[bytes]:
@@ -43,5 +47,5 @@ class TableFiles(Protocol):
         ...
 
     def cached_blocks(self, wanted: Sequence[tuple[TableRef, int]]) -> Slices[list[bytes]]:
-        """Return the block with each number. What is not in a cache is read in a DiskJob."""
+        """Return the block for each (file, block number). Blocks that are not cached are read in a yielded DiskJob."""
         ...

@@ -1,5 +1,8 @@
 """The types that go into the ledger: commands, their requests, and the accounts and transfers in those requests.
 
+A `Command` is one entry of the log, and has a list of requests. An *event* is one item of a request, such as an
+`Account` or a `Transfer`. A request's field `by` names its caller, and its `tag` identifies its type in the log.
+
 The structs are encoded as msgpack arrays, with the fields in the order written here. New fields are only ever added at
 the end with a default, so that log entries of older releases stay readable. The structs check only types; rules/
 decides whether the values are valid.
@@ -48,7 +51,7 @@ TOKEN_EXPIRY_VERSION: Final = 6
 LOSSES_VERSION: Final = 6
 # Once a ledger has applied a command of this version, its snapshots may use table files, which 0.4.0 cannot read.
 TABLE_FILES_VERSION: Final = 6
-# From this version on, the accounts that a segment of history opens can end it too.
+# From this version on, a segment of history also ends once enough accounts have been opened in it, even with few rows.
 ACCOUNT_SEGMENTS_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
@@ -67,6 +70,7 @@ LEGS_MAX: Final = 256
 CONDITIONS_MAX: Final = 16
 # This limit applies to a setting's key and value together.
 SETTING_BYTES_MAX: Final = 4096
+# The most settings of one kind. The kind is the first part of a setting's key, such as "unit".
 SETTINGS_OF_KIND_MAX: Final = 4096
 # On a cluster without TLS, every call is recorded under this caller name. No token can have this name.
 LOCAL_CALLER: Final = "(local)"
@@ -147,6 +151,7 @@ class TransferFlag(IntFlag):
     """Without an amount: empties the debit account, overdraft aside. With REVERSAL: sends back what is left."""
 
 
+# The index of `overdraft_limit` among the fields of Account.
 _LIMIT_POSITION: Final = 5
 
 
@@ -329,6 +334,8 @@ class CreateAccounts(Struct, frozen=True, array_like=True, tag=1):
 
 
 class CreateTransfers(Struct, frozen=True, array_like=True, tag=2):
+    """A request to make transfers."""
+
     events: list[Transfer]
     by: str = ""
 
@@ -370,7 +377,8 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since command
     version 5, the role may be followed by withheld rights and then by extra rights, as in "payer -backdate +force".
-    Since command version 6, an expiry in nanoseconds of ledger time may come before them, after " @".
+    Since command version 6, an expiry in nanoseconds of ledger time may come before those rights, as in
+    "payer @1800000000000000000 -backdate".
     token: the SHA-256 of the caller's token, or empty once access is revoked.
     accounts: the prefix of the account ids that the caller is limited to, or "" for all accounts. Since command version
     4 the prefix is kept after a revocation, because it decides who may end that caller's holds.
@@ -387,10 +395,12 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     @property
     def withheld(self) -> tuple[str, ...]:
+        """Return the rights that are withheld: ("backdate",) for the role "payer -backdate +force"."""
         return tuple(self.role.partition(" +")[0].split(" -")[1:])
 
     @property
     def extra(self) -> tuple[str, ...]:
+        """Return the extra rights: ("force",) for the role "payer -backdate +force"."""
         return tuple(self.role.split(" +")[1:])
 
     @property
@@ -412,13 +422,16 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
         return COMMAND_VERSION_MIN if self.role == self.plain_role else SETTINGS_VERSION
 
     def until(self, expires_at: int) -> "Access":
+        """Return a copy that expires at this ledger time."""
         plain, space, rights = self.role.partition(" ")
         return Access(self.name, f"{plain} @{expires_at}{space}{rights}", self.token, self.accounts)
 
     def with_extra(self, *rights: ExtraRight) -> "Access":
+        """Return a copy with these extra rights."""
         return Access(self.name, " +".join((self.role, *sorted(set(rights)))), self.token, self.accounts)
 
     def without(self, *rights: Right) -> "Access":
+        """Return a copy with these rights withheld. Call it before `with_extra`, because withheld rights come first."""
         return Access(self.name, " -".join((self.role, *sorted(set(rights)))), self.token, self.accounts)
 
 
@@ -465,9 +478,9 @@ class Step(Struct, frozen=True, array_like=True):
     request: one linked chain, transaction or change, with its original caller. An UpdateAccount carries the account's
     complete metadata.
     time: the original time of an account change or an admin action.
-    expired: the ids of those transfers in this step that were the last to place or change a hold before it expired. The
-    replay expires those holds at once.
-    day: the number of the day on which the step's transfers were originally booked, or 0.
+    expired: names the holds that expired in the lost ledger, and that the replay therefore expires at once. Each is
+    named by the id of the transfer in this step that placed the hold or changed it last.
+    day: the day on which the step's transfers were originally booked, in days since 1970-01-01, or 0 for none.
     """
 
     request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | AuditEvent | SpendId

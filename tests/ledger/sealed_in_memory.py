@@ -169,7 +169,7 @@ class SealedInMemory:
         return (
             ledger_row.flags not in (EXPIRY, NOTE)
             and (query.metadata is None or query.metadata in json.loads(ledger_row.metadata or "{}").items())
-            and (query.value_key is None or query.value_key.is_of(ledger_row))
+            and (query.value_key is None or query.value_key.matches(ledger_row))
             and (query.target is None or (ledger_row.flags & TARGETED and ledger_row.link == query.target))
             and query.code in (None, ledger_row.code)
             and query.reference in (None, ledger_row.reference)

@@ -1,6 +1,7 @@
 """The rules for opening an account. The checks run in the order of CreateAccountResult.
 
-batches.py calls this module for each account, after its own checks of linked chains and imports.
+`event` is an account as the request describes it. batches.py calls this module for each account, after its own checks
+of linked chains (accounts that are opened together or not at all) and of imports (accounts with their own timestamps).
 native/rules/openings.pxi opens the accounts that pass all checks in compiled code.
 """
 
@@ -86,20 +87,21 @@ class AccountOpener:
     def compare_with_existing(self, event: Account) -> CreateAccountResult | None:
         """Return None if the account's id is new, EXISTS for a retry, or the result that names the first difference."""
         accounts = self._tables.accounts
-        row = accounts.rows.get(event.id)
-        if row is None:
+        number = accounts.rows.get(event.id)
+        if number is None:
             return None
-        if event.flags != accounts.flags[row]:
+        if event.flags != accounts.flags[number]:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_FLAGS
-        if event.reference != accounts.details.reference(row):
+        if event.reference != accounts.details.reference(number):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_REFERENCE
-        if event.currency != accounts.currencies[row]:
+        if event.currency != accounts.currencies[number]:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_CURRENCY
-        if event.code != accounts.codes[row]:
+        if event.code != accounts.codes[number]:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_CODE
-        if event.overdraft_limit != accounts.first_limit(row):
+        # Compare with the limit that the account was opened with, because an operator may have changed it since.
+        if event.overdraft_limit != accounts.first_limit(number):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_OVERDRAFT_LIMIT
-        if event.metadata and encode_metadata(event.metadata) != accounts.details.metadata(row):
+        if event.metadata and encode_metadata(event.metadata) != accounts.details.metadata(number):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateAccountResult.EXISTS
 
@@ -112,7 +114,11 @@ class AccountOpener:
         return create_batch(self, events, time)
 
     def _create_with_compiled_code(self, events: Sequence[Account], encoded: bytes, time: int) -> list[int]:
-        """Take turns: the compiled code opens accounts until one may be refused, and Python decides about that one."""
+        """Open a batch of accounts in compiled code as far as possible, and return the result numbers.
+
+        The compiled code stops at the first account that might be refused. Python decides about that account, or about
+        its whole linked chain, and the compiled code continues after it.
+        """
         tables = self._tables
         tables.report_progress()
         # Indexing EncodedAccounts decodes the whole batch. Avoid that where the union of their flags is enough.
@@ -126,6 +132,7 @@ class AccountOpener:
             first = len(results)
             # Imported accounts are opened in the order of their times, so only the first can lie in a closed period.
             is_in_closed_period = is_import and tables.calendar.is_closed_at(events[first].timestamp)
+            # `batch.open` opens accounts from `first` on, and returns the index of the first that it has not opened.
             end = first if is_in_closed_period else batch.open(first)
             if possible_flags & LINKED:
                 # If the compiled code has stopped inside a linked chain, undo its part, and leave the chain to Python.
@@ -161,7 +168,7 @@ def _try_encode(events: Sequence[Account]) -> bytes | None:
 
 
 def accounts_read_by(command: Command, accounts: Accounts) -> list[int]:
-    """Return the numbers of the existing accounts that the command opens again or changes, and so must read."""
+    """Return the numbers of the existing accounts that the command must read: those that it changes or resends."""
     requests = list[object](command.requests)
     for replay in command.requests:
         if isinstance(replay, ReplaySteps):
@@ -173,4 +180,4 @@ def accounts_read_by(command: Command, accounts: Accounts) -> list[int]:
             ids += events.ids() if isinstance(events, EncodedAccounts) else [event.id for event in events]
         elif isinstance(request, UpdateAccount):
             ids.append(request.account_id)
-    return sorted({row for row in map(accounts.rows.get, ids) if row is not None})
+    return sorted({number for number in map(accounts.rows.get, ids) if number is not None})

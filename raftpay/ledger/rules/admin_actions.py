@@ -1,7 +1,8 @@
 """The rules for admin actions: freezing an account, setting its limit or metadata, and changing access or settings.
 This module also writes the audit log. ledger.py calls it.
 
-Since command version 4, each change to an account adds a *note*, a row that records it (system_rows.py).
+Since command version 4, each change to an account adds a *note*, a row that records it (system_rows.py). `number` is
+an account's index in the table of accounts, whose column `guards` has each account's state and limit flags as bits.
 
 The audit log is an account, so it is stored and queried like any other. Each audit event is a transfer of amount 0,
 whose reference says who did what (audit.py). The ids of that account and of its transfers contain a space. Clients
@@ -45,22 +46,22 @@ _AUDIT_CREDIT_ACCOUNT: Final = "raftpay people"
 def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
     """Freeze or unfreeze an account or set its limit, or return why not. Freezing a frozen account succeeds."""
     accounts = tables.accounts
-    row = accounts.rows.get(request.account_id)
-    if row is None:
+    number = accounts.rows.get(request.account_id)
+    if number is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
     details = NoteDetails(time=time)
     if request.action == OperatorAction.FREEZE:
-        accounts.save(row)  # Snapshots and queries in progress keep the old values.
-        accounts.guards[row] |= FROZEN
+        accounts.save(number)  # Snapshots and queries in progress keep the old values.
+        accounts.guards[number] |= FROZEN
         note_kind = NoteKind.FREEZE
     elif request.action == OperatorAction.UNFREEZE:
-        accounts.save(row)
-        accounts.guards[row] &= ~FROZEN
+        accounts.save(number)
+        accounts.guards[number] &= ~FROZEN
         note_kind = NoteKind.UNFREEZE
     else:
         is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
         assert is_forced or request.action == OperatorAction.SET_OVERDRAFT_LIMIT
-        result = _set_overdraft_limit(accounts, row, request.overdraft_limit, is_forced=is_forced)
+        result = _set_overdraft_limit(accounts, number, request.overdraft_limit, is_forced=is_forced)
         if result is not OperatorResult.DONE:
             return result
         if is_forced:
@@ -68,36 +69,36 @@ def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult
         note_kind = NoteKind.OVERDRAFT_LIMIT
         details = NoteDetails(time=time, overdraft_limit=request.overdraft_limit)
     if tables.has_reached_version_4:
-        tables.add_note(note_kind, row, details)
+        tables.add_note(note_kind, number, details)
     return OperatorResult.DONE
 
 
-def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced: bool) -> OperatorResult:
-    if not is_amount(limit) or not accounts.guards[row] & LIMITS_DEBITS:
+def _set_overdraft_limit(accounts: Accounts, number: int, limit: int, *, is_forced: bool) -> OperatorResult:
+    if not is_amount(limit) or not accounts.guards[number] & LIMITS_DEBITS:
         return OperatorResult.OVERDRAFT_LIMIT_INVALID
-    balance = accounts.credits_posted[row] - accounts.debits_posted[row]
-    if spendable(balance, accounts.debits_pending[row], limit) < 0 and not is_forced:
+    balance = accounts.credits_posted[number] - accounts.debits_posted[number]
+    if spendable(balance, accounts.debits_pending[number], limit) < 0 and not is_forced:
         return OperatorResult.OVERDRAFT_LIMIT_BELOW_USE
-    accounts.set_limit(row, limit)
+    accounts.set_limit(number, limit)
     return OperatorResult.DONE
 
 
 def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> OperatorResult:
     """Change an account's metadata, or return why not. The size limits apply to the merged metadata."""
     accounts = tables.accounts
-    row = accounts.rows.get(update.account_id)
-    if row is None:
+    number = accounts.rows.get(update.account_id)
+    if number is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
-    merged = decode_metadata(accounts.metadata_of(row)) | update.metadata
+    merged = decode_metadata(accounts.metadata_of(number)) | update.metadata
     pairs = {key: value for key, value in merged.items() if value is not None}
     if not is_valid_metadata(pairs):
         return OperatorResult.METADATA_INVALID
-    accounts.save(row)
+    accounts.save(number)
     encoded = encode_metadata(pairs)
-    accounts.changed_metadata[row] = encoded
+    accounts.changed_metadata[number] = encoded
     for listener in accounts.on_metadata:
-        listener(row, encoded)
-    tables.add_note(NoteKind.METADATA, row, NoteDetails(time=time), encoded)
+        listener(number, encoded)
+    tables.add_note(NoteKind.METADATA, number, NoteDetails(time=time), encoded)
     return OperatorResult.DONE
 
 
@@ -107,18 +108,21 @@ def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
     This runs once, at the first command of version 4, because older versions may have left no row for those changes.
     """
     accounts = tables.accounts
-    frozen_rows = [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]
-    for row in frozen_rows:
-        tables.add_note(NoteKind.FREEZE, row, NoteDetails(time=time))
-    for row, first_limit in accounts.first_limits.items(0, len(accounts)):
-        if accounts.limits[row] != first_limit:
-            tables.add_note(NoteKind.OVERDRAFT_LIMIT, row, NoteDetails(time=time, overdraft_limit=accounts.limits[row]))
+    frozen_numbers = [number for number, guards in enumerate(accounts.guards) if guards & FROZEN]
+    for number in frozen_numbers:
+        tables.add_note(NoteKind.FREEZE, number, NoteDetails(time=time))
+    for number, first_limit in accounts.first_limits.items(0, len(accounts)):
+        if accounts.limits[number] != first_limit:
+            tables.add_note(
+                NoteKind.OVERDRAFT_LIMIT, number, NoteDetails(time=time, overdraft_limit=accounts.limits[number])
+            )
 
 
 def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, version: int) -> Result:
     """Apply an admin action and write it to the audit log, or return why not.
 
-    `time` is in nanoseconds, and `version` is the command's version.
+    `time` is in nanoseconds, and `version` is the command's version. If the request has no `change`, it is only logged.
+    A change of access or of a setting that is already in force succeeds without being logged again.
     """
     change = request.change
     result: Result
@@ -170,8 +174,9 @@ def _granted_key(name: str) -> str:
 def withhold_later_rights(tables: LedgerTables) -> None:
     """Withhold the "capture" and "metadata" rights from existing payers that are limited to an account prefix.
 
-    These rights are new in command version 4, which gave them to every such payer. A ledger that skips version 4 in an
-    upgrade calls this function, so that nobody's rights get wider.
+    Before command version 4 these payers had neither right. Version 4 gave both to every such payer, and only later
+    versions can withhold them. A ledger that skips version 4 in an upgrade calls this function, so that nobody's rights
+    get wider.
     """
     for entry in list(tables.access.values()):
         if entry.accounts and entry.role == "payer":

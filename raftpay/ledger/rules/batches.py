@@ -1,8 +1,11 @@
 """Applies a batch of *events*, that is, of accounts or of transfers, by the rules that the two share.
 
 1. Events that are flagged LINKED form a chain with the next event. A chain takes effect completely or not at all.
-2. Either all events of a batch are imported or none is.
+2. Either all events of a batch are *imported* from another ledger, with their own timestamps, or none is.
 3. After some refusals, the event's id can never be used again (spent_ids.py).
+
+For example, in the batch [A linked, B, C], A and B form a chain. If B is refused, A is rolled back and gets
+LINKED_EVENT_FAILED. C is tried in any case.
 
 This module decides the order in which events are tried and what is rolled back. An EventCreator (accounts.py,
 transfers.py) decides what each event does. This module returns CreateTransferResult members for accounts too, because
@@ -48,7 +51,8 @@ class EventCreator(Protocol[EventIn]):
     def create(self, event: EventIn, time: int) -> Result:
         """Apply the event, or return the reason for refusing it.
 
-        A refusal changes no account and adds no row. It may still prevent a downgrade (`LedgerTables.use_cards`).
+        A refusal changes no account and adds no row. But it may record that the ledger now needs a newer command
+        version (`LedgerTables.use_cards`).
         """
 
     def compare_with_existing(self, event: EventIn) -> Result | None:
@@ -147,6 +151,7 @@ def _create_chain(creator: EventCreator[EventT], chain: Sequence[EventT], time: 
 
 
 def _results_of_failed_chain(chain: Sequence[EventT], failed_position: int, refusal: Result) -> list[int]:
+    """Return a result number for each event of a chain whose event at `failed_position` got `refusal`."""
     results = [int(LINKED_EVENT_FAILED)] * len(chain)
     if chain[-1].flags & LINKED:
         results[-1] = int(LINKED_EVENT_CHAIN_OPEN)

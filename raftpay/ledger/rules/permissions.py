@@ -7,13 +7,15 @@ request (server/writes/account_scope.py).
 
 1. Only the caller who placed a MAKER_ONLY hold may end it. Once that caller's access is revoked, others may void it.
 2. A limited caller may end a hold on its own account only if a caller with the same prefix placed the hold.
-3. A limited caller may end a hold in its favour on another's account, unless the hold closes an account or the caller
-   lacks the right to capture.
+3. A limited caller may end a hold that would pay it from somebody else's account, unless the hold closes an account or
+   the caller lacks the right to capture.
 4. A limited caller may reverse a payment that it received.
 5. A hold from before version 4 has no recorded caller. So its payee cannot end it by rule 3, and the leader checks rule
    2 for it (server/writes/ownership_marks.py).
 6. Whoever may post a hold may also lower or shorten it. To raise or extend it, a limited caller must also own the debit
-   account.
+   account. transfers.py checks that.
+
+To *end* a hold is to post or void it. `access` is the access list, which maps each caller's name to its entry.
 """
 
 from collections.abc import Mapping
@@ -67,7 +69,7 @@ def prefix_of(caller: str, access: Mapping[str, Access]) -> str:
 
 def is_visible(tables: LedgerTables, row: LedgerRow) -> bool:
     """Return whether the caller of the current request may see at least one of the row's two accounts."""
-    prefix = tables.prefix
+    prefix = tables.prefix  # This is "" if the caller is not limited.
     ids = tables.accounts.ids
     return not prefix or is_in_prefix(ids[row.debit], prefix) or is_in_prefix(ids[row.credit], prefix)
 

@@ -164,6 +164,8 @@ def _is_replayable(change: SetSetting) -> bool:
 
 
 class _Replayer:
+    """Applies the steps of one replay, using variants of the usual rules for accounts, transfers and transactions."""
+
     def __init__(self, tables: LedgerTables, version: int) -> None:
         self._tables = tables
         self._accounts = _AccountReplayer(tables)
@@ -190,7 +192,10 @@ class _Replayer:
         return CREATED
 
     def _expire_overdue_targets(self, step: Step, time: int, end_time: int) -> None:
-        """Release the step's targets that are due. Their posts become plain transfers, which need that money."""
+        """Expire the holds that the step targets, if their deadlines pass by `end_time`, the time of its last event.
+
+        A post of such a hold becomes a plain transfer (rule 3), which needs the money that the hold still reserves.
+        """
         target_ids = [event.target_id for event in step.transfers if event.target_id]
         for target_id in dict.fromkeys(target_ids):
             hold = self._open_hold_with_timeout(target_id)
@@ -216,6 +221,7 @@ class _Replayer:
                 note_redated(self._tables.settings, stored, day_number(event.value_date))
 
     def _open_hold_with_timeout(self, id_: str) -> LedgerRow | None:
+        """Return the newest row of the hold with this id, or None unless it is an open hold that has a timeout."""
         hold = self._tables.transfers.target(id_)
         if hold is None or not hold.flags & PENDING or not hold.timeout_s:
             return None
@@ -223,6 +229,7 @@ class _Replayer:
         return hold if self._tables.pendings.is_open(hold_number) else None
 
     def _apply_request(self, step: Step, time: int) -> int:
+        """Apply the step's request, and return its result number."""
         tables = self._tables
         request = step.request
         match request:
@@ -245,6 +252,7 @@ class _Replayer:
                 # The step has the account's complete metadata, so remove every other key by setting it to None.
                 metadata = dict.fromkeys(current) | request.metadata
                 return update_account(tables, replace(request, metadata=metadata), step.time)
+            # These two requests are skipped, and count as a success, if a row with their id exists already.
             case SpendId() if tables.transfers.find(request.id) is None:
                 tables.record_failure(request.id, request.result, request.place)
             case AuditEvent() if tables.transfers.find(audit_id(step.time)) is None:
@@ -257,6 +265,7 @@ class _Replayer:
 
 
 def _create_chain(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> int:
+    """Apply all the events or none. Return CREATED, or else the first other result. No id is spent (rule 1)."""
     savepoint = creator.savepoint()
     for event_time, event in enumerate(events, start=time):
         result = creator.create(event, event_time)
@@ -267,6 +276,8 @@ def _create_chain(creator: EventCreator[EventT], events: Sequence[EventT], time:
 
 
 class _AccountReplayer(AccountOpener):
+    """Opens lost accounts again in a replay."""
+
     def create(self, event: Account, time: int) -> CreateAccountResult:
         can_keep_timestamp = event.timestamp < time and not self._is_too_old(event)
         if not can_keep_timestamp:
@@ -292,7 +303,8 @@ class _TransferReplayer(TransferCreator):
             CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT,
             CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT,
         ):
-            # The amount may be wrong only because the hold ended before the ADJUST that changed it was replayed.
+            # If the hold has ended, a replayed ADJUST could not change its amount, which may explain the mismatch. So
+            # the result that says how the hold ended takes precedence.
             hold = self._find_target(event)
             assert hold is not None, "its amount was compared"
             hold_result = self._check_still_pending(hold, time)
@@ -351,6 +363,7 @@ class _TransferReplayer(TransferCreator):
         return result
 
     def _create_without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
+        """Store a post, void or ADJUST whose hold has expired as a plain transfer (rule 3)."""
         plain = replace(event, flags=event.flags & ~(POST | VOID | KEEP_REST | ADJUST), target_id="", timeout_s=0)
         hold = self._find_target(event)
         assert hold is not None, "it has expired"
@@ -363,7 +376,11 @@ class _TransferReplayer(TransferCreator):
 
 class _TransactionReplayer(TransactionCreator):
     def create_again(self, event: Transaction, time: int) -> int:
-        """Apply a lost transaction again. Even a reversal lists its legs explicitly in `event`."""
+        """Apply a lost transaction again, and return its result number.
+
+        Unlike an ordinary reversal, a replayed one lists its legs. So those legs are applied, and `reverses` is only
+        stored in the transaction's note.
+        """
         tables = self._tables
         transfers = self._transfers
         if transfers.find(event.id) is not None:

@@ -10,6 +10,9 @@ version 4. native/rules/batches.pxi repeats the common case in compiled code.
 3. A retry is compared with the stored rows. Its receipt is rebuilt from them later (server/writes/write_replies.py).
 4. A leg that adjusts or partly captures a hold is followed by a row that reserves the rest (system_rows.py). That row
    is the hold's *successor*. It is not a leg, and is not in the receipt.
+
+For example, the transaction `t` with two unnamed legs adds three rows: the transfers `t/0` and `t/1`, and the note `t`.
+`event` is the transaction as it was sent. A row is *hidden* from a caller whose token covers neither of its accounts.
 """
 
 from collections.abc import Iterator, Sequence
@@ -88,6 +91,7 @@ class TransactionCreator:
         return int(CREATED), _encode(self._receipt(legs))
 
     def _apply_atomically(self, event: Transaction, time: int) -> _Failure | None:
+        """Apply all legs and return None, or undo those that were applied and return the failure."""
         savepoint = self._leg_creator.savepoint()
         # Each row that is added meanwhile stores this id.
         self._tables.transaction_id = event.id
@@ -126,13 +130,13 @@ class TransactionCreator:
 
     def _check_condition(self, condition: Condition) -> CreateTransferResult:
         accounts = self._tables.accounts
-        row = accounts.rows.get(condition.account_id)
-        if row is None:
+        account = accounts.rows.get(condition.account_id)
+        if account is None:
             return CreateTransferResult.CONDITION_ACCOUNT_NOT_FOUND
-        lowest_balance = highest_balance = accounts.credits_posted[row] - accounts.debits_posted[row]
+        lowest_balance = highest_balance = accounts.credits_posted[account] - accounts.debits_posted[account]
         if condition.with_holds:
-            lowest_balance -= accounts.debits_pending[row]
-            highest_balance += accounts.credits_pending[row]
+            lowest_balance -= accounts.debits_pending[account]
+            highest_balance += accounts.credits_pending[account]
         is_too_low = condition.balance_min is not None and lowest_balance < condition.balance_min
         is_too_high = condition.balance_max is not None and highest_balance > condition.balance_max
         return CreateTransferResult.CONDITION_NOT_MET if is_too_low or is_too_high else CREATED
@@ -270,6 +274,7 @@ class TransactionCreator:
 
 
 def _refused(result: CreateTransferResult) -> tuple[int, bytes]:
+    """Return the result number and the encoded receipt for a transaction whose id is invalid or taken."""
     return int(result), _encode(Receipt(reason=int(result)))
 
 

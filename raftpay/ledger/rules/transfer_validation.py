@@ -1,4 +1,9 @@
-"""The checks of a transfer's flags and fields that do not depend on balances. transfers.py runs them first."""
+"""The checks of a transfer's flags and fields that do not depend on balances. transfers.py runs them first.
+
+A transfer's *kind* is the one flag that says what it does: PENDING, POST, VOID, ADJUST or REVERSAL. An ordinary payment
+has none of these. The last four kinds act on an earlier transfer, their *target*. Like every check of the rules, those
+here return CREATED if they find nothing wrong.
+"""
 
 from collections.abc import Container
 from typing import Final
@@ -26,7 +31,7 @@ from raftpay.ledger.types import Transfer
 # One of these flags, or none, gives the kind of a transfer.
 _KIND_FLAGS: Final = PENDING | HAS_TARGET
 _ORDINARY: Final = 0
-# Which of the CARD_FLAGS each kind of transfer may have.
+# Which of the CARD_FLAGS (FORCED, KEEP_REST, ADJUST and TAKE_REST) each kind of transfer may have.
 _CARD_FLAGS_BY_KIND: Final = {
     _ORDINARY: FORCED | TAKE_REST,
     PENDING: 0,
@@ -48,7 +53,7 @@ def check_form(event: Transfer, account_ids: Container[str]) -> CreateTransferRe
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
     debit_account = event.debit_account
     credit_account = event.credit_account
-    # Existing accounts have valid ids. Only a reversal is still wrong with them, because it must name no account.
+    # The ids of existing accounts are valid, so skip their checks. A reversal is checked anyway: it must name none.
     do_accounts_exist = debit_account in account_ids and credit_account in account_ids
     if not do_accounts_exist or kind & REVERSAL:
         if not _is_valid_account_field(debit_account, kind, account_ids):

@@ -10,6 +10,8 @@ The last three act on an earlier transfer, their *target*. The final section com
 All checks come first, and storing cannot fail. A `check` method returns CREATED if it finds nothing wrong. `event` is
 the transfer as it was sent, and `debit` and `credit` are the numbers of its accounts in the table of accounts.
 That table's `guards` has each account's state and limits as bits: FROZEN, CLOSED, LIMITS_DEBITS and LIMITS_CREDITS.
+A stored transfer is a *row* (row.py), which `tables.enter` adds. `tables.prefix` is the prefix of the account ids to
+which the caller is limited, or "" if the caller is not limited. Rows of other accounts are hidden from such a caller.
 
 A logged command keeps its meaning for ever, so some rules depend on its version. types.py lists the versions. One of
 them, CARDS_VERSION, added the flags for card payments and new columns, such as the value date. `use_cards` records that
@@ -85,7 +87,7 @@ class TransferCreator:
     """Validates and applies transfers. It implements the EventCreator protocol of batches.py."""
 
     imported_flag: Final = IMPORTED
-    # See `_needs_partial_mark`. A replay turns this off (replays.py).
+    # Whether a partial refund may be marked as such in its row (`_needs_partial_mark`). replays.py turns this off.
     marks_partial_refunds = True
 
     def __init__(self, tables: LedgerTables) -> None:
@@ -229,6 +231,7 @@ class TransferCreator:
     # Posting or voiding a hold.
 
     def _act_on_hold(self, event: Transfer, time: int) -> CreateTransferResult:
+        """Post, void or adjust the hold that `event` targets, or return the reason for refusing."""
         hold = self._find_target(event)
         if hold is None:
             return CreateTransferResult.PENDING_TRANSFER_NOT_FOUND
@@ -379,6 +382,7 @@ class TransferCreator:
         target = self._find_target(event)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
+        # The money goes back, so the accounts swap sides.
         debit = target.credit
         credit = target.debit
         if event.currency and event.currency != self._accounts.currencies[debit]:
@@ -415,6 +419,7 @@ class TransferCreator:
         return CREATED
 
     def _left_to_refund(self, target: LedgerRow) -> int:
+        """Return how much of `target` can still be refunded. In older versions, even a reversed refund counts."""
         amounts = self._transfers.reversed_amounts
         if self.version >= NET_REFUNDS_VERSION:
             return max(0, target.amount - amounts.net(target.row))
@@ -424,9 +429,10 @@ class TransferCreator:
     def _needs_partial_mark(self, target: LedgerRow) -> bool:
         """Return whether a partial refund of `target` must say in its row that it is partial.
 
-        It must once an earlier refund was reversed, because `_is_partial_refund` can then no longer go by the sum of
-        the refunds. Say 60 of 100 are refunded, that refund is reversed, and 50 are refunded. The refunds add up to
-        110, although 50 are left. The compiled code leaves all refunds of such a target to this module.
+        A retry with TAKE_REST must not match a stored refund that was partial. Usually the sum of the target's refunds
+        shows that, but not once an earlier refund was reversed. Say 60 of 100 are refunded, that refund is reversed,
+        and 50 are refunded. The refunds add up to 110, although 50 are left. So the row then needs a mark. The compiled
+        code leaves all refunds of such a target to this module.
         """
         if self.version < NET_REFUNDS_VERSION or not self.marks_partial_refunds:
             return False
@@ -596,7 +602,7 @@ class TransferCreator:
         is_transaction = stored.flags == NOTE
         belongs_to_transaction = is_transaction or stored.transaction_id
         if belongs_to_transaction and is_visible(self._tables, stored):
-            # This is no retry. There is no better result that older clients know.
+            # The id belongs to a transaction or a leg, so this is no retry. Older clients know no better result.
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         return self.compare(event, stored)
 
