@@ -1,5 +1,7 @@
 """Converts between decimal text and the integer minor units that the ledger stores, without ever using a float.
 
+A *minor unit* is the smallest unit of a currency, such as a cent: "12.34" EUR is 1234 minor units.
+
 A currency's number of decimals (its exponent) comes from the 2026 edition of ISO 4217, plus the codes withdrawn since
 2019. A code without an exponent, such as a token or gold, is counted in whole units. Payment files and all commands use
 this module, so "12.34" means the same everywhere.
@@ -37,6 +39,7 @@ _WITHOUT_EXPONENT: Final = frozenset(
     ("XAG", "XAU", "XBA", "XBB", "XBC", "XBD", "XDR", "XPD", "XPT", "XSU", "XTS", "XUA", "XXX")
 )
 
+# Matches an amount such as 12 or 12.345. The groups are its whole part and its decimals.
 _PLAIN: Final = re.compile(r"([0-9]+)(?:\.([0-9]+))?", re.ASCII)
 # Matches amounts like 12.34 that are too short to overflow. `parse` has a fast path for them.
 _CENTS: Final = re.compile(r"[0-9]{1,16}\.[0-9][0-9]").fullmatch
@@ -77,12 +80,17 @@ def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
         return int(text.replace(".", ""))
     match = _PLAIN.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
     if match is None:
-        raise AmountError(f"{_shown(text)} is not an amount in {currency}: {_hint(text)}{_expected(places)}")
+        raise AmountError(
+            f"{_quote_shortened(text)} is not an amount in {currency}: "
+            f"{_describe_mistake(text)}{_describe_valid_form(places)}"
+        )
     whole = match[1]
     decimals = match[2] or ""
     if len(decimals) > places:
         allowed = "none" if places == 0 else f"at most {places}"
-        raise AmountError(f"{text!r} has {len(decimals)} decimal(s), {currency} has {allowed}: {_expected(places)}")
+        raise AmountError(
+            f"{text!r} has {len(decimals)} decimal(s), {currency} has {allowed}: {_describe_valid_form(places)}"
+        )
     amount = int(whole + decimals.ljust(places, "0"))
     if amount > AMOUNT_MAX:
         most = format(AMOUNT_MAX, currency, exponent=places)
@@ -100,13 +108,13 @@ def format(amount: int, currency: str, *, exponent: int | None = None) -> str:
     return f"{sign}{digits[:-places]}.{digits[-places:]}"
 
 
-def _expected(places: int) -> str:
+def _describe_valid_form(places: int) -> str:
     if places == 0:
         return "expected whole units, like 1234"
     return f"expected digits with a point and up to {places} decimals, like 1234.{'50'.ljust(places, '0')[:places]}"
 
 
-def _hint(text: str) -> str:
+def _describe_mistake(text: str) -> str:
     """Describe the most likely mistake in an invalid amount, for the error message. Return "" if none is obvious."""
     if len(text) > TEXT_LENGTH_MAX:
         return f"it is longer than {TEXT_LENGTH_MAX} characters; "
@@ -125,5 +133,5 @@ def _hint(text: str) -> str:
     return ""
 
 
-def _shown(text: str) -> str:
+def _quote_shortened(text: str) -> str:
     return repr(text) if len(text) <= TEXT_LENGTH_MAX else repr(text[:TEXT_LENGTH_MAX]) + "…"

@@ -1,4 +1,7 @@
-"""Converts between Decimal and minor units. It never rounds, and does not depend on the current decimal context."""
+"""Converts between Decimal and minor units. It never rounds, and does not depend on the current decimal context.
+
+The ledger stores amounts as integers of minor units, such as cents. Applications get both functions from `raftpay`.
+"""
 
 from decimal import Decimal
 from typing import Final
@@ -26,6 +29,8 @@ def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = Non
     # Check the range first, because converting a Decimal such as 1E+999999999 to an integer would take far too long.
     if exact.copy_abs() > to_decimal(AMOUNT_MAX, currency, decimals=places):
         raise AmountError(f"{exact} {currency} is more than an amount can hold: at most 2^63-1 minor units")
+    # `adjusted` is the exponent of the first digit. An amount below one minor unit is refused without converting it,
+    # because that would take just as long for a Decimal such as 1E-999999999.
     if exact.adjusted() >= -places:
         numerator, denominator = exact.as_integer_ratio()
         minor, rest = divmod(numerator * int(10**places), denominator)
@@ -46,6 +51,7 @@ def to_decimal(amount_minor: int, currency: str, *, decimals: int | None = None)
 
 
 def _places(currency: str, decimals: int | None) -> int:
+    """Return the number of decimal places: `decimals` if it is given, or else the currency's in ISO 4217."""
     if decimals is None:
         if currency not in EXPONENTS:
             raise AmountError(f"ISO 4217 gives no decimals for {currency!r}: correct the code, or pass decimals=N")

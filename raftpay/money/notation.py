@@ -2,6 +2,9 @@
 
 An amount like 1,234 or 1.234 is ambiguous, so this module returns both readings and the caller chooses. For a payment
 file, the file's other amounts decide. The command line refuses such an amount.
+
+In this module, a *mark* is a decimal separator, and a *unit* is a currency symbol or code as it was written. A
+*reading* is the number in plain notation, such as "1234.50", on the assumption of one mark.
 """
 
 import re
@@ -9,12 +12,13 @@ from typing import Final, NamedTuple
 
 from raftpay import money
 
+# The two decimal separators, and their names for messages.
 MARKS: Final = {".": "point", ",": "comma"}
 
 # Maps each currency symbol to the ISO 4217 codes that it may stand for.
-_SIGNS: Final = {
-    sign: tuple(codes.split())
-    for signs, codes in {
+_CODES_BY_SYMBOL: Final = {
+    symbol: tuple(codes.split())
+    for symbols, codes in {
         "€ EURO 欧元": "EUR",
         "£": "GBP EGP FKP GIP SHP",
         "$": "USD CAD AUD NZD SGD HKD TWD MXN ARS CLP COP UYU BRL DOP JMD BBD BSD BZD BMD BND FJD NAD TTD XCD",
@@ -48,19 +52,23 @@ _SIGNS: Final = {
         "KČ": "CZK",
         "FT": "HUF",
     }.items()
-    for sign in signs.split()
+    for symbol in symbols.split()
 }
 # Maps Unicode spaces, apostrophes, dashes and East Asian full-width characters to their ASCII equivalents.
-_ALIKE: Final = str.maketrans(
+_TO_ASCII: Final = str.maketrans(
     "\u00a0\u202f\u2009\u3000\u2019\u02bc\u2212\u2013\u2014\uff0c\uff0e" + "".join(map(chr, range(0xFF10, 0xFF1A))),
     "    ''---,.0123456789",
 )
+# Matches anything that could be a currency symbol or code, such as "€", "CHF" or "Fr.".
 _UNIT: Final = r"[^\d\s.,'()+-]+\.?"
+# Splits an amount into its parts. The unit stands `before` or `after` the `number`. A minus can be in three places:
+# `sign` in "-€5", `inner` in "€-5", and `last` in "5-". `dash` is the ending of "5.-" or "5,--", which means no cents.
 _AMOUNT: Final = re.compile(
     rf"(?P<sign>[+-])? *(?P<before>{_UNIT})? *(?P<inner>[+-])?(?P<number>[.,]?[0-9](?:[0-9.,' ]*[0-9])?)"
     rf"(?P<dash>[.,]--?)? *(?P<after>{_UNIT})?(?P<last>-)?"
 )
 # The pattern of a number, for each decimal separator. Digits may be grouped in threes, or as in India: 12,34,567.
+# The groups are separated by the `other` of point and comma, by an apostrophe or by a space, and always by the same.
 _NUMBERS: Final = {
     mark: re.compile(
         rf"(?P<whole>[0-9]*|[1-9][0-9]{{0,2}}(?P<group>[{other}' ])[0-9]{{3}}(?:(?P=group)[0-9]{{3}})*{indian})"
@@ -88,7 +96,8 @@ def split_amount(text: str) -> WrittenAmount | None:
     """Split text into number, currency symbol and sign. Return None if the text is not an amount."""
     if len(text) > 2 * money.TEXT_LENGTH_MAX:
         return None
-    text = text.translate(_ALIKE).strip()
+    text = text.translate(_TO_ASCII).strip()
+    # Accountants write a negative amount in parentheses.
     is_bracketed = text.startswith("(") and text.endswith(")")
     match = _AMOUNT.fullmatch(text[1:-1].strip() if is_bracketed else text)
     if match is None or (match["before"] and match["after"]):
@@ -99,7 +108,7 @@ def split_amount(text: str) -> WrittenAmount | None:
     if unit and not currencies_of(unit):
         return None
     if match["dash"]:
-        number += match["dash"][0] + "0"
+        number += match["dash"][0] + "0"  # "5.-" becomes "5.0".
     readings = _readings_of(number)
     is_negative = is_bracketed or "-" in (match["sign"], match["inner"], match["last"])
     return WrittenAmount(readings, unit, is_negative) if readings else None
@@ -118,17 +127,18 @@ def _readings_of(number: str) -> dict[str, str]:
 def currencies_of(unit: str) -> tuple[str, ...]:
     """Return the ISO 4217 codes that a currency symbol, or a code in any letter case, may stand for."""
     unit = unit.strip().upper()
-    return (unit,) if unit in money.EXPONENTS else _SIGNS.get(unit, ())
+    return (unit,) if unit in money.EXPONENTS else _CODES_BY_SYMBOL.get(unit, ())
 
 
 def currency_code(text: str) -> str:
     """Return the currency code for text such as "eur" or "€". Other text is returned in upper case, unvalidated."""
-    meant = currencies_of(text)
+    candidates = currencies_of(text)
+    # Other pounds use this symbol too, but without further context it is taken as sterling.
     if text.strip() == "£":
         return "GBP"
     # Text in the form of a code is not translated, because a custom currency may be called FT or EURO.
-    is_own = re.fullmatch(r"[A-Z0-9._-]+", text.strip())
-    return meant[0] if len(meant) == 1 and not is_own else text.strip().upper()
+    is_shaped_like_code = re.fullmatch(r"[A-Z0-9._-]+", text.strip())
+    return candidates[0] if len(candidates) == 1 and not is_shaped_like_code else text.strip().upper()
 
 
 def plain_number(written: WrittenAmount, mark: str, currency: str, places: int) -> str:
@@ -150,5 +160,6 @@ def is_grouped(text: str, currency: str) -> bool:
 
 def describe_ambiguity(text: str, written: WrittenAmount) -> str:
     """Return the start of an error message that shows both readings of an ambiguous amount."""
+    # The reading with decimals sorts first. It is the smaller one: "1.234" against "1234".
     small, large = sorted(written.readings.values(), key=lambda reading: "." not in reading)
     return f"{text.strip()!r} could mean {large} or {small.rstrip('0').rstrip('.')}"

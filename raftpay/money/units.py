@@ -1,6 +1,7 @@
 """Custom currency units, such as USDC or XAU, for which ISO 4217 defines no decimals.
 
-The ledger records the decimals of each such unit once, as a replicated setting.
+The ledger records the decimals of each such unit once, as a replicated setting. For example, the setting `unit/USDC`
+with the value 6 says that one USDC is 1,000,000 of the minor units in which the ledger stores amounts.
 """
 
 from collections.abc import Iterable, Mapping
@@ -41,6 +42,7 @@ def setting_of(code: str, decimals: int) -> SetSetting:
         raise AmountError(f"found {code!r}, expected 1 to 12 of A-Z 0-9 . _ -")
     if code in FIXED:
         raise AmountError(f"ISO 4217 fixes the decimals of {code}: for a finer unit use another code, such as {code}.6")
+    # `expected=b""` makes the ledger refuse the change if the setting exists already.
     return SetSetting(UNIT_SETTINGS + code, b"%d" % decimals, expected=b"")
 
 

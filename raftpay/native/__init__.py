@@ -10,6 +10,7 @@
 constants.toml lists the constants that they take from the Python code, and generated/ has their values.
 
 Without them, Python code does the same work several times more slowly. Set RAFTPAY_PURE=1 to switch them off.
+Check `IS_COMPILED` before any use. It is True only if all extensions were imported and match their sources.
 """
 
 import os
@@ -21,6 +22,7 @@ from zlib import crc32
 def is_current(name: str, crc: int) -> bool:
     """Return whether the extension was compiled from the present sources, or True if the sources are absent.
 
+    `crc` is the checksum that the build stored in the extension. It covers `name`.pyx and the files that this includes.
     After a checkout is updated, a stale extension would not match the new Python code.
     """
     source = Path(__file__).with_name(f"{name}.pyx")

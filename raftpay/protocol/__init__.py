@@ -2,6 +2,9 @@
 
 Both sides use this table. The node decodes requests and encodes replies by it, and the client's methods send and read
 the same types. server/service.py implements the operations.
+
+The table is the class `Operations` at the end. Each row gives the request type, the reply type, the role that a caller
+needs, and a sentence for docs/reference/protocol.md. Imports of the form `X as X` re-export the message types.
 """
 
 from enum import Enum
@@ -117,8 +120,10 @@ class Operation(Generic[RequestType, Reply]):
     `role` is the role that a caller needs, and `sentence` describes the operation in the reference manual.
     """
 
+    # The operation's attribute name in `Operations`, which is also its method name on the wire.
     name: str
     kind: RetryKind
+    # What to check after an unknown outcome, before sending the request again. It is "" if resending is always safe.
     look_at = ""
 
     # `reply` may be a union such as `X | None`. The type checker cannot infer `Reply` then, so annotate the operation.
@@ -147,6 +152,8 @@ class Operation(Generic[RequestType, Reply]):
 
 
 class Query(Operation[RequestType, Reply]):
+    """An operation that changes nothing."""
+
     kind = RetryKind.QUERY
 
 
@@ -178,6 +185,7 @@ class Write(Operation[RequestType, Reply]):
 class Operations:
     """The table of all operations. A node replies to a write only after a majority has the write in its log."""
 
+    # A batch replies with the timestamp of its first event, and with one byte per event, which is its result number.
     create_accounts = Write(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", look_at=None)
     create_transfers = Write(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", look_at=None)
     create_transactions = Write(
@@ -277,6 +285,7 @@ class Operations:
     status = Query(Request, NodeStatus, Role.MONITOR, "How the node sees itself and the cluster.")
     indicators = Query(SamplesAfter, Samples, Role.MONITOR, "The node's indicators: each second of 15 minutes.")
     members = Query(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
+    # "Found" is the verb here: to found a cluster.
     found = Write(
         BootstrapRequest,
         Founded,
@@ -340,6 +349,7 @@ class Operations:
         MemberName, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"
     )
     hand_over = Write(MemberName, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at=None)
+    # The hold in this sentence is RAFTPAY_HOLD_UPGRADE, which keeps the cluster at its old command version.
     finish_upgrade = Write(Request, int, Role.ADMIN, "Ends a hold. Replies with the command version.", look_at=None)
     log_in = Query(
         Token,

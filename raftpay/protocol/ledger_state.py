@@ -1,4 +1,4 @@
-"""The states of a ledger, as a node reports them in the `standing` field of its status and its greeting.
+"""The states of a ledger, as a node reports them in the `standing` field of its status and its handshake reply.
 
 server/lifecycle.py decides the state and what it allows. The enum is here because clients, the gateway and the health
 checks need it too, and they import nothing of the server. Replies carry the state as a plain string, so that a later
@@ -46,10 +46,11 @@ def state_of(node: NodeStatus | Welcome) -> LedgerState:
     """Return the state that a node reports. For an older release, which reports none, derive it from the epoch."""
     if node.standing in _BY_NAME:
         return _BY_NAME[node.standing]
-    epoch = node.epoch if isinstance(node, NodeStatus) else node
+    epoch = node.epoch if isinstance(node, NodeStatus) else node  # A Welcome has the fields of the epoch itself.
     if epoch.is_ended:
         return LedgerState.CLOSED
     if isinstance(node, Welcome):
+        # An older release's Welcome has too few fields to tell a standby from a ledger that is not yet opened.
         return LedgerState.LIVE if epoch.is_open else LedgerState.STANDBY
     if node.following is not None:
         return LedgerState.STANDBY

@@ -1,4 +1,8 @@
-"""The reply types that describe backups, restores and standbys."""
+"""The reply types that describe backups, restores and standbys, and `Welcome`, a node's reply to a client's handshake.
+
+Nodes fill them in, and clients, the gateway and the command line read them. Times are in nanoseconds since 1970, unless
+a name ends in `_s`. A field named `founding_id` is a bootstrap id.
+"""
 
 from collections.abc import Sequence
 from typing import Final, Literal
@@ -93,17 +97,18 @@ class LossInfo(Struct, frozen=True):
 def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
     """Return the time after which a caller's payments may be missing, or None if the ledger has had no loss.
 
-    Open losses and the latest loss count for every caller. If `lineage` is given, so do all losses since that lineage.
+    `losses` are oldest first. Open losses and the latest loss count for every caller. `lineage` is the last lineage
+    that the caller knows, or None. The loss that ended this lineage counts too, and so do all later losses.
     """
-    unseen = next((at for at, loss in enumerate(losses) if loss.lineage_before == lineage), len(losses) - 1)
-    return min((loss.time for at, loss in enumerate(losses) if loss.is_open or at >= unseen), default=None)
+    first_unseen = next((index for index, loss in enumerate(losses) if loss.lineage_before == lineage), len(losses) - 1)
+    return min((loss.time for index, loss in enumerate(losses) if loss.is_open or index >= first_unseen), default=None)
 
 
 # A method's name can carry a deadline, such as "create_transfers@950" for 950 ms that are left.
 TIME_LEFT_SEPARATOR: Final = "@"
 # A node that understands such names lists this marker among its methods.
 ACCEPTS_TIME_LEFT: Final = TIME_LEFT_SEPARATOR
-# A client sends these methods only to a node that names them in its Welcome. It can do without them, but less quickly.
+# Optional features, which older nodes lack. A client uses one only if the node lists it in `Welcome.methods`.
 ANNOUNCED_METHODS: Final = ("balance_with_currency", ACCEPTS_TIME_LEFT)
 
 
@@ -193,9 +198,11 @@ class FollowingInfo(Struct, frozen=True):
 class RejoinState(Struct, frozen=True, kw_only=True):
     """One node's progress in `raftpay standby rejoin`, which turns its cluster into a standby of the live one."""
 
-    # `founding_id` is the bootstrap id of the node's current data, and `ready` that of the new data restored beside it.
+    # The bootstrap id of the node's current data.
     founding_id: int
+    # The bootstrap id of the new data that has been restored beside the current data, or 0 if none is ready.
     ready: int
+    # The URL of the live cluster's backup.
     source: str
     # `live` is the bootstrap id of the live cluster. `index` is that cluster's last log entry in the backup `source`.
     live: int

@@ -1,6 +1,10 @@
 """The messages with which relays report their progress to the cluster (server/operations/relay_positions.py).
 
-A relay delivers the ledger's events to endpoints such as webhooks.
+A relay delivers the ledger's events to *endpoints*, such as webhooks. It regularly sends a RelayReport for each
+endpoint. The cluster stores the last report as a RelayRecord, so that another relay can continue from there. It replies
+with that record, which includes any orders from operators. Only one relay at a time, the *holder*, serves an endpoint.
+
+A *cursor* names an event of the change feed. Times are in nanoseconds since the epoch, unless a name ends in `_s`.
 """
 
 from typing import Annotated, Final, Literal
@@ -18,6 +22,8 @@ ERROR_LENGTH_MAX: Final = 300
 Word = Annotated[str, Meta(pattern=r"^[!-~]*\Z", max_length=WORD_LENGTH_MAX)]
 Sentence = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=ERROR_LENGTH_MAX)]
 Nanoseconds = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+# What an operator can order for an endpoint: skip one event, send the events since some time again, resume a stopped
+# delivery, or delete the endpoint's record.
 RelayAction = Literal["skip", "replay", "resume", "forget"]
 
 
@@ -26,7 +32,7 @@ class RelayProgress(Struct):
 
     # The endpoint has confirmed all events up to this cursor.
     cursor: Word = ""
-    # The ledger lineage that the endpoint last heard of. If the ledger's differs, the relay must announce a data loss.
+    # The ledger's lineage as the endpoint last heard it. If it has changed since, the relay must announce a data loss.
     lineage: Word | None = None
     # Identifies the last order to resend events that the relay has carried out, by its `RelayOrders.replay_time`.
     replayed: Nanoseconds = 0

@@ -36,6 +36,8 @@ class MemberInfo(Struct, frozen=True):
     # True if the member counts for majorities. Otherwise it is a spare (`is_spare`) or a learner.
     is_voter: bool
     connected: bool
+    # The member's log is known to match the leader's up to this index. Only the leader knows that of other members, so
+    # another node reports None for them.
     match_index: int | None
     zone: str = ""
     is_spare: bool = False
@@ -47,7 +49,7 @@ class MemberInfo(Struct, frozen=True):
     command_version: int = 0
     # Why this member is much slower than the others, such as a slow disk or slow links, or "" if it is not.
     sickness: str = ""
-    # True if the member is known to be fetching history, so that it is no copy of the history yet.
+    # True if the member is known to be fetching history, and so does not have a full copy of it yet.
     lacks_history: bool = False
 
 
@@ -81,7 +83,9 @@ class AccessInfo(Struct, frozen=True):
 
     name: str
     role: str
+    # The prefix of the account ids that the caller is limited to, or "" for all accounts.
     accounts: str
+    # The rights that are withheld from the role, and those that are added to it.
     without: tuple[str, ...] = ()
     extra: tuple[str, ...] = ()
     created_at: int | None = None
@@ -102,6 +106,7 @@ class LedgerClock(Struct, frozen=True):
     has_offset: bool = False
 
     def __post_init__(self) -> None:
+        # Older nodes do not send `has_offset`, but an offset other than 0 implies it.
         if self.offset_minutes:
             force_setattr(self, "has_offset", True)  # noqa: FBT003
 
@@ -116,6 +121,7 @@ class LedgerClock(Struct, frozen=True):
         return datetime.fromtimestamp(0, self.zone) + timedelta(microseconds=self.time // 1000)
 
 
+# Added to the name of one of RECORD_RETURNING_METHODS, as in "create_transfers+echo", this asks for ReturnedRecords.
 RECORDS_SUFFIX: Final = "+echo"
 RECORD_RETURNING_METHODS: Final = (
     "create_accounts",

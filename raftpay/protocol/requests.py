@@ -1,6 +1,7 @@
 """The request types of the RPC protocol, and the roles that callers can have.
 
-A request is encoded as an array of its fields, so their order is part of the protocol.
+A request is encoded as an array of its fields, so their order is part of the protocol. The table in __init__.py says
+which operation takes which request. An *event* is one item of a batch, except in requests for the change feed.
 """
 
 from datetime import date
@@ -107,12 +108,16 @@ class AccountUpdate(Request, frozen=True):
 
 
 class OperateRequest(Request, frozen=True):
+    """Freezes or unfreezes an account, or sets its overdraft limit. Only the latter uses `overdraft_limit`."""
+
     action: OperatorAction
     account_id: str
     overdraft_limit: int = 0
 
 
 class NewUnit(Request, frozen=True):
+    """Records the number of decimals of a custom currency, such as USDC."""
+
     code: Annotated[str, Meta(max_length=12)]
     decimals: Annotated[int, Meta(ge=0, le=18)]
 
@@ -142,6 +147,8 @@ class ValueDatesRequest(ReadRequest, frozen=True):
 
 
 class RelatedRequest(ReadRequest, frozen=True):
+    """Asks for the transfers that belong to the same payment as this one: its hold, captures and refunds."""
+
     transfer_id: str
 
 
@@ -154,15 +161,21 @@ class BalancesRequest(ReadRequest, frozen=True):
     query: BalancesQuery
     after: Name = ""
     until: Name = ""
+    # Where to continue, as the reply to the previous part said. None asks for the first part.
     progress: SumProgress | None = None
+    # The most accounts and rows that the node reads for this part.
     work_max: Annotated[int, Meta(ge=1, le=PART_WORK_MAX)] = PART_WORK_MAX
 
 
 class ClosePeriodRequest(Request, frozen=True):
+    """Closes all days up to and including `through`, so that no new transfer can count on them."""
+
     through: date
 
 
 class DayOffsetRequest(Request, frozen=True):
+    """Sets how many minutes the ledger's days are ahead of UTC."""
+
     minutes: Annotated[int, Meta(ge=-OFFSET_MINUTES_MAX, le=OFFSET_MINUTES_MAX)]
 
 
@@ -184,7 +197,7 @@ class ChangesRequest(ReadRequest, frozen=True):
 class PackedChangesRequest(ChangesRequest, frozen=True):
     """Asks for events of the change feed, with transfers packed as columns."""
 
-    # If True, a cursor stays valid after a loss of data, unless the event at that cursor was lost.
+    # True if the reader can rewind after a loss of data. Its cursor then stays valid, unless that very event was lost.
     rewinds: bool = False
 
 
@@ -201,10 +214,14 @@ class SamplesAfter(Request, frozen=True):
 
 
 class BootstrapRequest(Request, frozen=True):
+    """Bootstraps a new cluster. `founders` has the names of its first members."""
+
     founders: list[str]
 
 
 class NewMember(Request, frozen=True):
+    """Adds a member. `peer` is its address for other nodes, and `client` its address for clients."""
+
     name: str
     peer: str
     client: str
@@ -243,6 +260,7 @@ class SkippedIds(Request, frozen=True):
     """Lists the ids of lost requests that `raftpay reconcile` must skip. A final * in an id matches any suffix."""
 
     bootstrap_id: Unsigned
+    # An id may be one character longer than usual, for the *.
     ids: Annotated[
         list[Annotated[str, Meta(min_length=1, max_length=ID_LENGTH_MAX + 1)]],
         Meta(min_length=1, max_length=SKIPPED_PER_REQUEST_MAX),
@@ -250,10 +268,14 @@ class SkippedIds(Request, frozen=True):
 
 
 class MemberName(Request, frozen=True):
+    """Names the member to remove, or to hand over to."""
+
     name: str
 
 
 class Token(Request, frozen=True):
+    """Logs a connection in with a token."""
+
     token: str
 
 
@@ -287,6 +309,8 @@ class ArmStandby(Request, frozen=True):
 class Rejoin(Request, frozen=True):
     """Carries out one step of `raftpay standby rejoin`, which turns this cluster into a standby of the live one."""
 
+    # `look` only reports the node's state. `prepare` restores the live cluster's backup beside the node's old data, and
+    # `commit` switches to the restored data for good.
     # `prepare_lazily` is like `prepare`, but leaves old history in the backup, for the node to fetch while it runs.
     step: Literal["look", "prepare", "prepare_lazily", "commit"]
     # The content of the key file that decrypts the backup.
@@ -327,6 +351,8 @@ class ExpiringAccess(NarrowAccess, frozen=True):
 
 
 class AccessName(Request, frozen=True):
+    """Names the caller whose access is to be revoked."""
+
     name: str
 
 
@@ -335,6 +361,11 @@ class RelayRequest(Request, frozen=True):
 
 
 class SteerRelayRequest(Request, frozen=True):
+    """Gives an operator's order for one endpoint of a relay.
+
+    For "skip", `event` is the cursor of the event to skip. For "replay", the events since `time` are sent again.
+    """
+
     action: RelayAction
     endpoint: Word
     event: Word = ""

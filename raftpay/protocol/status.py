@@ -1,4 +1,8 @@
-"""The reply to the `status` operation, in which a node describes itself and its view of the cluster."""
+"""The reply to the `status` operation, in which a node describes itself and its view of the cluster.
+
+`NodeStatus`, at the end, is the reply, and the other types are its parts. server/operations/status_reporter.py fills it
+in. The command line, the health checks and the gateway read it.
+"""
 
 from typing import Final
 
@@ -15,7 +19,7 @@ class PeerInfo(Struct, frozen=True):
 
     name: str
     connected: bool
-    # The peer's log is known to match up to this index.
+    # The peer's log is known to match the leader's up to this index. None unless the node that was asked leads.
     match_index: int | None = None
     # True if the peer's vote and acknowledgements count. Otherwise it is a spare or a learner.
     is_voter: bool = True
@@ -57,7 +61,7 @@ class ScrubInfo(Struct, kw_only=True):
 
 
 class HistoryInfo(Struct, frozen=True):
-    """The progress of a node that runs while it still fetches sealed history. It is no copy of that history yet."""
+    """The progress of a node that runs while it still fetches sealed history, and so has no full copy of it yet."""
 
     # How many segments the history has, and how many of them the node lacks.
     segments: int
@@ -148,7 +152,9 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
 
     name: str
     cluster_id: str
+    # The release of raftpay that the node runs.
     version: str
+    # The node's role in Raft, such as "leader" or "follower".
     role: str
     is_ready: bool = False
     is_voter: bool = True
@@ -158,6 +164,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     commit_index: int
     applied_index: int
     last_index: int
+    # The last entry that the node has fsynced.
     synced_index: int
     snapshot_index: int = 0
     command_version: int = 0
@@ -165,6 +172,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     ledger_time: int
     clock_offset_s: float | None = None
     clock_error_max_s: float = 10.0
+    # How many accounts, transfers and open holds (`pendings`) the node's ledger has.
     accounts: int
     transfers: int
     pendings: int
@@ -187,6 +195,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     failed_entry: str = ""
     is_disk_full: bool = False
     upgrade_held_by: list[str] = []
+    # The clients whose certificates expire soon, and those whose tokens do.
     expiring_clients: list[ExpiringClient] = []
     expiring_tokens: list[ExpiringClient] = []
     ancestors: tuple[int, ...] = ()
