@@ -1,5 +1,8 @@
 """Decides whether a node has the ledger that the user meant, or belongs to a *foreign* cluster.
 
+An address is *given* if the user passed it to the client, as opposed to one that a node has named. A node describes
+its cluster in its reply to the *handshake* that begins a connection, and ledger_choice.py passes that reply here.
+
 A cluster's *ancestors* are the clusters that it was restored from. A ledger is *live* if it takes payments, unlike a
 standby or a closed ledger. A test copy does not count as live.
 
@@ -52,9 +55,9 @@ class GivenLedger:
     """Remembers which clusters the given addresses have led to, for rules 2 and 3."""
 
     def __init__(self) -> None:
-        # The bootstrap ids of the clusters that have passed.
+        # The bootstrap ids of the clusters that have passed the rules, and so are not foreign.
         self.accepted_ids: set[int] = set()
-        # The bootstrap ids of the first live ledger and of its ancestors.
+        # The bootstrap ids of the first live ledger and of its ancestors. While the set is empty, rule 3 is off.
         self._ancestry: set[int] = set()
         # The given addresses whose nodes are too old to name a bootstrap id.
         self._old_node_addresses: set[str] = set()

@@ -2,7 +2,8 @@
 
 1. A node is silent while a response is due. The connections of a stopped or unreachable process stay open, and their
    timeout takes seconds. So the client *probes*: it asks another node who leads, and closes the silent connection early
-   if a new leader confirms that. It keeps a leader that is merely slow, and a follower that a caller has asked for.
+   if another node confirms that it leads now. The connection stays if its node is a leader that is merely slow, or a
+   follower that a caller has named by address.
    A leader is often slow because the cluster is overloaded, and then every client probes. So a probe is one handshake
    with one node, and probes become rarer while the answer is that the silent node still leads.
 2. The node that the client takes for the leader turns out to be a follower. It can answer linearizable lookups, but
@@ -32,7 +33,8 @@ ANSWER_S_MAX: Final = 0.5
 # The first and the longest pause after a node has named a leader that does not answer, such as the silent one.
 CONFIRMED_PAUSE_S: Final = 0.1
 CONFIRMED_PAUSE_S_MAX: Final = 0.4
-# Each probe goes to the node with the lowest sum of these penalties.
+# Each probe goes to the node with the lowest sum of these penalties. A node gets the first and the last for each
+# useless probe during one silence: it named no new leader, or did not answer.
 _NO_LEADER_PENALTY: Final = 1
 _NOT_CONNECTED_PENALTY: Final = 3
 _OTHER_CLUSTER_PENALTY: Final = 6
@@ -43,16 +45,19 @@ _NO_ANSWER_PENALTY: Final = 12
 class _Silence:
     """What the probes have found during one silence of a connection."""
 
+    # The connection's `served_at` during this silence, which identifies the silence.
     began_s: float
+    # For each address, the penalties from earlier probes.
     penalties: Counter[str] = field(default_factory=Counter)
     # The nodes whose answer is awaited. They may be silent too, so the next probe does not wait for them.
     awaited: set[str] = field(default_factory=set)
+    # How often the probes have paused, and the loop time at which the latest pause ends, or None before the first.
     pause_count: int = 0
     paused_until_s: float | None = None
 
 
 class LeaderProbe:
-    """Runs the probes for a new leader."""
+    """Runs the probes of one client session. It is told of each silent connection, and of each handshake."""
 
     def __init__(self, connections: ConnectionPool, router: Router) -> None:
         self._connections = connections
@@ -62,6 +67,7 @@ class LeaderProbe:
         self._silences: WeakKeyDictionary[Connection, _Silence] = WeakKeyDictionary()
         self._probes: dict[asyncio.Task[None], None] = {}
         self._is_switching = False
+        # The router calls this when it takes a node for the leader that has only answered a query.
         router.on_unverified_leader = self._verify_leader
 
     def handle_silence(self, connection: Connection) -> None:
@@ -87,10 +93,10 @@ class LeaderProbe:
 
         self._start(self._probe(connection, min(candidates, key=rank), silence))
 
-    async def _probe(self, connection: Connection, address: str, silence: _Silence) -> None:
-        """Ask the node at `address` who leads. Close the silent `connection` if a new leader confirms the answer."""
+    async def _probe(self, silent: Connection, address: str, silence: _Silence) -> None:
+        """Ask the node at `address` who leads. Close the `silent` connection if a new leader confirms the answer."""
         silence.awaited.add(address)
-        answer = await self._greet(address, connection)
+        answer = await self._greet(address, silent)
         silence.awaited.remove(address)
         if answer is None:
             silence.penalties[address] += _NO_ANSWER_PENALTY
@@ -99,21 +105,22 @@ class LeaderProbe:
             silence.penalties[address] += _NO_LEADER_PENALTY
             return
         leader_address = answer.leader_address
-        if leader_address == connection.address:
+        # If the silent node still leads, it is only slow.
+        if leader_address == silent.address:
             self._pause(silence)
             return
         if leader_address == address:
             leader: Welcome | None = answer
         else:
-            leader = await self._greet(leader_address, connection)
-        if leader is None and address in connection.welcome.members:
+            leader = await self._greet(leader_address, silent)
+        if leader is None and address in silent.welcome.members:
             # A new leader is slow to accept a crowd of clients. Dialling further followers would not help.
             self._pause(silence)
-        elif leader is None or not _has_taken_over(leader, connection.welcome, self._chooser.known.clusters):
+        elif leader is None or not _has_taken_over(leader, silent.welcome, self._chooser.known.clusters):
             silence.penalties[address] += _NO_LEADER_PENALTY
-        elif connection.is_open and not self._router.is_pinned_follower(connection.address):
-            self._router.accept_leader_hint(leader_address, by=connection.address)
-            connection.abort(f"it is silent, and {leader_address} leads now")
+        elif silent.is_open and not self._router.is_pinned_follower(silent.address):
+            self._router.accept_leader_hint(leader_address, by=silent.address)
+            silent.abort(f"it is silent, and {leader_address} leads now")
 
     def _pause(self, silence: _Silence) -> None:
         pause_s = backoff_s(silence.pause_count, CONFIRMED_PAUSE_S, CONFIRMED_PAUSE_S_MAX, self._router.rng.uniform)
@@ -145,6 +152,7 @@ class LeaderProbe:
         self._start(self._switch_to_leader(connection, candidates))
 
     async def _switch_to_leader(self, follower: Connection, addresses: Sequence[str]) -> None:
+        """Greet the addresses in order, and tell the router of the first that leads the follower's cluster."""
         for address in addresses:
             node = await self._greet(address, follower)
             if self._router.leader != follower.address:
@@ -182,7 +190,8 @@ def _has_taken_over(leader: Welcome, silent_node: Welcome, clusters: KnownCluste
     """Return whether `leader` now leads the silent node's ledger, and not a standby, a predecessor or a test copy."""
     if not leader.is_ready or leader.is_copy != silent_node.is_copy or clusters.is_replaced(leader):
         return False
-    # `is_open` would mislead: with a synchronous backup, a replaced leader never applies the entry that closes it.
+    # The leader of another cluster counts only if its ledger is live. `leader.is_open` would mislead: with a
+    # synchronous backup, a replaced leader never applies the entry that closes its ledger.
     return _is_same_cluster(leader, silent_node) or state_of(leader) is LedgerState.LIVE
 
 

@@ -47,12 +47,14 @@ class KnownClusters:
         self._newest_welcomes: dict[int, Welcome] = {}
         # The bootstrap ids of the clusters that were replaced (rule 1).
         self._replaced: set[int] = set()
-        # The clusters that were standbys or closed at their last handshake.
+        # The bootstrap ids of the clusters that were standbys or closed at their last handshake.
         self._passive: set[int] = set()
 
     def record_handshake(self, address: str, node: Welcome) -> None:
+        """Learn from a node's reply which clusters were replaced, whether its own is passive, and its members."""
         if node.is_copy:
             return
+        # A ledger that is open, or was open before another took over, has replaced all its ancestors (rule 1).
         if node.is_open or node.is_ended:
             # An ancestor that an early release did not record has the id 0.
             self._replaced.update(ancestor for ancestor in node.ancestors if ancestor != 0)
@@ -132,7 +134,7 @@ class KnownLedger:
         self.lineage = lineage
         # The lineage of the one test copy that the client may use, if any.
         self.copy_lineage = lineage
-        # While the lineage is tentative (rule 4), the bootstrap id of the cluster that it came from.
+        # While the lineage is tentative (rule 4), the bootstrap id of the cluster that it came from. Otherwise None.
         self._tentative_id: int | None = None
         # While the choice is tentative, for each lineage: the requests that are in flight or may have had an effect.
         self.request_counts: Counter[int] = Counter()
@@ -150,10 +152,12 @@ class KnownLedger:
         return Greeting(NO_LINEAGE if self.lineage is None else self.lineage)
 
     def record_handshake(self, node: Welcome) -> None:
+        """Choose this node's ledger if the client has none yet, and the ledger is open and may be used."""
         if self.lineage is None and node.is_open and not self.is_unadopted_copy(node):
             self.choose(node)
 
     def choose(self, node: Welcome) -> None:
+        """Make this node's ledger the client's, tentatively."""
         self.lineage = node.lineage
         # An old node names no bootstrap id. No successor could be recognized, so that choice is final.
         self._tentative_id = node.founding_id or None

@@ -1,7 +1,8 @@
 """Takes read load off the leader: it finds nearby nodes and healthy followers, and sends history queries to followers.
 
 A follower answers only once it has everything that the leader had committed, so such a query stays linearizable. The
-follower gets one attempt. If that fails, or the follower falls behind meanwhile, the query goes to the leader.
+follower gets one attempt. If that fails, or the follower falls behind meanwhile, the query goes to the leader. To
+*probe* a follower is to send it an empty linearizable lookup, which it answers in time only if it keeps up.
 
 A node is near if it is in the client's zone. While no node is known to be near, no node is preferred.
 """
@@ -63,7 +64,9 @@ class FollowerReads:
         # For the address of each follower: the queries that await its reply, and the loop time at which each expires.
         self._waiting: defaultdict[str, dict[asyncio.Future[_QueryOutcome], float]] = defaultdict(dict)
         self._deadlines = DeadlineTimer(self._expire_due)
+        # For each follower with unanswered queries, the task that probes it when it goes quiet.
         self._watchdogs: dict[str, asyncio.Task[None]] = {}
+        # The followers that have answered a query since their watchdog last began to wait.
         self._recently_answered: set[str] = set()
 
     async def renew(self, addresses: Sequence[str]) -> None:
@@ -74,6 +77,7 @@ class FollowerReads:
         self._rng.shuffle(self.addresses)
 
     def avoid(self, address: str) -> None:
+        """Stop using a follower until the next `renew`."""
         with contextlib.suppress(ValueError):
             self.addresses.remove(address)
 
@@ -94,6 +98,7 @@ class FollowerReads:
         answer: asyncio.Future[_QueryOutcome] = self._loop.create_future()
         method = retry_state.choose_method(connection.welcome)
         method = with_time_left(method, connection.welcome, ends_s - self._loop.time())
+        # If the follower is busy anyway, the queries of this loop iteration may as well share one write to the socket.
         coalesces = is_grouped or bool(self._waiting[address])
         try:
             connection.request(method, params, partial(resolve, answer), coalesces=coalesces)
@@ -116,7 +121,10 @@ class FollowerReads:
         *,
         silent_s: float,
     ) -> RpcResponse | None:
-        """Wait for the answer to a query that was sent `silent_s` ago, for as long as its follower keeps up."""
+        """Wait for the answer to a query that was sent `silent_s` ago, for as long as its follower keeps up.
+
+        Returns None if the leader must be asked instead. Raises TimeoutError at the loop time `ends_s`.
+        """
         waiting = self._waiting[address]
         waiting[answer] = ends_s
         self._deadlines.add(ends_s)
@@ -219,9 +227,11 @@ class NodeDiscovery:
         self._connections = connections
         self._router = router
         self._loop = asyncio.get_running_loop()
+        # The loop time from which a refresh is due, and the task of the latest refresh. Both are None before the first.
         self._next_refresh_s: float | None = None
         self._asking: asyncio.Task[None] | None = None
         self.followers: Final = FollowerReads(connections, router.rng)
+        # True once any query has asked for followers. Until then a refresh does not probe them.
         self._wants_followers = False
 
     @property
@@ -233,7 +243,10 @@ class NodeDiscovery:
         return self._next_refresh_s is None or self._loop.time() >= self._next_refresh_s
 
     def refresh(self, *, for_followers: bool = False) -> None:
-        """Start refreshing the member list in the background, unless that was done within REFRESH_EVERY_S."""
+        """Start refreshing the member list in the background, unless that was done within REFRESH_EVERY_S.
+
+        `for_followers` says that the caller wants to query followers. Without it, only a client with a zone refreshes.
+        """
         self._wants_followers |= for_followers
         if not self._zone and not for_followers:
             return
