@@ -76,6 +76,7 @@ class AdminMethods(ClientCore):
         OutcomeUnknown: check `members` before you repeat it.
         """
         request = rows.PlacedMember(name, peer, client, is_spare, zone, replaces)
+        # Older nodes reject fields that they do not know, so send the short form if it says everything.
         if not (is_spare or zone or replaces):
             request = cast(rows.PlacedMember, rows.NewMember(name, peer, client))
         return (await self._ask(Operations.add_member, request, deadline_s=deadline_s)).index
@@ -178,6 +179,7 @@ class AdminMethods(ClientCore):
     async def _record_loss(
         self, operation: Operation[RequestType, tuple[int, int]], request: RequestType, deadline_s: float | None
     ) -> None:
+        """Send a request that records something about a loss. Raises Rejected unless its result number is 0."""
         _, number = await self._ask(operation, request, deadline_s=deadline_s)
         if number:
             raise Rejected(f"{operation.name}: the ledger has no room to record more about its losses")
@@ -216,12 +218,12 @@ class AdminMethods(ClientCore):
             accounts = ""
         elif not accounts:
             raise invalid("accounts", f"found {accounts!r}, expected the start of account ids; leave it out for all")
-        sent = name, role, hashlib.sha256(token.encode()).digest(), accounts
+        common_fields = name, role, hashlib.sha256(token.encode()).digest(), accounts
         rights = (*without,), (*extra,)
         # Older nodes reject fields that they do not know, so send the shortest form that says everything.
-        request = rows.NarrowAccess(*sent, *rights) if any(rights) else rows.NewAccess(*sent)
+        request = rows.NarrowAccess(*common_fields, *rights) if any(rights) else rows.NewAccess(*common_fields)
         if expires is not None:
-            request = rows.ExpiringAccess(*sent, *rights, _expiry_ns(expires))
+            request = rows.ExpiringAccess(*common_fields, *rights, _expiry_ns(expires))
         _, number = await self._ask(Operations.add_access, cast(rows.ExpiringAccess, request), deadline_s=deadline_s)
         check_known(ACCESS_RESULTS, bytes([number]))
         result = ACCESS_RESULTS.members[number]
@@ -235,6 +237,7 @@ class AdminMethods(ClientCore):
 
 
 def _expiry_ns(expires: datetime) -> int:
+    """Return a token's expiry in nanoseconds since the epoch. Those overflow 63 bits in the year 2262."""
     if not isinstance(expires, datetime) or expires.utcoffset() is None or not 1970 < expires.year < 2262:
         raise invalid("expires", f"found {expires!r}, expected a future datetime with a zone, before the year 2262")
     return (expires - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1) * 1000

@@ -35,6 +35,7 @@ Query = AccountQuery | AccountsQuery | HoldsQuery | TransferQuery
 
 
 def items_of(fetch: Callable[..., Page[Item]], query: Query, how: Mapping[str, object]) -> Iterator[Item]:
+    """Yield the items of all pages of a query. `fetch` returns one page, and gets `how` as its keyword options."""
     while True:
         page = fetch(query, **how)
         yield from page.items
@@ -187,8 +188,10 @@ class ReadMethods(ClientCore):
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
         request = rows.PackedChangesRequest(after, limit, rewinds=rewinds, read=read)
         address = check_address(how.get("address"))
-        tail = self._open_session().tail
-        return await tail.page(request, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
+        change_reader = self._open_session().tail
+        return await change_reader.page(
+            request, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal
+        )
 
     async def trial_balance(self, **how: Unpack[ReadOptions]) -> TrialBalance:
         """Return the totals over all accounts, with one line per currency. Debits and credits must be equal."""

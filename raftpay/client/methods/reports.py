@@ -1,6 +1,8 @@
 """The reporting methods of AsyncClient: summed balances, statements, related transfers and accounting periods.
 
-A node returns a large sum in parts (ledger/query/report_queries.py), and BalanceAggregator adds them up.
+A balances query sums accounts in *groups*, by the start of their ids, and has a *line* for each group and currency. A
+node returns a large sum in parts (ledger/query/report_queries.py), and BalanceAggregator adds them up. All parts and
+pages name the same *position* of the ledger, so that they describe one instant.
 """
 
 import asyncio
@@ -44,19 +46,22 @@ class BalanceAggregator:
         # The request that the caller must send to get the next part.
         self.request = BalancesRequest(query)
         if query.cursor:
-            if (found := _CURSOR.fullmatch(str(query.cursor))) is None:
+            if (match := _CURSOR.fullmatch(str(query.cursor))) is None:
                 raise invalid("query.cursor", "expected one from an earlier page of the same query")
             self.request = BalancesRequest(
-                replace(query, position=found[1], cursor=""), bytes.fromhex(found[2]).decode()
+                replace(query, position=match[1], cursor=""), bytes.fromhex(match[2]).decode()
             )
+        # The totals so far, by group and currency: the number of accounts, and then the four balances.
         self._lines: dict[tuple[str, str], list[int]] = {}
 
     def take(self, part: SumPart) -> BalanceSheet | None:
         """Add one part to the totals. Return the finished balance sheet if it was the last part, or else None."""
         query = replace(self.request.query, position=part.position)
+        # The last group of this page, or "" as long as all groups fit into it.
         until = self.request.until
         for line in part.lines:
             self._lines[line[:2]] = list(map(add, line[2:], self._lines.get(line[:2], (0,) * 5)))
+        # If there are more groups than fit into the page, drop the later ones, and ask for no more of them.
         if query.limit and len(names := sorted({name for name, _ in self._lines})) > query.limit:
             until = names[query.limit - 1]
             self._lines = {key: line for key, line in self._lines.items() if key[0] <= until}
@@ -64,17 +69,18 @@ class BalanceAggregator:
         if part.progress is not None:
             return None
         items = [GroupTotals(*key, *self._lines[key]) for key in sorted(self._lines)]
+        # The cursor is "" on the last page.
         return BalanceSheet(items, until and f"{part.position}.{until.encode().hex()}", part.position, part.time)
 
 
 def first_page_query(query: BalancesQuery) -> BalancesQuery:
     """Return the query for the first page of `iter_balance_pages`. Raises Rejected for an invalid query."""
-    BalanceAggregator(query)
+    BalanceAggregator(query)  # This only validates the query.
     return replace(query, limit=query.limit or _SIZES.page_lines)
 
 
 def later_pages(query: BalancesQuery, first: BalanceSheet, sizes: ListingSizes = _SIZES) -> BalancePages:
-    """Return what lists the `first` page of a query and all later ones. That page must have a cursor."""
+    """Return a BalancePages that lists the `first` page of a query and all later ones. `first` must have a cursor."""
     return BalancePages(first.items, BalanceAggregator(replace(query, cursor=first.cursor, limit=None)).request, sizes)
 
 
@@ -109,7 +115,7 @@ class ReportMethods(ClientCore):
             for page in pages.take(await self._ask(Operations.balances, pages.request, **how)):
                 if page:
                     yield page
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # Merging takes long, so let other tasks run.
 
     async def value_transfers(self, query: ValueQuery, **how: Unpack[ReadOptions]) -> Page[TransferRecord]:
         """Return one page of an account's statement by value date. A page can be empty although more pages follow."""
@@ -178,6 +184,7 @@ def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.ClosePe
 
 
 def check_closed(through: date, result: int) -> None:
+    """Raise Rejected unless `result`, the ledger's answer to closing a period, says that `through` is closed."""
     if result == SettingResult.DAY_NOT_OVER:
         raise invalid("through", f"{through} is not over yet, by the ledger's clock and offset. Nothing was closed")
     # PERIOD_CLOSED counts as success: if a later day is already closed, so is this one.

@@ -1,4 +1,8 @@
-"""The methods of AsyncClient that write to the ledger: accounts, transfers, transactions and currency units."""
+"""The methods of AsyncClient that write to the ledger: accounts, transfers, transactions and currency units.
+
+Those that create something end in an EventCreation (creation.py), which batches, sends and retries. The others, such as
+`operate`, send a request of their own through `ClientCore._ask`.
+"""
 
 import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
@@ -254,12 +258,14 @@ class WriteMethods(ClientCore):
         *,
         sent_before: bool,
     ) -> Outcomes[ResultKind]:
-        now_s = asyncio.get_running_loop().time
-        began_s = now_s()
+        """Create the events, and then wait for the backup within the same deadline."""
+        clock = asyncio.get_running_loop().time
+        began_s = clock()
         outcomes = await creation.create(events, deadline_s, sent_before=sent_before)
         try:
-            await self.wait_for_backup(deadline_s=max(_WAIT_S_MIN, began_s + self._deadline(deadline_s) - now_s()))
+            await self.wait_for_backup(deadline_s=max(_WAIT_S_MIN, began_s + self._deadline(deadline_s) - clock()))
         except BaseException:
+            # The events are in the ledger, but the caller gets no results. No later error may say they had no effect.
             creation.mark_in_doubt(events)
             raise
         return outcomes
@@ -298,6 +304,7 @@ class WriteMethods(ClientCore):
         forced: if True, capture even if an account is frozen.
         """
         flags = POST | FORCED if forced else POST
+        # This leg is a template without id, accounts or amount. `end_holds` copies it for each open hold.
         leg = Transfer("", "", "", None, flags=flags, target_id=target_id, value_date=value_date)
         return await self._end_holds(
             Transaction(transaction_id, [leg], [], metadata), deadline_s, sent_before=sent_before
@@ -387,10 +394,12 @@ class WriteMethods(ClientCore):
 
 
 def _cause_of(error: ClientError) -> ClientError:
+    """Return the Rejected that has caused `error`, if there is one, or else `error` itself."""
     return error.__cause__ if isinstance(error.__cause__, Rejected) else error
 
 
 def _not_backed_up(cause: ClientError) -> OutcomeUnknown:
+    """Return the error for a write that has its answer, but whose wait for the backup has failed."""
     rejection = cause if isinstance(cause, Rejected) else None
     return OutcomeUnknown(
         f"the ledger has answered, but the answer is not known to be in the backup: {cause.args[0]}",
