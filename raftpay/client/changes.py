@@ -1,5 +1,8 @@
 """Reads the ledger's change stream page by page, preferably from a follower, and long-polls at its end.
 
+This is the code behind the client's methods `changes` and `changes_page`. A *cursor* names a position in the stream,
+and a *long poll* is a request that the node answers once it has events after the cursor, or when the wait is over.
+
 A long wait is made of several short polls, so that a partitioned node is noticed soon. Callers that wait at the same
 cursor share one request, so a thousand of them cost the node as much as one.
 """
@@ -24,12 +27,13 @@ from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest, R
 from raftpay.wire.rpc import decode_value
 
 PAGE_EVENTS: Final = 1000
+# The longest wait of a single poll.
 WAIT_S_MAX: Final = 2.0
 # A reader that has reached the end of the stream waits PAUSE_S before it polls again, so that events collect into
 # larger pages. It waits EMPTY_PAUSE_S instead if all the new events were hidden from its token.
 PAUSE_S: Final = 0.02
 EMPTY_PAUSE_S: Final = 0.1
-# How long each long poll lasts while an iterator follows the stream.
+# How long an iterator that follows the stream waits for each page.
 _FOLLOW_S: Final = 60.0
 
 
@@ -54,6 +58,7 @@ def without_internal(changes: Iterable[Change]) -> list[Change]:
 
 
 def changes_of(fetch: Callable[..., ChangePage], after: str | datetime, *, follow: bool) -> Iterator[Change]:
+    """Yield the events after a cursor, from the pages that `fetch` returns. With `follow`, go on waiting for more."""
     while True:
         page = fetch(after, wait_s=_FOLLOW_S if follow else 0.0)
         yield from page.items
@@ -82,31 +87,34 @@ class ChangeStreamReader:
         self._router = router
         self._discovery = discovery
         self._loop = asyncio.get_running_loop()
-        # The address of the node that answered last. The reader keeps asking it, because other nodes may be behind it.
-        self._source = ""
-        # The last cursor that was at the end of the stream, and the earliest time to poll it again.
+        # The node that answered last, or "" at first. The reader keeps asking it, because other nodes may be behind it.
+        self._last_address = ""
+        # The last cursor that was at the end of the stream ("" at first), and the earliest time to poll it again.
         self._end_cursor = ""
         self._next_poll_s = 0.0
         # The long polls in progress, keyed by their parameters, so that identical polls share one request.
-        self._waiting: dict[object, asyncio.Task[ChangePage | ClientError]] = {}
+        self._long_polls: dict[object, asyncio.Task[ChangePage | ClientError]] = {}
 
     async def close(self) -> None:
         """Wait for the long polls to end. Close the connections first, because that is what ends them."""
-        await asyncio.gather(*self._waiting.values(), return_exceptions=True)
+        await asyncio.gather(*self._long_polls.values(), return_exceptions=True)
 
     async def page(
         self, request: PackedChangesRequest, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
     ) -> ChangePage:
-        """Return the next page of events, which is empty only if none arrived within `wait_s`. Raises ClientError."""
-        encode_params(Operations.packed_changes, request)
+        """Return the next page of events, which is empty only if none arrived within `wait_s`. Raises ClientError.
+
+        Unless `internal` is set, raftpay's own bookkeeping events are left out.
+        """
+        encode_params(Operations.packed_changes, request)  # This only validates the request.
         end_s = self._loop.time() + check_wait(wait_s)
         while True:
             left_s = end_s - self._loop.time()
             # Use a shared long poll, unless time is up or the cursor is "end", whose meaning differs per caller.
             if left_s > 0 and request.after != "end":
-                page = await self._wait(replace(request, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
+                page = await self._fetch_shared(replace(request, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
             else:
-                page = await self._ask(request, deadline_s, address)
+                page = await self._fetch(request, deadline_s, address)
             if isinstance(page, ClientError):
                 raise copy(page)
             items = list(page.items) if internal else without_internal(page.items)
@@ -114,18 +122,19 @@ class ChangeStreamReader:
                 return replace(page, items=items)
             request = replace(request, after=page.cursor)
 
-    async def _wait(
+    async def _fetch_shared(
         self, request: PackedChangesRequest, deadline_s: float, address: str | None
     ) -> ChangePage | ClientError:
+        """Join an identical long poll that is in progress, or else start one. Return its page or its error."""
         # Polls with the same key share a request. The wait is in the key, so that a short poll never joins a long one.
         key = replace(request, wait_s=round(request.wait_s, 1)), deadline_s, address
-        task = self._waiting.get(key)
+        task = self._long_polls.get(key)
         if task is None or task.done():
-            task = self._waiting[key] = self._loop.create_task(self._ask(request, deadline_s, address))
-            task.add_done_callback(lambda done: self._waiting.get(key) is done and self._waiting.pop(key))
+            task = self._long_polls[key] = self._loop.create_task(self._fetch(request, deadline_s, address))
+            task.add_done_callback(lambda done: self._long_polls.get(key) is done and self._long_polls.pop(key))
         return await asyncio.shield(task)
 
-    async def _ask(
+    async def _fetch(
         self, request: PackedChangesRequest, deadline_s: float, address: str | None
     ) -> ChangePage | ClientError:
         """Fetch one page, from `address` if that is given. An error is returned, because several callers may wait."""
@@ -133,8 +142,9 @@ class ChangeStreamReader:
             await asyncio.sleep(min(request.wait_s, self._next_poll_s - self._loop.time()))
         destination = Destination.ANY_CLUSTER if request.read == "local" else Destination.ANY_NODE
         retry_state = RetryState(Operations.changes.name, RetryKind.QUERY, self._router, destination, pinned=address)
+        # A node that has `packed_changes` gets that method, which sends the transfers of a page as columns.
         retry_state.faster_method = Operations.packed_changes.name
-        first_address = address or self._choose() or retry_state.address
+        first_address = address or self._choose_address() or retry_state.address
         retry_state.address = first_address
         end_s = self._loop.time() + request.wait_s
 
@@ -157,10 +167,11 @@ class ChangeStreamReader:
         except ClientError as error:
             return error
         finally:
+            # If the request had to move on, the first node has failed.
             if retry_state.address != first_address:
                 self._discovery.followers.avoid(first_address)
         if not address:
-            self._source = retry_state.address
+            self._last_address = retry_state.address
         if page.is_end and page.cursor != request.after:
             self._pause_at_end(page)
         return page
@@ -170,10 +181,14 @@ class ChangeStreamReader:
         self._end_cursor = page.cursor
         self._next_poll_s = self._loop.time() + (PAUSE_S if page.items else EMPTY_PAUSE_S)
 
-    def _choose(self) -> str:
-        """Return the node that answered last if that is a follower, or if there is none. Otherwise pick a follower."""
+    def _choose_address(self) -> str:
+        """Return the address to poll, or "" to leave the choice to the router.
+
+        That is the node that answered last. But if followers are known and that node is not among them, a random
+        follower is chosen.
+        """
         self._discovery.refresh(for_followers=True)
         followers = self._discovery.followers.addresses
-        if followers and self._source not in followers:
+        if followers and self._last_address not in followers:
             return self._router.rng.choice(followers)
-        return self._source
+        return self._last_address

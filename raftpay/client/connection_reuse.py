@@ -1,12 +1,15 @@
 """Lets the clients of many tokens, such as a gateway's, take turns on a few TLS connections.
 
-A handshake costs far more than a payment, and nodes ration them. But a node accepts a new login on an open connection.
+A gateway has one TokenClient for each of its callers' tokens (gateway/clients.py). A TLS handshake costs far more than
+a payment, and nodes ration them. But a node accepts a new login on an open connection, so a client can *take over* the
+idle connection of another. It then logs in, and sends the *greeting*, which tells the node which ledger it uses.
+
 1. A connection belongs to one client at a time, and changes hands only while none of its requests is open.
-2. Only the socket changes hands. The new client logs in and names its lineage, as it does on a new connection.
+2. Only the socket changes hands. The new client logs in and greets the node, as it does on a new connection.
 3. It sends no request before the node has accepted its token, and a refusal closes the connection. That matters:
-   a node that refuses a token goes on serving the connection under the one before.
-4. If the token before was revoked meanwhile, the node refuses everything on that connection, even a login. So a refusal
-   counts against the new token only if the handshake after it succeeds.
+   a node that refuses a token goes on serving the connection under the previous token.
+4. If the previous token was revoked meanwhile, the node refuses everything on that connection, even a login. So a
+   refused login counts against the new token only if the greeting after it succeeds.
 """
 
 import asyncio
@@ -31,32 +34,37 @@ from raftpay.wire.tls import ANY_NODE, OutgoingTls, TlsContext, client_tls
 
 # With fewer connections than this to a node, a client dials. With more, it prefers an idle one of another client.
 _CONNECTIONS_MIN: Final = 8
-# Up to this number, one is still added after each _GROWTH_PAUSE_S, so that a few dozen tokens soon have their own.
+# Until a node has this many connections, a client still dials once in each _GROWTH_PAUSE_S, although others are idle.
+# That way a few dozen tokens soon have a connection each.
 _KEPT_MAX: Final = 128
 _GROWTH_PAUSE_S: Final = 0.5
 # A client that is in use keeps a connection for this long after a reply, because its next request may follow.
 _RESERVED_S: Final = 0.05
-# More handshakes at once would only make each of them slow, until all time out.
+# The most dials to one node at a time. More would only make each TLS handshake slow, until all time out.
 _DIALS_MAX: Final = 4
-# A pool passes its token on together with a context. This one trusts nobody, and only a real dial reads the CA's file.
+# A pool gets its token as part of an OutgoingTls, which must also have a TLS context. This placeholder trusts nobody.
+# `_NodeSockets._dial` builds the real context, so the CA's file is read only for a new socket.
 _UNUSED_CONTEXT: Final = TlsContext(PROTOCOL_TLS_CLIENT)
 
 
 class _ReusableConnection(Connection):
+    """One client's use of a socket, which it has either dialled or taken over from another client."""
+
     def __init__(self, address: str, pool: "_ReusingPool") -> None:
         super().__init__(address, pool._timeouts, pool.chooser.track)
         self.pool: Final = pool
         self._is_taken_over = False
-        # The handshake that went out together with the login, and its reply.
-        self._early: tuple[Greeting, asyncio.Future[ReplyOrError]] | None = None
+        # The greeting that went out together with the login, and its reply. It is None once `ask` has used it.
+        self._early_greeting: tuple[Greeting, asyncio.Future[ReplyOrError]] | None = None
 
     def take_over(self, previous: "_ReusableConnection") -> None:
+        """Move the socket of an idle connection to this one. To its own client, `previous` then looks closed."""
         assert previous.is_idle
         previous.is_open = False
         previous.connection_lost(None)
         previous._transport.set_protocol(self)
         self.connection_made(previous._transport)
-        # Message ids go on, because a write may name the one before it.
+        # Continue the socket's message ids, because a pipelined write names the previous request by its id.
         self._last_id = previous._last_id
         self._is_taken_over = True
 
@@ -67,23 +75,34 @@ class _ReusableConnection(Connection):
     def ask(
         self, method: str, params: Params, wait_s: float = 0.0, *, coalesces: bool = False, is_internal: bool = False
     ) -> asyncio.Future[ReplyOrError]:
-        """Save a round trip by sending the handshake with the login. A node allows that only after an earlier login."""
-        early = self._early
-        self._early = None
-        if early is not None and params == early[0]:
-            return early[1]
+        """Send a request. On a socket that was taken over, a login also sends the greeting, to save a round trip.
+
+        When the pool then asks for the same greeting, it gets the reply to that early one. A new socket cannot do this,
+        because a node allows it only after an earlier login.
+        """
+        early_greeting = self._early_greeting
+        self._early_greeting = None
+        if early_greeting is not None and params == early_greeting[0]:
+            return early_greeting[1]
         if method == Operations.log_in.name and self._is_taken_over:
             login = super().ask(method, params, coalesces=True, is_internal=True)
             greeting = self.pool.known.greeting
-            self._early = greeting, super().ask(Operations.greet.name, greeting, coalesces=True, is_internal=True)
-            return self._loop.create_task(_judge_login(login, self._early[1]))
+            self._early_greeting = (
+                greeting,
+                super().ask(Operations.greet.name, greeting, coalesces=True, is_internal=True),
+            )
+            return self._loop.create_task(_judge_login(login, self._early_greeting[1]))
         return super().ask(method, params, wait_s, coalesces=coalesces, is_internal=is_internal)
 
 
-async def _judge_login(login: Awaitable[ReplyOrError], handshake: Awaitable[ReplyOrError]) -> ReplyOrError:
-    """Return the reply to a login on a socket that was taken over, unless it is about the token before (rule 4)."""
+async def _judge_login(login: Awaitable[ReplyOrError], greeting: Awaitable[ReplyOrError]) -> ReplyOrError:
+    """Return the reply to a login on a socket that was taken over.
+
+    If the greeting has failed too, the refusal may be due to the previous token (rule 4). The login then counts as a
+    lost connection.
+    """
     reply = await login
-    if _is_success(reply) or _is_success(await handshake):
+    if _is_success(reply) or _is_success(await greeting):
         return reply
     return ConnectionError("the connection ended before the node had judged the token")
 
@@ -100,23 +119,29 @@ class _NodeSockets:
         self._loop = asyncio.get_running_loop()
         # The open connections, in the order in which they are considered for another client.
         self._open: OrderedDict[_ReusableConnection, None] = OrderedDict()
-        self._dials = 0
-        self._grows_at_s = 0.0
+        # The number of dials in progress.
+        self._dial_count = 0
+        # The loop time from which a client may dial again although it could take over (see _KEPT_MAX).
+        self._next_growth_s = 0.0
         # The clients that can neither dial nor find an idle connection.
         self._waiting: dict[asyncio.Event, None] = {}
 
     async def connect(self, connection: _ReusableConnection, token: str) -> None:
+        """Give `connection` a socket: take over an idle one or dial a new one, and wait while neither is possible."""
         while True:
-            count = len(self._open)
-            may_dial = self._dials < _DIALS_MAX
-            grows = count < _CONNECTIONS_MIN or (count < _KEPT_MAX and self._loop.time() >= self._grows_at_s)
-            if not (grows and may_dial) and (previous := self._try_take_idle()):
+            open_count = len(self._open)
+            may_dial = self._dial_count < _DIALS_MAX
+            should_grow = open_count < _CONNECTIONS_MIN or (
+                open_count < _KEPT_MAX and self._loop.time() >= self._next_growth_s
+            )
+            if not (should_grow and may_dial) and (previous := self._try_take_idle()):
                 connection.take_over(previous)
                 break
             if may_dial:
                 await self._dial(connection, token)
                 break
             await self._wait()
+        # A burst can open more than _KEPT_MAX connections. Shrink again by closing an idle one.
         if len(self._open) >= _KEPT_MAX and not self._waiting and (surplus := self._try_take_idle()):
             surplus.abort()
         self._open[connection] = None
@@ -136,15 +161,16 @@ class _NodeSockets:
             self._waiting.pop(woken, None)
 
     async def _dial(self, connection: _ReusableConnection, token: str) -> None:
-        self._dials += 1
-        self._grows_at_s = self._loop.time() + _GROWTH_PAUSE_S
+        self._dial_count += 1
+        self._next_growth_s = self._loop.time() + _GROWTH_PAUSE_S
         try:
             await dial(lambda: connection, connection.address, tls=client_tls(self._nodes_ca, token))
         finally:
-            self._dials -= 1
+            self._dial_count -= 1
             self.wake_one()
 
     def _try_take_idle(self) -> _ReusableConnection | None:
+        """Remove and return a connection that its client gives up, or None. Busy ones move to the end of the order."""
         for _ in range(len(self._open)):
             connection, _none = self._open.popitem(last=False)
             if connection.pool.try_give_up(connection):
@@ -154,6 +180,8 @@ class _NodeSockets:
 
 
 class _ReusingPool(ConnectionPool):
+    """The pool of one TokenClient, which gets its sockets from SharedSockets instead of dialling them itself."""
+
     def __init__(self, client: "TokenClient", timeouts: SilenceTimeouts, **options: Any) -> None:
         super().__init__(timeouts, **options)
         self._client = client
@@ -171,15 +199,16 @@ class _ReusingPool(ConnectionPool):
 
     async def close(self) -> None:
         await super().close()
-        del self._client  # The client's parts still refer to this pool.
+        del self._client  # Break a reference cycle: the client's parts still refer to this pool.
 
     def try_give_up(self, connection: _ReusableConnection) -> bool:
+        """Forget an idle connection, so that another client can take it over. Return False if it is still needed."""
         if not connection.is_open or not connection.is_idle or connection.address in self._opening:
             return False
         if self._client.shared.is_in_use(self._client) and self._loop.time() < connection._heard_at + _RESERVED_S:
             return False
-        for address, one in list(self._open.items()):
-            if one is connection or not one.is_open:
+        for address, pooled in list(self._open.items()):
+            if pooled is connection or not pooled.is_open:
                 del self._open[address]
         # A client without connections does nothing in the background, so thousands of them cost only memory.
         if not self._open:
@@ -198,17 +227,18 @@ class SharedSockets:
         self.rng: Final = Random()
 
     def offer_idle(self) -> None:
-        """Call this when a client is no longer in use."""
+        """Wake one waiting client for each node. Call this when a client is no longer in use."""
         for node in self.nodes.values():
             node.wake_one()
 
 
 class _SharingRouter(Router):
-    """Takes a new leader that another client has found as a hint. Its failures stay its own."""
+    """A router that also tries the leader that another client has found. It does not share its failures."""
 
     def __init__(self, addresses: list[str], shared: SharedSockets) -> None:
         super().__init__(addresses, shared.rng)
         self._shared = shared
+        # The value of `shared.leader` that this router has last read or written.
         self._last_hint: str | None = None
 
     def record_leader(self, address: str) -> None:
@@ -218,9 +248,10 @@ class _SharingRouter(Router):
         super().record_leader(address)
 
     def take_hint(self) -> None:
+        """Adopt the shared leader if it has changed since this router last saw it."""
         if self._shared.leader is not None and self._shared.leader != self._last_hint:
             self._last_hint = self._shared.leader
-            self.accept_leader_hint(self._last_hint, by="")
+            self.accept_leader_hint(self._last_hint, by="")  # The hint comes from no node.
 
     def choose(self, tried: Container[str], *, wants_leader: bool) -> str | None:
         self.take_hint()
@@ -228,7 +259,7 @@ class _SharingRouter(Router):
 
 
 class TokenClient(RecordClient):
-    """A client whose connections come from the other clients of `shared`, and go to them when it is idle."""
+    """The client of one token. It takes over idle connections from the other clients of `shared`, and they from it."""
 
     _router: _SharingRouter
 
@@ -248,13 +279,13 @@ class TokenClient(RecordClient):
 
     async def check_token(self) -> None:
         """Raise Rejected if the nodes refuse the token, or another ClientError if they do not judge it."""
-        # A random node may be far away, or may not know a new token yet.
+        # Ask the leader first, because a random node may be far away, or may not know a new token yet.
         self._router.prefer([self.shared.leader] if self.shared.leader else [])
         try:
             # Every role may ask this, and unlike the status its cost does not grow with the number of tokens.
             await self.members()
         except Rejected as error:
-            # The text reaches HTTP callers, who know it with this beginning.
+            # The text begins with the method's name and reaches HTTP callers, who expect it to begin with "status".
             raise Rejected(str(error).replace("members", "status", 1), code=error.code) from error
         finally:
             self._router.prefer([])

@@ -24,10 +24,10 @@ def to_datetime(time_ns: int) -> datetime:
 
 def to_nanoseconds(time: datetime) -> int:
     """Return a datetime as a ledger time, such as an import's `timestamp`. Raises Rejected if it has no time zone."""
-    return _since_epoch(time, "time")
+    return _nanoseconds_since_epoch(time, "time")
 
 
-def _since_epoch(time: datetime, field: str) -> int:
+def _nanoseconds_since_epoch(time: datetime, field: str) -> int:
     if not isinstance(time, datetime) or time.utcoffset() is None:
         raise invalid(field, f"found {time!r}, expected a datetime with a time zone, such as datetime.now(UTC)")
     return (time - _EPOCH) // timedelta(microseconds=1) * 1000
@@ -36,11 +36,11 @@ def _since_epoch(time: datetime, field: str) -> int:
 def time_bound(time: int | datetime, field: str, *, is_end: bool) -> int:
     """Return the start or the inclusive end of a query's period in nanoseconds. Only a datetime is converted.
 
-    An end is rounded up to the last nanosecond of its microsecond. So a record is included if the end is
-    `to_datetime(record.timestamp)`.
+    With `is_end`, a datetime is rounded up to the last nanosecond of its microsecond. So a record is included if the
+    end is `to_datetime(record.timestamp)`. `field` names the argument in an error or a warning.
     """
     if isinstance(time, datetime):
-        return min(max(_since_epoch(time, field) + 999 * is_end, 0), TIME_MAX)
+        return min(max(_nanoseconds_since_epoch(time, field) + 999 * is_end, 0), TIME_MAX)
     if type(time) is int and (time in _SECONDS or time in _MILLISECONDS):
         warn(f"{field} is in nanoseconds, so {time} is on 1 January 1970. Pass a datetime")
     return time
@@ -50,6 +50,7 @@ def in_nanoseconds(query: TimedQuery) -> TimedQuery:
     """Return the query with its datetimes converted to nanoseconds. A value of another type is returned as it is."""
     if isinstance(query, BalancesQuery):
         return replace(query, at=time_bound(query.at, "query.at", is_end=True))
+    # (0, TIME_MAX) is the default period, which needs no conversion.
     if not isinstance(query, (AccountQuery, TransferQuery)) or (query.time_from, query.time_to) == (0, TIME_MAX):
         return query
     return replace(

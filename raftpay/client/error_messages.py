@@ -1,4 +1,8 @@
-"""Words the errors of requests that have failed. retries.py decides which error is raised."""
+"""Builds the messages of the errors that a failed request raises. retries.py decides which error that is.
+
+A message has two parts: what went wrong, and the *advice*, which says whether the request may have happened and what to
+do next.
+"""
 
 import re
 from typing import Final
@@ -43,6 +47,7 @@ class FailedAttempts(Struct):
     _quoted: _NodeFailure | None = None
     # The most informative error that a node has replied with. The final error quotes it after "answered".
     _refusal: _NodeFailure | None = None
+    # Why a node was last skipped for serving the wrong ledger, or None if none was.
     _skip_reason: str | None = None
     # The addresses that could not be reached when they were last tried.
     _unreachable: frozenset[str] = frozenset()
@@ -60,6 +65,7 @@ class FailedAttempts(Struct):
         self.latest = self._skip_reason
 
     def add_refusal(self, address: str, error: RpcError) -> None:
+        """Record that a node has replied with an error."""
         refusal = _NodeFailure(address=address, text=_describe(error))
         self.latest = str(refusal)
         self._unreachable -= {address}
@@ -78,7 +84,7 @@ class FailedAttempts(Struct):
         return self._refusal
 
     def summary(self, method: str, reason: str | None, *, sent_count: int, node_count: int) -> str:
-        """Say what went wrong. `reason` is why the request ends, unless that is its latest failure.
+        """Say what went wrong. `reason` is why the request ends, or None if it ends because of its latest failure.
 
         For example: "create_transfers: no answer within 5 s; 2 of 3 nodes cannot be reached, so a majority may be down;
         a:1 answered not_leader: no leader is known; last from c:1: connection refused (sent 4 times)".
@@ -111,6 +117,7 @@ def too_busy_for(deadline_s: float) -> str:
 
 
 def unknown_outcome_advice(method: str, kind: RetryKind, *, was_latest_refused: bool) -> str:
+    """Return the advice of an OutcomeUnknown. With `was_latest_refused`, only an earlier attempt is in doubt."""
     subject = "But an earlier attempt" if was_latest_refused else "It"
     if kind is RetryKind.NOT_IDEMPOTENT:
         where = OPERATIONS[method].look_at
@@ -132,6 +139,7 @@ def rejection_of(error: RpcError, *, method: str, address: str) -> Rejected:
     # For example, "events[2].amount" in "create_transfers+echo" becomes "transfers[2].amount".
     argument = method.removeprefix("create_").partition("+")[0]
     field = re.sub("^events", argument, error.field)
+    # A restore has lost the caller's cursor in the change stream, and the node says where to go on.
     if isinstance(error.rewind, tuple):
         cursor, sequence = error.rewind
         return CursorLost(text, field=field, rewind_to=cursor, sequence=sequence)

@@ -1,4 +1,9 @@
-"""Outcome and Outcomes, which the client's write calls return, and the tables that decode result numbers."""
+"""Outcome and Outcomes, which the client's write calls return, and the tables that decode result numbers.
+
+An *event* is one account, transfer or transaction of a write. A node answers a request with the timestamp of its first
+event, and one byte for each event, the *result number*. Each further account or transfer is one nanosecond later.
+Outcomes keeps this compact form, and builds an Outcome only when one is asked for.
+"""
 
 import re
 from bisect import bisect_right
@@ -88,7 +93,10 @@ class _RefusedRepeat(Outcome[OutcomeKind], frozen=True, gc=False):
 
 
 class _RefusedPartialCapture(Outcome[OutcomeKind], frozen=True, gc=False):
-    """A refusal that has spent its id only because the transfer had KEEP_REST. It passes for a plain Outcome."""
+    """A refusal that has spent its id only because the transfer had KEEP_REST, so its `retry` advice differs.
+
+    It compares, hashes and prints like a plain Outcome.
+    """
 
     def _advice(self) -> RetryAdvice:
         return retry_advice(self.result, flags=TransferFlag.KEEP_REST)
@@ -116,6 +124,7 @@ class ResultTable(Generic[ResultKind]):
         self.members: Final[tuple[ResultKind, ...]] = tuple(sorted(kind, key=int))
         assert [int(member) for member in self.members] == list(range(len(self.members)))
         self._known: Final = bytes(range(len(self.members)))
+        # The numbers of the results that mean success, and a pattern that finds any other number in a reply.
         self.ok: Final = bytes(int(member) for member in self.members if member.is_ok)
         self.refusal: Final = re.compile(b"[^%b]" % re.escape(self.ok))
 
@@ -128,6 +137,7 @@ class ResultTable(Generic[ResultKind]):
         return self.members[number] if 0 < number < len(self.members) else None
 
     def unknown_in(self, numbers: bytes) -> bytes:
+        """Return those of the result numbers that this release does not know."""
         return numbers.translate(None, self._known)
 
 
@@ -150,21 +160,27 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         """`parts` has a pair for each request: the timestamp of its first event, and its result numbers."""
         self._table = table
         self._parts = parts
+        # creation.py fills in the next three fields if an event was refused. `_are_repeats` says that the events were
+        # marked as sent again after a loss.
         self._are_repeats = False
         # The flags of the refused transfers that have any, by position.
         self._flags: dict[int, int] = {}
+        # For the events with `id_already_failed`, by position: the result with which the id was first refused.
         self._reasons: dict[int, ResultKind | None] = {}
+        # `_starts` has the position at which each part begins.
         if len(parts) == 1:
             self.numbers = parts[0][1]
             self._starts = [0]
         else:
             self.numbers = b"".join(numbers for _, numbers in parts)
             self._starts = [0, *accumulate(len(numbers) for _, numbers in parts)]
+        # Nothing is left after stripping the successes only if all results are successes.
         self.are_ok: Final = not self.numbers.lstrip(table.ok)
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        """Load a pickle. That of an earlier release lacks some slots, and the first release had others."""
+        """Load a pickle, even one from an earlier release, which may lack some of the slots."""
         slots = state[1]
+        # The first release stored the parts in other slots.
         if "_timestamps" in slots:
             numbers = slots["_numbers"]
             parts = [numbers[start:end] for start, end in pairwise([*slots["_starts"], len(numbers)])]
@@ -174,6 +190,7 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
             setattr(self, name, value)
 
     def _make(self, result: ResultKind, timestamp: int, position: int) -> Outcome[ResultKind]:
+        """Build the Outcome of one event, as the subclass that gives the right advice after a refusal."""
         flags = self._flags.get(position, 0)
         kind: type[Outcome[ResultKind]] = Outcome
         if self._are_repeats and retry_advice(result, flags=flags, is_repeat=True) == "same_id":
@@ -185,10 +202,10 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
         """Yield the position and the Outcome of each refused event."""
         members = self._table.members
-        find = self._table.refusal.finditer
+        find_refusals = self._table.refusal.finditer
         for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
-            for found in find(numbers):
-                offset = found.start()
+            for match in find_refusals(numbers):
+                offset = match.start()
                 yield start + offset, self._make(members[numbers[offset]], timestamp + offset, start + offset)
 
     def raise_for_refusal(self) -> Self:
@@ -197,7 +214,7 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         The error names the first event that failed for its own reason, rather than because its linked chain failed.
         """
         if not self.are_ok:
-            position, outcome = min(self.refused(), key=lambda one: one[1].result.name == "LINKED_EVENT_FAILED")
+            position, outcome = min(self.refused(), key=lambda refusal: refusal[1].result.name == "LINKED_EVENT_FAILED")
             raise Refused(f"event {position}: {outcome._describe()}", outcome, position)
         return self
 

@@ -2,7 +2,9 @@
 
 Fields and flags are stored by name, so that every later release can read them. Fields with default values are left out,
 so an older release can read any request that uses no newer feature. Amounts and times are strings, because many JSON
-tools round large integers.
+tools round large integers. For example:
+
+    {"type":"transfer","id":"t1","debit_account":"a","credit_account":"b","amount":"500","flags":["pending"]}
 """
 
 import json
@@ -20,7 +22,8 @@ _TYPES: Final[dict[str, type[Account | Transfer | Transaction]]] = {
     "transaction": Transaction,
 }
 _FLAGS: Final[dict[type, type[AccountFlag | TransferFlag]]] = {Account: AccountFlag, Transfer: TransferFlag}
-_LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
+# The fields of a Transaction that are lists, with the type of their items.
+_ITEM_TYPES: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
 _LARGE_INTEGERS: Final = ("amount", "overdraft_limit", "timestamp", "balance_min", "balance_max")
 
 
@@ -33,7 +36,7 @@ def to_json(request: Account | Transfer | Transaction) -> str:
     if type(request) not in _TYPES.values():
         raise invalid("request", f"found {name}, expected an Account, a Transfer or a Transaction; see to_jsonable")
     check_fields(request)
-    return json.dumps({"type": name.lower(), **_values_of(request)}, separators=(",", ":"))
+    return json.dumps({"type": name.lower(), **_to_fields(request)}, separators=(",", ":"))
 
 
 def from_json(text: str | bytes) -> Account | Transfer | Transaction:
@@ -41,7 +44,7 @@ def from_json(text: str | bytes) -> Account | Transfer | Transaction:
     try:
         fields = msgspec.json.decode(text, type=dict[str, Any])
         kind = _TYPES[fields.pop("type", None)]
-        request: Account | Transfer | Transaction = _struct_of(kind, fields)
+        request: Account | Transfer | Transaction = _from_fields(kind, fields)
     except KeyError as error:
         raise invalid("text", f"found the unknown type, field or flag {error}. Did a later release write it?") from None
     except (ValueError, TypeError) as error:
@@ -49,14 +52,15 @@ def from_json(text: str | bytes) -> Account | Transfer | Transaction:
     return request
 
 
-def _values_of(struct: Struct) -> dict[str, object]:
+def _to_fields(struct: Struct) -> dict[str, object]:
+    """Return the fields of a struct that differ from their defaults, as JSON values."""
     fields: dict[str, object] = {}
     for field in fields_of(type(struct)):
         value = getattr(struct, field.name)
-        if value == field.default or (field.name in _LISTS and not value):
+        if value == field.default or (field.name in _ITEM_TYPES and not value):
             continue
-        if field.name in _LISTS:
-            value = [_values_of(item) for item in value]
+        if field.name in _ITEM_TYPES:
+            value = [_to_fields(item) for item in value]
         elif field.name == "flags":
             value = _flag_names(_FLAGS[type(struct)], value)
         elif field.name in _LARGE_INTEGERS and value is not None:
@@ -72,13 +76,17 @@ def _flag_names(kind: type[AccountFlag | TransferFlag], bits: int) -> list[str]:
     return list(known)
 
 
-def _struct_of(kind: type[Struct], fields: dict[str, Any]) -> Any:
+def _from_fields(kind: type[Struct], fields: dict[str, Any]) -> Any:
+    """Build a struct from its JSON fields. Raises KeyError for an unknown field or flag."""
     types = {field.name: field.type for field in fields_of(kind)}
     values: dict[str, object] = {}
     for name, value in fields.items():
-        if name in _LISTS:
-            values[name] = [_struct_of(_LISTS[name], item) for item in msgspec.convert(value, list[dict[str, Any]])]
+        if name in _ITEM_TYPES:
+            values[name] = [
+                _from_fields(_ITEM_TYPES[name], item) for item in msgspec.convert(value, list[dict[str, Any]])
+            ]
         elif name == "flags" and name in types:
+            # The set keeps a flag that is named twice from being added twice.
             values[name] = sum({_FLAGS[kind][flag.upper()].value for flag in msgspec.convert(value, list[str])})
         else:
             is_text = name in _LARGE_INTEGERS and isinstance(value, str)

@@ -1,8 +1,14 @@
 """Chooses the node that a request goes to, from what the client knows of the members and the leader. It does no I/O.
 
-`Destination` says which nodes may answer. A long query first tries a follower (connections/read_routing.py).
-A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. Every request
-tries the cluster that serves the ledger before the other one. retries.py decides what a failed attempt means.
+`Destination` says which nodes may answer a request. A request for the leader goes to the supposed leader first.
+Otherwise the nodes take turns, in this order of preference:
+
+1. the nodes in the client's zone, if any node may answer the request;
+2. the nodes of the cluster that serves the ledger, as opposed to a standby or a replaced cluster;
+3. the other nodes;
+4. the last resort: usually the members whose addresses the user did not give.
+
+A long query first tries a follower (connections/read_routing.py). retries.py decides what a failed attempt means.
 """
 
 import logging
@@ -38,6 +44,7 @@ class Destination(Enum):
 
     @classmethod
     def of_call(cls, operation: object, request: object, read: Read) -> "Destination":
+        """Return which nodes may answer a call. Queries about the cluster, such as `status`, need no leader."""
         if isinstance(operation, Write):
             return cls.LEADER
         if isinstance(request, ReadRequest) or read == "local":
@@ -54,9 +61,11 @@ class RoutedRequest(Protocol):
 
 
 class MemberAddresses(Protocol):
-    """The addresses that the nodes' handshakes have named. KnownClusters explains them (connections/live_ledger.py)."""
+    """The client addresses that the nodes' handshakes have named (KnownClusters in connections/live_ledger.py)."""
 
+    # The current members of all known clusters.
     members: list[str]
+    # The addresses that used to belong to a member, but no longer do.
     former: set[str]
 
     @property
@@ -86,6 +95,7 @@ class Router:
         self.leader: str | None = None
         # Called when `leader` is set to a node that has only answered a query, and so may be a follower.
         self.on_unverified_leader: Callable[[], None] = lambda: None
+        # The node that last replied as leader. It serves only to log a change.
         self._last_leader: str | None = None
         # The requests that have asked every node without finding the leader. Only the first of them keeps asking.
         self._searchers: dict[RoutedRequest, None] = {}
@@ -104,8 +114,8 @@ class Router:
     def update_addresses(self, clusters: MemberAddresses) -> None:
         """Update the addresses to those of the current members, plus those that the user gave.
 
-        Addresses that the user did not give are tried last. But if the user gave removed members, those are last
-        instead.
+        The addresses that the user did not give become the last resort. But if some of the user's addresses belong to
+        removed members, those become the last resort instead.
         """
         given_but_removed = clusters.former.intersection(self._given)
         self.addresses = [address for address in self.addresses if address not in clusters.former]
@@ -136,7 +146,10 @@ class Router:
         self._wake_waiting()
 
     def record_query_answer(self, address: str, failed: Container[str]) -> None:
-        """Record that a node has answered a linearizable query, after the nodes in `failed` had not."""
+        """Record that a node has answered a linearizable query, after the nodes in `failed` had not.
+
+        The node may be a follower. So it replaces the supposed leader only if there is none, or if that one has failed.
+        """
         if address == self.leader:
             self.record_leader(address)
         elif self.leader is None or self.leader in failed:
@@ -170,7 +183,7 @@ class Router:
         return [address for address in rotated if address in best]
 
     def _best_untried(self, tried: Container[str], *, wants_leader: bool) -> list[str]:
-        """Return the best group of addresses that has one left."""
+        """Return the untried addresses of the most preferred group that has any."""
         untried = [address for address in self.addresses if address not in tried]
         near = []
         if not wants_leader:
