@@ -24,6 +24,10 @@ An example of rule 3, in which an import sends the huge writes H1 and H2 while a
 
 A slow command (write_queue.py) makes its caller rest just as a long step does. While a caller rests, its large writes
 stay in the queue for the log.
+
+A query runs as a generator. A *step* is its work between two yields, or the decoding of a large request. A *slice* is a
+run of steps without giving the loop back. query_scheduler.py, rpc/rpc_server.py and write_queue.py ask this module how
+long to run or wait, and report what their work has cost.
 """
 
 import asyncio
@@ -45,8 +49,10 @@ RECENT_S: Final = 2.0
 SLOW_COMMAND_S: Final = 0.1
 # A rest is much shorter than the silence after which a client gives up its connection.
 REST_S_MAX: Final = 1.0
+# A request above this size is huge (rule 3).
 HUGE_BYTES: Final = MIB
-# A huge request waits until this long after the write before it was last seen unanswered, or first seen answered.
+# A huge request is delayed by this much each time that the awaited write is checked. The last such delay begins when
+# that write is first seen to be answered.
 _HUGE_INTERVAL_S: Final = 0.02
 
 
@@ -62,21 +68,25 @@ class PaymentPriority:
         # Slices are timed with this clock, because that of uvloop counts whole milliseconds.
         is_uvloop = type(self._loop).__module__.startswith("uvloop")
         self.now_s = time.monotonic if is_uvloop else self._loop.time
-        # The newest index that was seen, and when it was first seen.
+        # The newest index that was seen, and when it was first seen. The time is None until the log has grown.
         self._index = last_index()
-        self._grown_s: float | None = None
+        self._log_grown_s: float | None = None
         # The time at which each resting connection may go on, and the latest such time for each caller.
         self._connection_rest_ends_s: dict[CallerConnection, float] = {}
         self._caller_rest_ends_s: dict[str, float] = {}
+        # When the last of all rests ends, or None if nobody has rested yet.
         self._last_rest_end_s: float | None = None
-        # When the latest small write arrived.
-        self._paid_s: float | None = None
-        # The write that the next huge request waits for: first H1 of the example, and then P.
+        # When the latest small write arrived, or None if none has.
+        self._last_small_write_s: float | None = None
+        # The write that the next huge request waits for, or None. That is first the previous huge write, and then the
+        # payment behind it (H1 and then P in the module's example).
         self._awaited: Call | None = None
         # The time from which the next huge request may be decoded.
-        self._huge_from_s: float | None = None
-        # P of the example: the last small write that came during the latest huge one, or the first just after it.
+        self._huge_allowed_from_s: float | None = None
+        # The payment to await once the huge write is answered: the last small write that arrived while the huge one was
+        # unanswered, or the first just after it.
         self._payment: Call | None = None
+        # True while a newly arrived small write would become `_payment`.
         self._may_replace_payment = False
 
     def _has_log_grown_within(self, span_s: float) -> bool:
@@ -84,8 +94,8 @@ class PaymentPriority:
         now_s = self._loop.time()
         if (index := self._last_index()) != self._index:
             self._index = index
-            self._grown_s = now_s
-        return self._grown_s is not None and now_s - self._grown_s < span_s
+            self._log_grown_s = now_s
+        return self._log_grown_s is not None and now_s - self._log_grown_s < span_s
 
     @property
     def slice_s(self) -> float:
@@ -95,18 +105,20 @@ class PaymentPriority:
     def has_payers(self) -> bool:
         """Return whether this node leads and has recently been sent a small write."""
         now_s = self._loop.time()
-        return self._paid_s is not None and now_s - self._paid_s < RECENT_S
+        return self._last_small_write_s is not None and now_s - self._last_small_write_s < RECENT_S
 
     def note_write(self, call: Call, *, is_small: bool) -> None:
-        """Record that a write has been decoded and checked."""
+        """Record that a write has been decoded and checked, for rule 3. A small write counts as a payment."""
         if call.size_bytes > HUGE_BYTES:
             self._awaited = call if self.has_payers else None
             self._payment = None
             self._may_replace_payment = True
         elif is_small:
-            self._paid_s = self._loop.time()
-            self._poll_awaited(self._paid_s)
-            is_huge_delayed = self._huge_from_s is not None and self._paid_s < self._huge_from_s
+            self._last_small_write_s = self._loop.time()
+            self._poll_awaited(self._last_small_write_s)
+            is_huge_delayed = (
+                self._huge_allowed_from_s is not None and self._last_small_write_s < self._huge_allowed_from_s
+            )
             if self._may_replace_payment and is_huge_delayed:
                 self._payment = call
                 self._may_replace_payment = self._awaited is not None
@@ -114,7 +126,7 @@ class PaymentPriority:
     def _poll_awaited(self, now_s: float) -> None:
         """Delay the next huge request for the awaited write, and stop awaiting that write if it is answered."""
         if self._awaited is not None:
-            self._huge_from_s = now_s + _HUGE_INTERVAL_S
+            self._huge_allowed_from_s = now_s + _HUGE_INTERVAL_S
             if not self._awaited.is_open:
                 self._awaited = None
 
@@ -129,16 +141,17 @@ class PaymentPriority:
             self._may_replace_payment = False
         now_s = self._loop.time()
         self._poll_awaited(now_s)
-        huge_delay_s = 0.0 if self._huge_from_s is None else self._huge_from_s - now_s
+        huge_delay_s = 0.0 if self._huge_allowed_from_s is None else self._huge_allowed_from_s - now_s
         return max(self.rest_s(connection), huge_delay_s)
 
     def charge(self, connection: CallerConnection, took_s: float) -> None:
-        """Record that a step of this connection's work has just ended, and has taken this long."""
+        """Record that a step of this connection's work has just ended after `took_s`. A long one earns a rest."""
         if took_s <= COSTLY_S or not self._has_log_grown_within(RECENT_S):
             return
         now_s = self._loop.time()
         name = connection.caller.name
         step_began_s = now_s - took_s
+        # Forget the rests that had ended before this step began. The remaining callers count as costly.
         rest_ends_s = {caller: end_s for caller, end_s in self._caller_rest_ends_s.items() if end_s > step_began_s}
         self._caller_rest_ends_s = rest_ends_s
         # If another connection of the caller was resting, count this step as if it had begun after that rest.

@@ -4,9 +4,10 @@ A query is a generator. A *turn* advances the first query of one connection by o
 what happens next:
 
 - None: the connection queues for another turn.
-- A `DiskJob`: the connection gets no turn until a thread has run the job. If the job is a `PageWait`, the disk also
-  fetches the pages of the connection's next queries.
-- `LongWork`: the query leaves its connection's queue, and queues behind the others with that kind of work.
+- A `DiskJob`: the connection gets no turn until a thread has run the job. If the job is a `PageWait`, which waits for
+  pages of history files, the disk also fetches the pages of the connection's next queries.
+- `LongWork`, which announces slow work such as building an index: the query leaves its connection's queue, and queues
+  behind the others with that kind of work.
 
 So the queries of a connection run in order, with two exceptions. A query with long work lets the later ones pass, and
 so does a lookup of a few balances that needs the disk. An exception in a query fails only that query.
@@ -39,14 +40,15 @@ class PendingQuery:
     steps: Iterator[DiskJob | None]
     # Whether it may load more than LIGHT_ROWS_MAX rows. Any other query is called light.
     is_heavy: bool = False
-    # Its arguments for `PageWait.add`, or None if it has no pages to fetch in advance.
+    # What it will read of an account's history, for `PageWait.add` to prefetch. None if there is nothing to prefetch.
     wanted: object = None
     # Whether it looks up current balances.
     is_balance: bool = False
 
 
-# The longest pause that a slice of queries makes after it has overrun its time.
+# The longest pause that follows a slice which has overrun its time.
 _PAUSE_S_MAX: Final = 0.005
+# A query that loads at most this many rows is light. Any other is heavy.
 LIGHT_ROWS_MAX: Final = 32
 # At most this many of a caller's queries with more than LIGHT_ROWS_MAX rows run at the same time.
 HEAVY_MAX: Final = 4
@@ -64,7 +66,7 @@ class QueryScheduler:
     """Runs queries a little at a time, taking turns among callers. `name` is this node's name, for error messages.
 
     `counts` and `sizes` total each caller's unanswered queries. `update_counts` can add queries that wait elsewhere.
-    A scheduler shares those totals with `counted_with`.
+    If `counted_with` is given, this scheduler adds to that scheduler's totals instead of keeping its own.
 
     admission.py has a scheduler of its own, whose queries are the checks of writes.
     """
@@ -88,11 +90,12 @@ class QueryScheduler:
         # The lookups of balances that have left their connection's queue to wait for the disk.
         self._waiting_aside: list[PendingQuery] = []
         # Whether `_run_slice` is scheduled or running.
-        self._is_due = False
+        self._is_slice_scheduled = False
         self.counts: FairShare = FairShare() if counted_with is None else counted_with.counts
         self.sizes: FairShare = FairShare() if counted_with is None else counted_with.sizes
         # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
         self.interruption_count = 0
+        # How many slices have begun. A slice is a run of turns without giving the event loop back.
         self.slice_count = 0
 
     @property
@@ -138,8 +141,8 @@ class QueryScheduler:
         if connection not in self._queues:
             return  # The scheduler was closed while the connection waited.
         self._ready.setdefault(name, deque()).append(connection)
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_slice_scheduled:
+            self._is_slice_scheduled = True
             self._loop.call_soon(self._run_slice)
 
     def close(self) -> None:
@@ -165,6 +168,7 @@ class QueryScheduler:
             if connections:
                 self._ready[name] = connections
 
+            # A connection whose last step was long must wait for a while, so that payments can pass.
             if rest_s := self._priority.rest_s(connection):
                 self._loop.call_later(rest_s, self._make_ready, name, connection)
                 continue
@@ -172,7 +176,7 @@ class QueryScheduler:
             step = self._run_step(queue[0])
             # While nobody else waits for a turn, go straight on from one light query of the connection to its next.
             while step is _DONE and not self._ready:
-                if not _are_light(queue, name) or self._now_s() >= end_s:
+                if not _can_run_next_directly(queue, name) or self._now_s() >= end_s:
                     break
                 self.update_counts(queue.popleft().call, -1)
                 step = self._run_step(queue[0])
@@ -186,8 +190,8 @@ class QueryScheduler:
             self._priority.charge(connection, now_s - begun_s)
             if now_s >= end_s:
                 break
-        self._is_due = bool(self._ready)
-        if self._is_due:
+        self._is_slice_scheduled = bool(self._ready)
+        if self._is_slice_scheduled:
             self._schedule_next_slice(end_s)
 
     def _suspend(
@@ -203,7 +207,7 @@ class QueryScheduler:
             self._finish(queue)
         else:
             if isinstance(step, PageWait):
-                self._share(step, queue, end_s)
+                self._share_page_wait(step, queue, end_s)
             self._run_job(step, partial(self._make_ready, name, connection))
 
     def _schedule_next_slice(self, end_s: float) -> None:
@@ -217,7 +221,11 @@ class QueryScheduler:
             self._loop.call_soon(self._run_slice)
 
     def _try_wait_aside(self, job: DiskJob, query: PendingQuery) -> bool:
-        """Run the job of a light lookup of balances, and queue the lookup anew after it. Return False for others."""
+        """Let a light lookup of balances wait for its disk job outside its queue, so that later queries can pass it.
+
+        The lookup joins the queue again when the job is done. Return False, and do nothing, for any other query, or if
+        too many lookups wait like this already.
+        """
 
         def resume() -> None:
             if query in self._waiting_aside:
@@ -231,7 +239,7 @@ class QueryScheduler:
         self._run_job(job, resume)
         return True
 
-    def _share(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
+    def _share_page_wait(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
         """Add the pages that the queue's later queries will need to the first query's wait, until `end_s`."""
         for query in islice(queue, 1, _SHARING_MAX):
             if self._now_s() >= end_s:
@@ -300,16 +308,16 @@ class QueryScheduler:
                 call.refuse(QUERY_LACKS_HISTORY, f"{error}. Ask another node, or try again")
             return
         if isinstance(error, StorageError):
-            found = error.found
-            log_line(logger, logging.ERROR, "query failed: corrupt data", error=found)
+            reason = error.found
+            log_line(logger, logging.ERROR, "query failed: corrupt data", error=reason)
         else:
-            found = str(error)
+            reason = str(error)
             logger.error("query failed", exc_info=error)
         if call.is_open:
-            call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {found}")
+            call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {reason}")
 
 
-def _are_light(queue: deque[PendingQuery], name: str) -> bool:
+def _can_run_next_directly(queue: deque[PendingQuery], name: str) -> bool:
     """Return whether the first two queries of a connection are light, and the second is still of the caller `name`."""
     if len(queue) < 2 or queue[0].is_heavy or queue[1].is_heavy:
         return False

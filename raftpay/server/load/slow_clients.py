@@ -12,9 +12,10 @@ from raftpay.config import LimitsConfig
 from raftpay.server.rpc.callers import Caller
 from raftpay.server.rpc.calls import OVERLOADED, PROTOCOL
 
+# The RPC server calls `SlowClientGuard.look` at this interval.
 CHECK_INTERVAL_S: Final = 1.0
 # A caller can always keep this many connections with unread replies until they time out, even if memory is short.
-_SLOW_READERS: Final = 2
+_SLOW_READERS_KEPT: Final = 2
 
 
 class WatchedConnection(Protocol):
@@ -31,9 +32,13 @@ class WatchedConnection(Protocol):
     @property
     def unsent_bytes(self) -> int: ...
 
-    def hang_up(self, code: str, message: str) -> None: ...
+    def hang_up(self, code: str, message: str) -> None:
+        """Send the client an error that says why, and close the connection."""
+        ...
 
-    def abort(self) -> None: ...
+    def abort(self) -> None:
+        """Close the connection at once, and drop its unsent replies."""
+        ...
 
 
 class SlowClientGuard:
@@ -57,21 +62,23 @@ class SlowClientGuard:
     def received(self, client: WatchedConnection, part_bytes: int, *, is_new: bool, now_s: float) -> None:
         """Record the size of a client's incomplete message, and disconnect clients if all such messages take too much.
 
-        `is_new` says that the previous message was completed, which restarts the timeout.
+        `part_bytes` is 0 if no message is incomplete. `is_new` says that the previous message was completed, which
+        restarts the timeout.
         """
-        since_s, before = self._incomplete.pop(client, (now_s, 0))
-        self._incomplete_bytes += part_bytes - before
+        since_s, previous_bytes = self._incomplete.pop(client, (now_s, 0))
+        self._incomplete_bytes += part_bytes - previous_bytes
         if part_bytes:
             self._incomplete[client] = now_s if is_new else since_s, part_bytes
             while self._incomplete_bytes > (limit := self._limits.waiting_bytes_max):
-                self._end_wait(
-                    _connections_of_top_caller({one: size for one, (_, size) in self._incomplete.items()})[0],
+                self._disconnect(
+                    _connections_of_top_caller({other: size for other, (_, size) in self._incomplete.items()})[0],
                     OVERLOADED,
                     f"incomplete messages take more than {limit} bytes here (waiting_bytes_max), and this one has "
                     "stalled longest; send it again",
                 )
 
     def stopped_reading(self, client: WatchedConnection, now_s: float) -> None:
+        """Record that replies to this client are piling up, which starts their timeout."""
         self._unread[client] = now_s, client.unsent_bytes
 
     def limit_replies(self) -> None:
@@ -79,7 +86,7 @@ class SlowClientGuard:
         sizes = {client: client.unsent_bytes for client in self._unread}
         while sum(sizes.values()) > self._limits.waiting_bytes_max // 2:
             oldest, *others = _connections_of_top_caller(sizes)
-            if len(others) < _SLOW_READERS:
+            if len(others) < _SLOW_READERS_KEPT:
                 break
             del sizes[oldest]
             self.forget(oldest)
@@ -97,22 +104,22 @@ class SlowClientGuard:
         timeout_s = self._limits.message_timeout_s
         for client, (since_s, part_bytes) in list(self._incomplete.items()):
             if client.is_held_back:
-                self._incomplete[client] = now_s, part_bytes
+                self._incomplete[client] = now_s, part_bytes  # The node causes this delay, so restart the timeout.
             elif now_s - since_s >= timeout_s:
-                self._end_wait(
+                self._disconnect(
                     client, PROTOCOL, f"a message was incomplete {timeout_s} s after its first byte (message_timeout_s)"
                 )
         self._unread_bytes = 0
-        for client, (since_s, before) in list(self._unread.items()):
+        for client, (since_s, previous_bytes) in list(self._unread.items()):
             unsent = client.unsent_bytes
             self._unread_bytes += unsent
-            if unsent < before:
-                self._unread[client] = now_s, unsent
+            if unsent < previous_bytes:
+                self._unread[client] = now_s, unsent  # The client has read something, so restart the timeout.
             elif now_s - since_s >= timeout_s:
                 self.forget(client)
                 client.abort()
 
-    def _end_wait(self, client: WatchedConnection, code: str, message: str) -> None:
+    def _disconnect(self, client: WatchedConnection, code: str, message: str) -> None:
         self.forget(client)
         client.hang_up(code, message)
 

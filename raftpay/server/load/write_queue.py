@@ -5,6 +5,11 @@ caller's connections share its part equally (self-clocked fair queueing). Small 
 so that a single payment does not wait for a large batch to be applied. One connection can take at most half of the
 queue, and no caller can fill it for the others.
 
+For example, caller A has queued three requests of 100 bytes, and caller B then adds one. A's requests get the turns
+100, 200 and 300, and B's gets 100, so B's request comes before A's second in the fair order.
+
+group_commit.py owns the queue and the throttle. An *event* here is one item of a request, such as a transfer.
+
 WriteThrottle slows down writes that cost much more than their size suggests:
 
 1. While much metadata waits to be sealed (archived to disk), each caller can add only a little more. A post or a
@@ -33,7 +38,8 @@ from raftpay.server.writes.requests import CheckedRequest, build_command, with_c
 from raftpay.wire.fair_share import FairShare
 
 _turn_of: Final = attrgetter("turn")
-# This much of a request includes the id of its first event. Comparing more would make large requests slow.
+# Retries are recognised by this many leading bytes of a request, which include the id of its first event. Comparing
+# more would make large requests slow.
 _HEAD_BYTES: Final = 256
 
 
@@ -54,7 +60,8 @@ class QueuedWrite(Struct, eq=False):
     prefix: str = ""
     # When the write began to wait for a stage (admission.py), if it had to.
     arrived_s: float = 0.0
-    # The targets that needed no history when the write passed the history gate.
+    # The ids of the transfers that the write settles or reverses, and that were in memory when it passed
+    # history_gate.py. They are checked again before the write is logged.
     targets_at_hand: Sequence[str] = ()
 
     def command_alone(self) -> bytes:
@@ -77,7 +84,7 @@ def _head_of(write: QueuedWrite) -> bytes:
 
 
 class _ConnectionUsage(Struct, gc=False):
-    """The totals of one connection's queued requests. `turn` is the queue position of its latest request."""
+    """The totals of one connection's queued requests. `name` is its caller's, and `turn` that of its latest request."""
 
     name: str
     count: int = 0
@@ -114,9 +121,11 @@ class WriteQueue:
     def has_room(self, call: Call, request: CheckedRequest) -> bool:
         """Return whether this request fits into the queue. One connection may take at most half of the space."""
         usage = self._usage.get(call.connection)
+        # Count the connection's queued bytes a second time, which limits it to half of the space.
         needed = request.size_bytes + (0 if usage is None else usage.size_bytes)
         if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
             return True
+        # By those limits there is no room. A caller that stays within an equal share may still add the request.
         counts = FairShare()
         sizes = FairShare()
         name = call.caller.name
@@ -135,6 +144,7 @@ class WriteQueue:
         if usage is None:
             usage = self._usage[connection] = _ConnectionUsage(write.call.caller.name)
             self._connection_counts[usage.name] = self._connection_counts.get(usage.name, 0) + 1
+        # The more connections a caller has in the queue, the more each request costs, so that they share one part.
         cost = max(request.size_bytes, request.heavy_kib * KIB) * self._connection_counts[usage.name]
         usage.turn = write.turn = max(usage.turn, self._turn) + cost
         usage.count += 1
@@ -145,6 +155,7 @@ class WriteQueue:
 
     @property
     def has_due(self) -> bool:
+        """Whether the queue has a request that is not held back."""
         return len(self._writes) > len(self.held)
 
     @property
@@ -152,8 +163,11 @@ class WriteQueue:
         small_max = self.small_events_max
         return self.event_count > small_max and any(write.request.weight > small_max for write in self._writes)
 
-    def hold_repeats(self, in_flight: Iterable[Sequence[QueuedWrite]]) -> None:
-        """Hold back the requests that begin like one in these commands, and later requests of their connections."""
+    def hold_back_retries(self, in_flight: Iterable[Sequence[QueuedWrite]]) -> None:
+        """Hold back likely retries of the requests in flight, and the later requests of the same connections.
+
+        A request counts as a retry if its first _HEAD_BYTES equal those of a request in flight.
+        """
         heads = {_head_of(write) for batch in in_flight for write in batch}
         connections = set[CallerConnection]()
         for write in self._writes:
@@ -170,26 +184,28 @@ class WriteQueue:
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
             return self.take_all()
         due = (write for write in self._writes if write not in self.held)
-        large = {write.call.connection for write in due if write.request.weight > self.small_events_max}
-        return self._take(events_max, size_bytes_max, large or set(self._usage), only_small=False)
+        connections_with_large = {
+            write.call.connection for write in due if write.request.weight > self.small_events_max
+        }
+        return self._take(events_max, size_bytes_max, connections_with_large or set(self._usage), only_small=False)
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """Remove and return as many small requests as fit, except those behind a large one of the same connection."""
         return self._take(events_max, size_bytes_max, set(self._usage), only_small=True)
 
     def _take(
-        self, events: int, size_bytes: int, connections: set[CallerConnection], *, only_small: bool
+        self, events_left: int, bytes_left: int, connections: set[CallerConnection], *, only_small: bool
     ) -> list[QueuedWrite]:
         """Remove and return requests of `connections` in fair order, up to the limits on events and bytes.
 
         Once a request is skipped, its connection is removed from the set, so that its requests keep their order.
         """
         batch: list[QueuedWrite] = []
-        left: deque[QueuedWrite] = deque()
+        remaining: deque[QueuedWrite] = deque()
         for write in sorted(self._writes, key=_turn_of):
             request = write.request
             connection = write.call.connection
-            fits = request.weight <= events and request.size_bytes <= size_bytes
+            fits = request.weight <= events_left and request.size_bytes <= bytes_left
             may_go = fits
             if only_small:
                 may_go = fits and request.weight <= self.small_events_max
@@ -198,14 +214,14 @@ class WriteQueue:
                 may_go = True
             if connection not in connections or not may_go or write in self.held:
                 connections.discard(connection)
-                left.append(write)
+                remaining.append(write)
                 continue
             batch.append(write)
-            events -= request.weight
-            size_bytes -= request.size_bytes
+            events_left -= request.weight
+            bytes_left -= request.size_bytes
             self._turn = max(self._turn, write.turn)
             self._release(write)
-        self._writes = left
+        self._writes = remaining
         return batch
 
     def take_if(self, is_taken: Callable[[QueuedWrite], bool]) -> Iterable[QueuedWrite]:
@@ -230,6 +246,7 @@ class WriteQueue:
         return min((write.queued_s for write in self._writes), default=None)
 
     def _release(self, write: QueuedWrite) -> None:
+        """Subtract a write that leaves the queue from the totals."""
         connection = write.call.connection
         request = write.request
         usage = self._usage[connection]
@@ -277,19 +294,20 @@ class WriteThrottle:
         # The metadata bytes that each caller has added in the current second, which ends at `_renewal_s`.
         self._spent: Counter[str] = Counter()
         self._renewal_s = 0.0
-        # The size of the metadata in memory after the last command, or None while metadata is not throttled.
-        self._stored: int | None = None
+        # The bytes of metadata in memory after the last command, or None while metadata is not throttled.
+        self._stored_bytes: int | None = None
         # The time of each caller's last write.
-        self._wrote_s: dict[str, float] = {}
+        self._last_write_s: dict[str, float] = {}
 
     @property
-    def _is_behind(self) -> bool:
+    def _is_sealing_behind(self) -> bool:
+        """Whether a finished segment of history waits to be sealed, and too much metadata is in memory."""
         return len(self._ledger.boundaries) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
 
     def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
         """Return the requests that must stay in the queue for now, and later requests of the same connections."""
         held = set[QueuedWrite]()
-        is_behind = self._is_behind
+        is_behind = self._is_sealing_behind
         if not is_behind and not self._priority.is_anyone_resting:
             return held
         now_s = self._clock()
@@ -329,22 +347,27 @@ class WriteThrottle:
         """
         now_s = self._clock()
         ledger = self._ledger
-        before = self._stored
-        self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
-        grown = self._stored - before if before and self._stored else 0
+        stored_before = self._stored_bytes
+        self._stored_bytes = (
+            ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_sealing_behind else None
+        )
+        # The growth is known only if metadata was throttled both before and after the command.
+        added_bytes = self._stored_bytes - stored_before if stored_before and self._stored_bytes else 0
         for write in batch:
-            self._wrote_s[write.call.caller.name] = now_s
-            if grown > 0:
-                self._spent[write.call.caller.name] += min(grown, _metadata_bytes_max(write))
+            self._last_write_s[write.call.caller.name] = now_s
+            if added_bytes > 0:
+                self._spent[write.call.caller.name] += min(added_bytes, _metadata_bytes_max(write))
+        # Blame a slow command on the caller of its largest request, but only if other callers are writing too.
         if took_s > SLOW_COMMAND_S and len(self._writers(now_s)) > 1:
             self._priority.charge_command(max(batch, key=lambda write: write.request.weight).call.caller.name, took_s)
 
     def _writers(self, now_s: float) -> Set[str]:
         """Return the names of the callers that have written recently, and forget the others."""
-        self._wrote_s = {name: at_s for name, at_s in self._wrote_s.items() if at_s > now_s - _WRITING_S}
-        return self._wrote_s.keys()
+        self._last_write_s = {name: at_s for name, at_s in self._last_write_s.items() if at_s > now_s - _WRITING_S}
+        return self._last_write_s.keys()
 
 
 def _metadata_bytes_max(write: QueuedWrite) -> int:
+    """Return the most metadata that the write could store, if each row that it may create had the maximum."""
     request = write.request
     return 0 if request.is_plain else (request.event_count + request.successors) * METADATA_BYTES_MAX

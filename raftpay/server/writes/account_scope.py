@@ -5,6 +5,10 @@
 3. It may settle only its own holds and holds in its favour, and reverse only payments that it received
    (ledger/rules/permissions.py).
 4. About another caller's account, a result reveals only whether that account accepted a payment.
+
+service.py calls `scope_violation` for each request of such a caller. The checks here need only the request, or records
+that are passed in. scope_check.py looks those up in the ledger. An *event* is one item of a batch, and its *target* is
+the hold that it settles or the payment that it reverses.
 """
 
 import re
@@ -83,6 +87,7 @@ _decode_batch: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers 
 _decode_conditions: Final = msgspec.msgpack.Decoder(list[Condition]).decode
 # These match the transfer ids that `raftpay pay` generates (see payment_files/ids.py). Callers limited to
 # some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
+# The first pattern is for the transfers that record a file, and _WHOLE_PAYMENT_ID for the file's payments.
 _START_OF_REGISTER_ID: Final = r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}"
 _FILE_HASH: Final = "[0-9a-f]{" + str(FILE_HASH_LENGTH) + "}"
 _WHOLE_PAYMENT_ID: Final = _FILE_HASH + r":\d+:\d+$"
@@ -96,6 +101,7 @@ _ISO_MESSAGE_ID: Final = re.compile(r"iso:(?P<account>.*):[0-9a-f]{16}(:[0-9]{1,
 RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
 # The internal accounts in which `raftpay pay` records its files. Any caller may open them.
 _PAY_ACCOUNTS: Final = (Account(id=FILES_ACCOUNT, currency=NO_CURRENCY), Account(id=RUNS_ACCOUNT, currency=NO_CURRENCY))
+# A limited caller may send a transfer with one of these flags only to its own account. See `used_by_transfers`.
 _NEEDS_OWN_CREDIT_ACCOUNT: Final = CLOSING_CREDIT | BALANCING_CREDIT | IMPORTED
 _IMPORTED_HOLD: Final = IMPORTED | PENDING
 # A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
@@ -103,6 +109,7 @@ _UNDOABLE: Final = LINKED | PENDING
 
 
 def scope_refusal(name: str, prefix: str, complaint: str) -> str:
+    """Return the error message for the caller `name`, who is limited to `prefix` and has broken a rule."""
     return f"{name} may use only accounts {prefix}…: {complaint}"
 
 
@@ -157,6 +164,7 @@ def _only_records_file(transfer: Transfer) -> bool:
 
 
 def used_by_transactions(request: _TransactionOutlines) -> Iterator[str]:
+    """Yield the accounts that a limited caller must own to send these transactions, with those in their conditions."""
     for event in request.events:
         if iso_id := _ISO_MESSAGE_ID.fullmatch(event.id):
             yield iso_id["account"]
@@ -166,10 +174,11 @@ def used_by_transactions(request: _TransactionOutlines) -> Iterator[str]:
 
 
 def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
+    """Yield the accounts that a limited caller must own to open these accounts."""
     return (event.id for event in request.events if event not in _PAY_ACCOUNTS)
 
 
-# The types are Any because they vary by operation.
+# For each batch operation, the function that lists the accounts it uses. The types are Any because they vary.
 USED_BY_BATCH: Final[dict[Operation[Any, Any], AccountsUsed]] = {
     Operations.create_accounts: used_by_accounts,
     Operations.create_transfers: lambda request: used_by_transfers(request.events),
@@ -186,6 +195,10 @@ def filter_own_accounts(reply: object, prefix: str) -> object:
 
 
 def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
+    """Return whether a caller limited to `prefix` may see the transfer, which must touch one of its accounts.
+
+    The transfer that records an ISO 20022 message is between internal accounts. It counts for the account in its id.
+    """
     if transfer.debit_account == FILES_ACCOUNT and (iso_id := _ISO_MESSAGE_ID.fullmatch(transfer.id)):
         return is_in_prefix(iso_id["account"], prefix)
     return is_in_prefix(transfer.debit_account, prefix) or is_in_prefix(transfer.credit_account, prefix)
@@ -244,6 +257,7 @@ def _id_violation(id_: str) -> str:
 
 
 def _overdraft_violation(accounts: Iterable[Account]) -> str:
+    """Return why a limited caller may not open one of these accounts (rule 2), or "" if it may open all."""
     for account in accounts:
         if not account.flags & LIMITS_DEBITS or account.overdraft_limit:
             return (
@@ -254,7 +268,7 @@ def _overdraft_violation(accounts: Iterable[Account]) -> str:
 
 
 class TransferVisibility:
-    """Works out what the transfers of one request affect, and which results a limited caller may see.
+    """Works out which existing transfers, and which accounts of others, a limited caller's request affects.
 
     `known` holds the existing transfers whose ids occur in the request, either as an id or as a target id.
     """
@@ -276,7 +290,7 @@ class TransferVisibility:
                 continue
             target = self._known[event.target_id]
             is_open_hold = target.pending_status == "pending"
-            is_payment = not target.pending_status
+            is_payment = not target.pending_status  # Only a hold has a pending status.
             is_right_kind = is_open_hold if event.flags & TARGETS_HOLD else is_payment
             if is_right_kind:
                 targets.append((event, target))

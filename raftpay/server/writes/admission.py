@@ -16,6 +16,9 @@ Invariants:
 - No write waits for missing history. It is refused at once, and so delays no other.
 
 Two kinds of entry bypass these stages: those that begin an epoch (epoch_changer.py), and those that no client sent.
+
+The waiting writes are run by a scheduler for queries (load/query_scheduler.py). So a stage's `check` is a generator
+(`Slices`), which yields between short steps, and whenever it needs the disk.
 """
 
 import asyncio
@@ -83,6 +86,7 @@ class Admission:
         """Pass the write on, now or later, or refuse it."""
         assert write.call.is_open, "a write that has its answer must not reach the log"
         if self._waiting and self._scheduler.has_work_of(write.call.connection):
+            # An earlier write of this connection is still being checked, and this write must not pass it.
             self._wait(write, self.stages)
             return
         for stage in self.stages:
@@ -115,6 +119,7 @@ class Admission:
         scheduler.add(call, self._admit(write, stages), is_heavy=is_heavy)
 
     def _admit(self, write: QueuedWrite, stages: Sequence[Stage]) -> Slices[None]:
+        """Take a waiting write through `stages` in steps, and queue it for the log unless a stage refuses it."""
         try:
             for stage in stages:
                 if write.call.is_open and not stage.try_pass(write):
@@ -132,6 +137,7 @@ class Admission:
             self._raft.call_guarded(self._enqueue, write)
 
     def _check(self, stage: Stage, write: QueuedWrite) -> Slices[None]:
+        """Run the slow check of one stage. Refuse the write unless this node leads, in the same term, throughout."""
         if not self._raft.is_ready:
             write.call.refuse(UNAVAILABLE, LEADER_CHANGED)
             return
@@ -145,6 +151,7 @@ class Admission:
             write.call.refuse(UNAVAILABLE, LEADER_CHANGED)
 
     def _run_job(self, job: DiskJob, then: Callable[[], None]) -> None:
+        """Run a job that a stage has yielded, and call `then` after it. A `TurnWait` needs only a timer."""
         if isinstance(job, TurnWait):
             self._loop.call_later(job.seconds, then)
         else:

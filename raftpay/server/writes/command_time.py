@@ -1,9 +1,11 @@
 """Chooses the timestamp that the leader gives to each command, for proposer.py.
 
-The timestamp is the cluster's time, but always later than every earlier timestamp. The ledger's time can be ahead of
-the cluster's: slightly after a change of leader, or far if most clocks were wrong. The ledger's time cannot go back, so
-it then runs 10% slower than real time until the clocks have caught up. Holds still expire meanwhile, but last 11%
-longer.
+The timestamp is the *cluster's time*, on which a majority of the nodes' clocks agree, but always later than every
+earlier timestamp. The *ledger's time* is the latest timestamp that it has applied.
+
+The ledger's time can be ahead of the cluster's: slightly after a change of leader, or far if most clocks were wrong. It
+cannot go back, so it then runs 10% slower than real time until the clocks have caught up. Holds still expire meanwhile,
+but last 11% longer.
 """
 
 from collections.abc import Callable
@@ -15,7 +17,7 @@ from raftpay.ledger import TIME_MAX, Ledger
 # The speed of the ledger's time, relative to real time, while it is ahead of the cluster's time.
 _PACE: Final = 0.9
 # While the cluster's time is unknown, callers check again after this many seconds.
-_UNKNOWN_S: Final = 1.0
+_UNKNOWN_TIME_RETRY_S: Final = 1.0
 
 
 class CommandTime:
@@ -49,7 +51,7 @@ class CommandTime:
         try:
             return (until - self.now()) / 1e9
         except ClockError:
-            return _UNKNOWN_S
+            return _UNKNOWN_TIME_RETRY_S
 
     def take(self, event_count: int, *, ignores_clock: bool = False) -> int:
         """Reserve timestamps for a command, one nanosecond per event, and return the first. Raises ClockError.

@@ -35,13 +35,15 @@ class CreateOperations:
 
     def create_transactions(self, call: Call, request: CheckedRequest) -> None:
         if not self._try_refuse(call, request):
+            # The wrapper completes the transactions' receipts before the reply is sent.
             self._submit(ReceiptCall(call, request, self._ledger, self._reads), request)
 
     def _submit(self, call: Call, request: CheckedRequest) -> None:
         access = self._ledger.access
-        # Compiled code may have passed all events. That is final only on a ready leader, whose ledger is current.
+        # An empty list means that compiled code has approved every transfer for this limited caller. That is final only
+        # on a ready leader, whose ledger is current.
         is_fully_checked = request.unchecked_positions == [] and self._raft.is_ready
-        prefix = ""
+        prefix = ""  # With "", the write skips scope_check.py.
         if access and not is_fully_checked:
             prefix = with_current_rights(call.caller, access).accounts
         self._group_commit.submit(call, request, prefix=prefix)
@@ -55,6 +57,7 @@ class CreateOperations:
         return request.is_dated and self._try_refuse_dates(call)
 
     def _check_loss_is_open(self) -> None:
+        """Raise ProtocolError unless a loss is open. Only then may payments be sent again as repeats."""
         if not any(loss.is_open for loss in losses_of(self._machine.epoch, self._ledger.settings)):
             raise ProtocolError(
                 "repeats are accepted only while a loss is open, and this ledger has none. Nothing was written. Send "
@@ -62,6 +65,7 @@ class CreateOperations:
             )
 
     def _try_refuse_force(self, call: Call) -> bool:
+        """Refuse the call if its caller lacks the right to send FORCED transfers, and return whether it was refused."""
         if not may_force(call.caller, self._ledger.access):
             call.refuse(
                 FORBIDDEN,

@@ -1,4 +1,9 @@
-"""The two limits on how long a write waits: its caller's deadline, and this node's `request_timeout_s`."""
+"""The two limits on how long a write waits: its caller's deadline, and this node's `request_timeout_s`.
+
+group_commit.py uses both. A client can send a deadline with a request (`Call.gives_up_s`), and `CallerDeadlines` finds
+the queued writes that would miss it. `WriteDeadlines` enforces the node's own timeout. A write that times out in the
+queue had no effect. One that times out in the log may still commit, so its outcome is unknown.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -55,7 +60,8 @@ class WriteDeadlines:
     """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log.
 
     `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present. A write in the
-    log also gets the time that a slow link would need to send all commands in flight.
+    log also gets the time that a slow link would need to send all commands in flight. `on_checked` is called after
+    each check for overdue writes.
     """
 
     def __init__(
@@ -75,6 +81,7 @@ class WriteDeadlines:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, write: QueuedWrite) -> None:
+        """Begin the write's timeout now. One timer serves all writes."""
         write.queued_s = self._loop.time()
         if self._timer is None:
             self._timer = self._loop.call_at(self._deadline_s(write), self._refuse_overdue)
@@ -84,6 +91,7 @@ class WriteDeadlines:
 
     @property
     def has_overdue_command(self) -> bool:
+        """Whether a command is still in flight although the first write in it has timed out."""
         now_s = self._loop.time()
         for batch in self._proposer.in_flight.values():
             if not batch:
@@ -99,6 +107,7 @@ class WriteDeadlines:
             self._timer.cancel()
 
     def _refuse_overdue(self) -> None:
+        """Refuse the writes that have timed out, and set the timer for the next deadline."""
         self._timer = None
         extra_s = self._extra_s()
         # A write is overdue if its ordinary deadline is no later than this.

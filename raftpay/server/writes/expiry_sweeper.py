@@ -27,7 +27,7 @@ _SYNCHRONOUS_INTERVAL_NS: Final = 2 * 10**9
 # Empty commands make the nodes compare ledger digests. They come this often while no majority agrees on a digest,
 # because no client is answered until one does.
 _DISPUTED_INTERVAL_NS: Final = 10**9
-# As a timer's due time, this is earlier than any sweep's. So `schedule` keeps the timer until it has fired.
+# The due time for a timer that only retries later. It is earlier than any sweep's, so `schedule` does not replace it.
 _EARLIEST_NS: Final = 0
 
 
@@ -53,7 +53,7 @@ class ExpirySweeper:
         """
         if self._is_closed or self._proposer.in_flight:
             return
-        is_disputed = bool(self._raft.dispute)
+        is_disputed = bool(self._raft.dispute)  # The nodes' ledger digests differ, and none has a majority.
         # A sweep is due some time after the last command, or when the next hold expires if that is earlier.
         if is_disputed:
             interval_ns = _DISPUTED_INTERVAL_NS
@@ -72,6 +72,7 @@ class ExpirySweeper:
 
     def _sweep_or_wait(self, due_ns: int, *, is_disputed: bool) -> None:
         """Propose the sweep that is due at `due_ns` if that is possible now, and otherwise set the timer."""
+        # During a dispute a leader does not count as ready, but must sweep so that the digests are compared again.
         if not self._raft.is_ready and not is_disputed:
             self._set_timer(_READY_S, due_ns=_EARLIEST_NS)
         elif self._lifecycle.missing_payments:

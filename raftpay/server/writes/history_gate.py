@@ -1,8 +1,9 @@
 """The stage (admission.py) that keeps a leader which lacks history from logging a write that it could not apply.
 
-History is stored in files called segments. Entries are applied in order, so an entry that waited for a segment would
-stall every payment behind it. Instead, each write first gets a dry run of its reads (`Ledger.rehearse`). A write that
-needs a missing segment is refused as not executed, and keeps its ids. That segment is fetched next, for the retry.
+History is stored in files called segments. A node that was refilled or restored may still be fetching some of them, and
+its archive is then *partial*. Entries are applied in order, so an entry that waited for a segment would stall every
+payment behind it. Instead, each write first gets a dry run of its reads (`Ledger.rehearse`). A write that needs a
+missing segment is refused as not executed, and its ids stay unused. That segment is fetched next, for the retry.
 
 The result of a dry run stays valid, with one exception. The capture of an old hold needs no history while the hold is
 open, because the hold is then *at hand* in memory. It does need history once an earlier entry has ended the hold. So a
@@ -37,6 +38,7 @@ class HistoryGate:
         return self._archive.is_partial and any(write.targets_at_hand for write in writes)
 
     def passes_second_check(self, write: QueuedWrite) -> bool:
+        """Return whether each hold or payment that the write targets, and that was at hand in `check`, still is."""
         if not self._archive.is_partial:
             return True
         return all(self._ledger.is_at_hand(target_id) for target_id in write.targets_at_hand)

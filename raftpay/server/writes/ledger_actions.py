@@ -1,4 +1,4 @@
-"""Encodes a client's request to change one account or one setting, for the log.
+"""Encodes an *action* for the log: a client's request to change one account or one setting, rather than a batch.
 
 The in-memory ledger of tests uses this module too, so it must work without the server's libraries.
 """
@@ -15,6 +15,7 @@ ActionRequest = AccountUpdate | OperateRequest | NewUnit | ClosePeriodRequest | 
 
 
 def operate_of(request: OperateRequest, by: str = "") -> Operate:
+    """Return the ledger's form of an operator's action on an account, such as a freeze. `by` names the caller."""
     return Operate(
         action=request.action, account_id=_cut_id(request.account_id), overdraft_limit=request.overdraft_limit, by=by
     )

@@ -1,5 +1,8 @@
 """Finds out who placed a hold from before command version 4, whose row does not say.
 
+scope_check.py needs this for a *limited* caller, whose token covers only the accounts with some prefix. Such a caller
+may post or void only certain holds.
+
 Release 0.2.0 put an *ownership mark* in front of the request for each hold. A mark is a transfer that always fails, so
 that the ledger keeps its id among the failed ids, and archives it with the hold.
 
@@ -33,12 +36,12 @@ def _mark_id(*about: str | int | bytes) -> str:
 
 def _mark(mark_id: str) -> Transfer:
     """Return a transfer that always fails, so that the ledger stores `mark_id` among its failed ids."""
-    unknown_hold_id = mark_id[:-1]
+    unknown_hold_id = mark_id[:-1]  # The transfer voids this hold, which does not exist.
     return Transfer(id=mark_id, debit_account="", credit_account="", amount=None, flags=VOID, target_id=unknown_hold_id)
 
 
 def token_mark(token_hash: bytes) -> CheckedRequest:
-    """Return the request that bars a new token from settling old holds, which do not record who placed them."""
+    """Return the request that stores a new token's mark (rule 3), so that the token cannot settle unmarked holds."""
     encoded = TRANSFERS_HEADER + encode_events([_mark(_mark_id(token_hash))])
     return CheckedRequest(encoded=msgspec.Raw(encoded), size_bytes=len(encoded), event_count=1)
 

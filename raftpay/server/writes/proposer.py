@@ -1,7 +1,8 @@
 """Puts commands into the Raft log, and hands each request its result once the command is applied.
 
 The leader gives each command its time and its command version here. group_commit.py decides which requests share a
-command. This module knows neither sockets nor the meaning of requests.
+command. This module knows neither sockets nor the meaning of requests. A command is *in flight* from its proposal until
+it is applied or has failed. An *event* is one item of a request, such as a transfer.
 """
 
 import asyncio
@@ -82,8 +83,8 @@ class CommandProposer:
     def version(self) -> int:
         """Return the command version for new commands: the newest that every member can apply.
 
-        It is never below the ledger's minimum version. A member that is too old for that version stops with an error.
-        Nor is it below VERSION_MIN, because a member that is listed with less is refused until it has been upgraded.
+        The result is never below the ledger's minimum version: a member that is too old for that stops with an error.
+        Nor is it below VERSION_MIN, because a member with an older version is refused as a peer until it is upgraded.
         """
         agreed = min(self._raft.options.command_version, self._raft.command_version)
         return max(VERSION_MIN, self._ledger.version_min, agreed)
@@ -121,7 +122,8 @@ class CommandProposer:
     def propose(self, batch: list[QueuedWrite], new_epoch: Epoch | None = None, *, version: int = 0) -> bool:
         """Propose one command for these requests, or refuse them all. Return whether the command was proposed.
 
-        If `new_epoch` is given, the command also switches the ledger to it. `version` defaults to `self.version`.
+        An empty `batch` makes a command that only advances the ledger's time, and so expires holds. If `new_epoch` is
+        given, the command also switches the ledger to it. A `version` of 0 stands for `self.version`.
         """
         # Skip an empty command on a full disk, unless the members need it to compare their differing ledgers again.
         is_empty = not batch and new_epoch is None
@@ -171,6 +173,7 @@ class CommandProposer:
                 self._refusals.refuse(write.call, error)
 
     def _entry(self, command: bytes, new_epoch: Epoch | None) -> bytes:
+        """Return the payload of the log entry: the command itself, or the command wrapped in a change of epoch."""
         if new_epoch is None:
             return command
         return encode_epoch_change(EpochChange(before=self._machine.epoch, after=new_epoch, command=command))
@@ -189,6 +192,7 @@ class CommandProposer:
             self._loop.call_soon(self._finish, number, results, error)
 
     def _finish(self, number: int, results: object, error: Exception | None) -> None:
+        """Answer or refuse the requests of the command in flight that has this running number."""
         batch = self.in_flight.pop(number, None)
         if batch is None:
             return  # Already finished: an engine that fails during a proposal reports the failure twice.

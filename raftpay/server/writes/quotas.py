@@ -30,6 +30,8 @@ _decode_batch: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers 
 
 @dataclass(slots=True)
 class _Quota:
+    """The limit on accounts or on open holds, and how much of it is reserved."""
+
     # What is counted, in the words of an error message, and the name of the setting.
     noun: str
     setting: str
@@ -89,6 +91,7 @@ class Quotas:
             quota.reserve(write, added)
 
     def _quota_of(self, request: CheckedRequest) -> _Quota | None:
+        """Return the quota that the request counts against, or None if no limit applies to it."""
         if self._holds.limit and request.has_holds and not request.is_repeat:
             return self._holds
         if self._accounts.limit and request.is_accounts:
@@ -105,16 +108,19 @@ class Quotas:
             ids = {event.id for event in batch.events} - {FILES_ACCOUNT, RUNS_ACCOUNT}
             return sum(not self._ledger.queries.has_account(id_) for id_ in ids)
         # Count the holds under each id. The legs of a transaction are retried under the transaction's id.
-        holds: dict[str, int] = {}
+        hold_count_by_id: dict[str, int] = {}
         for event in batch.events:
             legs = [event] if isinstance(event, Transfer) else event.legs
             hold_count = sum(1 for leg in legs if leg.flags & PENDING and not leg.flags & CLOSING)
             if hold_count:
-                holds[event.id] = max(hold_count, holds.get(event.id, 0))  # Only one event with this id can succeed.
-        hold_ids = list(holds)
+                hold_count_by_id[event.id] = max(
+                    hold_count, hold_count_by_id.get(event.id, 0)
+                )  # Only one event with this id can succeed.
+        hold_ids = list(hold_count_by_id)
+        # An id that is already taken is a retry or will be refused, so it adds no hold.
         for first in range(0, len(hold_ids), ROWS_PER_SLICE):
             yield
             taken_ids = yield from self._ledger.queries.taken_among(hold_ids[first : first + ROWS_PER_SLICE])
             for id_ in taken_ids:
-                del holds[id_]
-        return sum(holds.values())
+                del hold_count_by_id[id_]
+        return sum(hold_count_by_id.values())

@@ -6,8 +6,9 @@ Entries are applied in order. Every payment behind a batch of refunds would ther
 thousands of old rows for it. While there are payments, the leader reads those rows first, in slices, and keeps them
 until the write has its results. That changes no result, because sealed rows never change.
 
-The rows of one write can take 64 MiB, so writes take turns. A write that names few old rows needs no turn. If a write's
-turn does not come in time, it is logged anyway, and its rows are read when it is applied.
+The rows of one write can take 64 MiB, so only one write at a time has its *turn* to keep rows in memory. A write that
+names few old rows needs no turn. If a write's turn does not come in time, it is logged anyway, and its rows are read
+when it is applied.
 """
 
 import asyncio
@@ -66,6 +67,7 @@ class ReadAhead:
         self._turns: deque[QueuedWrite] = deque()
 
     def try_pass(self, write: QueuedWrite) -> bool:
+        """Let the write pass unless it is a large batch of payments that may keep small ones waiting for the disk."""
         request = write.request
         if request.weight <= self._small_events_max or not self._priority.has_payers or not request.is_transfers:
             return True
@@ -74,6 +76,7 @@ class ReadAhead:
         return not has_sealed_rows or self._archive.is_partial
 
     def check(self, write: QueuedWrite) -> Slices[None]:
+        """Wait for the write's turn, and read its sealed rows. The turn lasts until the write's call is answered."""
         command = read_command(write.command_alone(), is_outline=True)
         # An error must not refuse the write. It recurs when the write is applied, where the node deals with it.
         with suppress(StorageError):
@@ -90,6 +93,7 @@ class ReadAhead:
             yield from self._ledger.read_ahead(command)
 
     def _end_turn(self, write: QueuedWrite) -> None:
+        """Take the write out of the line. If it had the turn, drop the rows that were read for it."""
         if write in self._turns:
             if self._turns[0] is write:
                 self._ledger.forget_read_ahead()

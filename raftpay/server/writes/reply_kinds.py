@@ -12,14 +12,14 @@ from raftpay.ledger.records import TransactionResults
 
 
 class ActionReply(Struct, array_like=True, frozen=True, gc=False):
-    """The reply to a write that is no batch, such as freezing an account."""
+    """The reply to a write that is no batch, such as freezing an account. A `result` of 0 means success."""
 
     time: int
     result: int = 0
 
 
 class BatchReply(Struct, array_like=True, frozen=True, gc=False):
-    """The reply to a batch. `results` has one byte for each event."""
+    """The reply to a batch. `results` has one byte for each item of the batch, which is its result code."""
 
     time: int
     results: bytes
@@ -38,6 +38,7 @@ class AppliedTransactions(BatchReply, array_like=True, frozen=True, gc=False):
 
 
 def reply_to(applied: Results, *, is_action: bool) -> ActionReply | BatchReply:
+    """Return the reply to a write from the ledger's results. `is_action` says that the write was no batch."""
     if is_action:
         return ActionReply(time=applied.timestamp, result=applied.results[0])
     if isinstance(applied, TransactionResults):

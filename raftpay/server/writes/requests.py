@@ -4,8 +4,11 @@ A log entry is one version byte and a msgpack `Command`. The leader checks the e
 their bytes as received, and splices them into a command (`build_command`) without encoding them again. Committed
 commands are decoded and applied in replica/state_machine.py.
 
-A check first tries a quick scan (`scan_…`), which returns the number of events and the flags that occur in them. The
-number is 0 if the scan cannot vouch for the batch. The events are then decoded in full.
+An *event* is one item of a batch: an account, a transfer or a transaction. A batch is encoded as the array [tag,
+events], where the tag gives its kind. In the log, the caller's name follows as a third item.
+
+A check first tries a quick scan in compiled code (`scan_…`), which returns the number of events and the flags that
+occur in them. The number is 0 if the scan cannot prove the batch valid. The events are then decoded in full.
 """
 
 import re
@@ -66,7 +69,7 @@ from raftpay.protocol import Operations
 
 # The most metadata pairs and conditions that a valid request can have in total.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
-# Each of those takes at least two bytes, so a batch up to this size cannot have too many.
+# Each pair or condition takes at least two bytes, so a batch up to this size cannot have too many, and is not counted.
 _UNCOUNTED_BYTES_MAX: Final = 2 * ITEMS_MAX
 # Only an event with metadata can reach this size.
 _USUAL_EVENT_BYTES: Final = 512
@@ -91,7 +94,7 @@ _CHECKED_FLAGS: Final = MAKER_ONLY | CARD_FLAGS | IMPORTED
 
 # The first byte of an encoded batch: the msgpack header of the array [tag, events]. Other requests have more items.
 _BATCH_HEAD: Final = 0x92
-# This replaces it in the log, where a batch is the array [tag, events, caller].
+# This replaces _BATCH_HEAD in the log, where a batch is the array [tag, events, caller].
 _BATCH_WITH_CALLER_HEAD: Final = b"\x93"
 # The first two bytes of each kind of batch: _BATCH_HEAD and the tag.
 _ACCOUNTS_HEADER: Final = b"\x92\x01"
@@ -159,6 +162,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_plain: bool = False
     # True if the request is accepted even while disks are full, using their reserved space.
     is_urgent: bool = False
+    # True if one of the events has the flag FORCED, which needs a special right.
     is_forced: bool = False
     # True if one of the events places a hold.
     has_holds: bool = False
@@ -167,7 +171,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     # True if the client is resending payments that a restore lost. A refusal then leaves their ids unused.
     is_repeat: bool = False
     # For a caller that may use only some accounts: the positions of the transfers or legs that scope_check.py has yet
-    # to check. Compiled code has passed the rest. With None, the whole request has yet to be checked.
+    # to check, because compiled code has approved only the others. With None, the whole request has yet to be checked.
     unchecked_positions: list[int] | None = None
 
     @property
@@ -196,8 +200,8 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     if count:
         flags = scanned_flags & HAS_METADATA
         if scanned_flags & OPENED_IMPORTED:
-            flags |= IMPORTED  # `_checked` takes the flags of transfers, in which an import has another bit.
-        return _checked(CreateAccounts, _ACCOUNTS_HEADER + events, count, flags=flags)
+            flags |= IMPORTED  # Translate the accounts' bit for an import into that of transfers.
+        return _make_checked_request(CreateAccounts, _ACCOUNTS_HEADER + events, count, flags=flags)
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
@@ -208,7 +212,9 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
         flags |= HAS_METADATA
     if any(account.flags & OPENED_IMPORTED for account in accounts):
         flags |= IMPORTED
-    return _checked(CreateAccounts, _ACCOUNTS_HEADER + _truncate_texts(events, accounts), len(accounts), flags=flags)
+    return _make_checked_request(
+        CreateAccounts, _ACCOUNTS_HEADER + _truncate_texts(events, accounts), len(accounts), flags=flags
+    )
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
@@ -219,7 +225,8 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
         if flags & (HAS_METADATA | HAS_VALUE_DATE | _CHECKED_FLAGS):
             if _may_have_too_many_rows(count, flags):
                 check_rows(count, successors_max(_transfers_decoder.decode(events)))
-            return _checked(CreateTransfers, encoded, count, flags=flags)
+            return _make_checked_request(CreateTransfers, encoded, count, flags=flags)
+        # The common case: these transfers need no newer command version and no special right.
         may_copy_metadata = flags & TARGETED  # A post, void or reversal may inherit its target's metadata.
         return CheckedRequest(
             encoded=msgspec.Raw(encoded),
@@ -236,7 +243,9 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     flags = _flags_of(transfers)
     if flags & CONTINUING:
         check_rows(len(transfers), successors_max(transfers))
-    return _checked(CreateTransfers, TRANSFERS_HEADER + _truncate_texts(events, transfers), len(transfers), flags=flags)
+    return _make_checked_request(
+        CreateTransfers, TRANSFERS_HEADER + _truncate_texts(events, transfers), len(transfers), flags=flags
+    )
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:
@@ -255,11 +264,13 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
     if _may_have_too_many_rows(leg_count, flags):
         legs = (leg for transaction in _transactions_decoder.decode(events) for leg in transaction.legs)
         check_rows(leg_count, successors_max(legs))
-    return _checked(CreateTransactions, _TRANSACTIONS_HEADER + events, leg_count, copied_bytes(events), flags=flags)
+    return _make_checked_request(
+        CreateTransactions, _TRANSACTIONS_HEADER + events, leg_count, copied_bytes(events), flags=flags
+    )
 
 
 def _may_have_too_many_rows(event_count: int, flags: int) -> bool:
-    """Return whether the rows must be counted. An event that continues a hold can create two."""
+    """Return whether `check_rows` could fail. An event that leaves part of a hold open can create two rows."""
     return bool(flags & CONTINUING) and 2 * event_count > BATCH_EVENTS_MAX
 
 
@@ -383,7 +394,14 @@ def describe_decode_error(error: Exception) -> tuple[str, str]:
     return complaint["path"] or "", what[:1].lower() + what[1:]
 
 
-def _checked(kind: type, encoded: bytes, event_count: int, copied: int = 0, *, flags: int = 0) -> CheckedRequest:
+def _make_checked_request(
+    kind: type, encoded: bytes, event_count: int, copied_metadata_bytes: int = 0, *, flags: int = 0
+) -> CheckedRequest:
+    """Return the CheckedRequest for a valid, encoded batch of the type `kind`. Raises ProtocolError if it is empty.
+
+    `copied_metadata_bytes` is the metadata that transactions copy to their legs. `flags` has the flags that occur in
+    any of the events.
+    """
     if event_count == 0:
         raise ProtocolError("events: found none, expected at least one")
     version, feature = version_of_batch(kind, flags)
@@ -399,7 +417,7 @@ def _checked(kind: type, encoded: bytes, event_count: int, copied: int = 0, *, f
         event_count=event_count,
         version=version,
         feature=feature,
-        heavy_kib=heavy_kib(len(encoded) + copied, event_count) if may_have_metadata else 0,
+        heavy_kib=heavy_kib(len(encoded) + copied_metadata_bytes, event_count) if may_have_metadata else 0,
         successors=successors,
         is_forced=bool(flags & FORCED),
         has_holds=bool(flags & PENDING),
@@ -505,6 +523,7 @@ def _check_items(count: int) -> None:
 
 
 def _pairs_in(events: _Encoded, kind: type[Struct]) -> int:
+    """Return the total number of metadata pairs in these encoded events."""
     return sum(_length(outline.metadata) for outline in _outlines(events, kind))
 
 

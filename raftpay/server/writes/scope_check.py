@@ -4,7 +4,9 @@ A limited caller is restricted to the accounts of one prefix. account_scope.py h
 and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
 transfer (ledger/rules/permissions.py). This module checks the same beforehand, to give a clearer error message.
 For holds from before that version, it is the only check.
-Compiled code screens a request first (`screened`), and these checks run only on what it could not pass.
+
+Compiled code screens a request first (`screened`), and these checks run only on the transfers that it could not
+approve. A transfer's *target* is the hold that it posts or voids, or the payment that it reverses.
 """
 
 from collections.abc import Sequence
@@ -40,7 +42,7 @@ def screened(ledger: Ledger, request: CheckedRequest, caller_name: str) -> Check
 def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, prefix: str) -> Slices[str]:
     """Return why the ledger's state forbids a limited caller these transfers or transactions, or "" if it does not.
 
-    It can read the disk.
+    This generator may read the disk, and yields between the steps of a large request.
     """
     is_wholly_unchecked = request.unchecked_positions is None
     if is_wholly_unchecked:
@@ -49,7 +51,7 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
         transfers = transfers_in(request)
         events = [transfers[position] for position in request.unchecked_positions]
     else:
-        events = []
+        events = []  # Compiled code has approved all of them.
     is_much_work = request.size_bytes > 64 * KIB and request.unchecked_positions != []
 
     def let_others_run() -> Slices[None]:
@@ -65,7 +67,7 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
     # By trying credits and undoing them, a caller could find out the balance of another's account that limits credits.
     credited = visibility.reversibly_credited()
     yield from let_others_run()
-    if is_wholly_unchecked:  # Compiled code passes no part of a request that has a conditional reversal.
+    if is_wholly_unchecked:  # Compiled code approves no part of a request that has a conditional reversal.
         credited += yield from _conditionally_refunded(ledger, request, prefix)
         yield from let_others_run()
     accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
@@ -75,9 +77,13 @@ def write_violation(ledger: Ledger, request: CheckedRequest, caller_name: str, p
 
 
 def _conditionally_refunded(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
-    """Return other callers' accounts that the request's conditional reversals would credit."""
+    """Return other callers' accounts that the request's conditional reversals would credit.
+
+    A failed condition undoes such a credit, so it could be used to find out the account's balance.
+    """
 
     def payers(record: TransactionRecord) -> list[str]:
+        # A reversal pays these accounts back. Legs that place or void a hold have moved no money.
         return [leg.debit_account for leg in record.legs if not leg.flags & (PENDING | VOID)]
 
     credited: list[str] = []

@@ -1,5 +1,8 @@
 """Adds details to the reply of a write that has been applied: transaction receipts, and the records it affected.
 
+Both are done by a wrapper around the write's call, whose `answer` completes the reply before passing it on. `prefix` is
+always the account prefix to which the caller is limited, or "" if it may see all accounts.
+
 Applying a new transaction yields its receipt. The receipt of a retried transaction is looked up here, in short steps,
 because its rows may be on disk. Rows never change, so it does not matter what is applied meanwhile.
 
@@ -82,6 +85,7 @@ class ReceiptCall(CallProxy):
             self._call.answer(TransactionsReply(time=reply.time, results=reply.results, receipts=_as_array(shown)))
 
     def _complete(self, call: Call, applied: AppliedTransactions, prefix: str) -> Slices[None]:
+        """Look up the receipts of retries, hide the balances outside `prefix`, and answer the call."""
         receipts = applied.receipts
         ids = transaction_ids(self._request)
         retried_ids = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
@@ -175,6 +179,7 @@ class RecordReturningCall(CallProxy):
             self._answer_after(reply, self._look_up_accounts([account_id]), row_count=1)
 
     def _answer_batch(self, request: CheckedRequest, reply: BatchReply) -> None:
+        """Send the reply to a batch, with one item for each event as `ReturnedRecords` describes it, if they fit."""
         codes = reply.results
         if request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
             self._call.answer(reply)
@@ -196,7 +201,7 @@ class RecordReturningCall(CallProxy):
                 self._answer_after(reply, self._fill_in_records(items, events, codes), request.event_count)
 
     def _try_currencies(self, event: Transfer | Transaction, code: int) -> list[str] | None:
-        """Return the currency of each leg of a new, plain payment. The client can build the record from these.
+        """Return the currency of each leg of a new payment without flags. The client can build the record from these.
 
         Return None for any other event, whose record must be looked up.
         """
@@ -211,7 +216,7 @@ class RecordReturningCall(CallProxy):
                 return None
             currencies.append(currency_of(leg.debit_account))
         self._currencies.update(currencies)
-        return currencies or None
+        return currencies or None  # A reversal of a transaction lists no legs, so its record must be looked up.
 
     def _answer_after(self, reply: ActionReply | BatchReply, lookup: Slices[list[object]], row_count: int) -> None:
         """Run the lookup as a query, and then send the reply with the records that it has returned."""
@@ -264,6 +269,7 @@ class RecordReturningCall(CallProxy):
         return items
 
     def _count_if_visible(self, record: TransferRecord) -> TransferRecord | None:
+        """Return the record, counted as by `_count_record`, or None if the caller may not see it."""
         if self._prefix and not is_visible_to(record, self._prefix):
             return None
         return self._count_record(record)
