@@ -94,10 +94,15 @@ class AdminOperations:
         return self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
     def _submit(self, call: Call, description: str, change: Operate | Access | None) -> None:
-        act = AuditEvent(call.caller.name, description, change)
+        """Log an audit event with this description, and answer the call once it is applied.
+
+        The ledger carries out `change` together with the event. It is None for an action outside the ledger, such as a
+        change of members.
+        """
+        event = AuditEvent(call.caller.name, description, change)
         # Changes of access and members are urgent, so that an admin can make them even when the disks are full.
         request = replace(
-            check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
+            check_single_request(event, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
         )
         self._group_commit.submit(call, request, is_action=True)
 
@@ -153,11 +158,11 @@ class AdminOperations:
                 f"expires: found {utc_text(entry.expires_at)}, expected a time after the ledger's, which is "
                 f"{utc_text(now_ns)} UTC"
             )
-        own = self._ledger.access.get(call.caller.name)
-        if own is not None and own.expires_at and not 0 < entry.expires_at <= own.expires_at:
+        granter = self._ledger.access.get(call.caller.name)
+        if granter is not None and granter.expires_at and not 0 < entry.expires_at <= granter.expires_at:
             raise ProtocolError(
-                f"expires: the access of {own.name} ends at {utc_text(own.expires_at)} UTC, and it cannot grant any "
-                "that lasts longer. Give an earlier expiry, or do this as another admin"
+                f"expires: the access of {granter.name} ends at {utc_text(granter.expires_at)} UTC, and it cannot "
+                "grant any that lasts longer. Give an earlier expiry, or do this as another admin"
             )
 
     def remove_access(self, call: Call, request: AccessName) -> None:
@@ -169,9 +174,11 @@ class AdminOperations:
             self._group_commit.check_writable()
         elif not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
+        # An entry with the role "" revokes the access.
         self._change_access(call, f"remove_access {request.name}", Access(request.name, ""))
 
     def _change_access(self, call: Call, description: str, entry: Access) -> None:
+        """Put `entry` into the access list, by an audit event with this description."""
         if complaint := name_complaint(entry.name):
             raise ProtocolError(f"name: {complaint}")
         if call.caller is LOCAL:
@@ -181,11 +188,13 @@ class AdminOperations:
             return
         self._access_changes.append((entry.name, call))
         if self._awaits_opening():
-            act = AuditEvent(call.caller.name, description, entry)
-            self._epoch_changer.change(call, check_single_request(act), self._machine.epoch)
+            # A closed ledger skips ordinary commands, so send the event as a change to the same epoch.
+            event = AuditEvent(call.caller.name, description, entry)
+            self._epoch_changer.change(call, check_single_request(event), self._machine.epoch)
         elif not self._is_audited(call):
             call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
         elif entry.accounts:
+            # A token that is limited to some accounts first gets its mark (ownership_marks.py), and is then granted.
             marked_call = _AuditedCall(call, partial(self._submit, call, description, entry))
             self._group_commit.submit(marked_call, token_mark(entry.token))
         else:
@@ -272,14 +281,20 @@ class AdminOperations:
             self._change(call, f"hand_over {request.name}", lambda: self._raft.hand_over_to(request.name))
 
     async def _pass_to_leader(self, caller: Caller, successor: str) -> int:
-        # This follower may not have heard of a revocation yet. If there is one, the repeated request is refused.
+        """Forward a handover request from this follower to the leader, and return the new term."""
+        # This follower may not have heard yet that the caller's access was revoked, so it catches up first. A revoked
+        # caller is told to ask again, and is then refused.
         await self._raft.read_barrier()
         if Operations.hand_over not in with_current_rights(caller, self._ledger.access).operations:
             raise NotLeaderError(self._raft.leader)
         return await self._raft.lead_requests.pass_on(successor, "" if caller is LOCAL else caller.name)
 
     async def _hand_over_for(self, successor: str, caller: str) -> int:
-        """Carry out a request that a follower has passed on. The successor gets the audit event before it leads."""
+        """Hand over on a request that a follower has forwarded, and return the new term.
+
+        `caller` is "" on a cluster without TLS. Otherwise an audit event is logged first, so that the successor has it
+        before it leads.
+        """
         self._raft.check_successor(successor)
         if successor == self._raft.options.name:
             return self._raft.term
@@ -306,11 +321,13 @@ class AdminOperations:
             self._start(call, change())
 
     def _start(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
+        """Run `change` in a task, which answers or refuses the call."""
         task = asyncio.get_running_loop().create_task(self._run(call, change))
         self._changes.add(task)
         task.add_done_callback(self._changes.discard)
 
     async def _run(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
+        """Await `change`, and answer with its result. If that is None, answer with the index of the new membership."""
         try:
             async with asyncio.timeout(self._config.limits.request_timeout_s):
                 reply = await change
@@ -325,7 +342,7 @@ class AdminOperations:
 
 
 class _AuditedCall(CallProxy):
-    """Wraps a call while its audit event is written, and then calls `begin` to carry out the action."""
+    """Wraps a call while its audit event or token mark is written, and then calls `begin` to carry out the action."""
 
     def __init__(self, call: Call, begin: Callable[[], None]) -> None:
         super().__init__(call)
@@ -345,10 +362,15 @@ def unlogged_steps(replica: ReplicatedLedger) -> list[AutomaticStep]:
     steps = []
     for members in replica.raft.configurations[:1]:  # The committed configuration, if there is one.
         for name, member in members.items():
-            if (made := member.replaced) is not None:
-                steps.append(AutomaticStep(made.time_ns, f"promote_spare {made.by}", made.evidence))
+            if (replacement := member.replaced) is not None:
+                steps.append(
+                    AutomaticStep(replacement.time_ns, f"promote_spare {replacement.by}", replacement.evidence)
+                )
                 if not member.is_voter:
-                    steps.append(AutomaticStep(made.time_ns + 1, f"demote {name}", f"{made.by} votes in its place"))
+                    # One nanosecond later, so that the demotion sorts after the promotion.
+                    steps.append(
+                        AutomaticStep(replacement.time_ns + 1, f"demote {name}", f"{replacement.by} votes in its place")
+                    )
     return sorted(step for step in steps if not is_logged(replica.ledger, step))
 
 
@@ -363,10 +385,11 @@ class AutomationOperations:
     def pause(self, call: Call, request: Pause) -> None:
         if not request.reason.isprintable():
             raise ProtocolError(f"reason: found {request.reason!r}, expected one line of printable text")
-        act = pause_event(self._replica, request.seconds, by=call.caller.recorded_name, reason=request.reason)
-        self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_action=True)
+        event = pause_event(self._replica, request.seconds, by=call.caller.recorded_name, reason=request.reason)
+        self._group_commit.submit(call, check_single_request(event, "`raftpay maintenance`"), is_action=True)
 
     def _log_next(self) -> None:
+        """On the leader, log the audit event of the oldest replacement that has none yet. This runs every second."""
         if self._replica.raft.is_ready and (steps := unlogged_steps(self._replica)):
             self._group_commit.record(audit_event_of(self._replica.ledger, steps[0]))
 

@@ -1,6 +1,9 @@
-"""Appends the log entries that open or close the ledger. Each begins a new epoch (replica/epochs.py).
+"""Appends the log entries that open or close the ledger. Each changes the ledger's epoch (replica/epochs.py).
 
 These entries bypass the write queue, because they must get into the log of a ledger that refuses all other writes.
+
+A restored ledger or a standby is opened when it takes over (recovery_operations.py). A ledger is closed for good when
+the fence finds that another cluster has taken over.
 """
 
 from collections.abc import Sequence
@@ -19,6 +22,8 @@ from raftpay.server.writes.requests import CheckedRequest
 
 
 class EpochChanger:
+    """Proposes changes of the epoch. It works only on the leader."""
+
     def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
         self._raft = replica.raft
         self._ledger = replica.ledger
@@ -35,11 +40,13 @@ class EpochChanger:
         """
         write = QueuedWrite(call, request, is_action=True)
         self._group_commit.deadlines.start(write)
-        self._proposer.propose([write], self._completed(new_epoch))
+        self._proposer.propose([write], self._with_leader_fields(new_epoch))
 
     def change_automatically(self, events: Sequence[AuditEvent], new_epoch: Epoch) -> None:
         """Try to begin `new_epoch` on this node's own decision. The caller checks the epoch to learn the outcome."""
-        self._proposer.propose_audit_events(events, self._completed(new_epoch), then=self._group_commit.flush_soon)
+        self._proposer.propose_audit_events(
+            events, self._with_leader_fields(new_epoch), then=self._group_commit.flush_soon
+        )
 
     def close_ledger(self, successor: int) -> None:
         """Close this ledger permanently, because the cluster with the bootstrap id `successor` has taken over."""
@@ -50,7 +57,8 @@ class EpochChanger:
             self._proposer.propose([], closed)
             return
         # Propose the closing entry once per term. After a takeover the synchronous backup lets no entry be applied, so
-        # this one serves only to tell the successor, through the backup, that it need not wait.
+        # the entry serves only to tell the successor, through the backup, that it need not wait. For the same reason
+        # no waiting write will get a result, so all are refused here.
         if self._closing_term != self._raft.term and self._proposer.propose([], closed):
             self._closing_term = self._raft.term
         why = "another cluster has taken over this ledger"
@@ -59,8 +67,11 @@ class EpochChanger:
             [*self._proposer.unanswered_writes()], LeadershipLostError(f"it is in the log, but {why}")
         )
 
-    def _completed(self, new_epoch: Epoch) -> Epoch:
-        """Return the epoch with the leader's additions: loss tracking if the command version has it, and the fork."""
+    def _with_leader_fields(self, new_epoch: Epoch) -> Epoch:
+        """Return `new_epoch` with the fields that the leader fills in, as far as the command version has them.
+
+        `tracks_loss` keeps a loss open until it is reconciled or waived. `_with_fork` adds the other field, `fork`.
+        """
         is_opening = new_epoch.is_open and not self._machine.epoch.is_open
         if is_opening and self._proposer.version >= LOSSES_VERSION:
             new_epoch = replace(new_epoch, tracks_loss=True)
@@ -68,6 +79,7 @@ class EpochChanger:
 
     def _with_fork(self, new_epoch: Epoch) -> Epoch:
         """On a standby, record in the epoch how far its change feed matches the primary's (the fork position)."""
+        # A restored ledger has its own bootstrap id as its lineage, while a standby keeps its primary's.
         is_standby = self._machine.epoch.lineage != self._raft.bootstrap_id
         if is_standby and new_epoch.fork is None and self._proposer.version >= SETTINGS_VERSION:
             return replace(new_epoch, fork=self._ledger.changes.end)

@@ -4,6 +4,9 @@ An epoch is the life of a ledger between two recoveries. A recovery that may hav
 lineage, which is a new version of the ledger's history. The operator then replays the lost payments, and "admits"
 writes from gateways again.
 
+A restored ledger, and that of a standby, is *closed*: it answers queries but takes no payments until it is opened. The
+epoch that it was restored from is its *origin*. A *test copy* (`is_copy`) is a restore that replaces no cluster.
+
 An admission is valid for one lineage, so the next loss ends it, while a lossless switchover keeps it. Gateways read it
 from the status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
 """
@@ -58,7 +61,8 @@ from raftpay.server.writes.group_commit import GroupCommit
 from raftpay.server.writes.reply_kinds import ActionReply
 from raftpay.server.writes.requests import check_rows, check_single_request, heavy_kib
 
-_ADMITTED: Final = "recovery/admitted"
+# The ledger setting that has the lineage for which writes were last admitted.
+_ADMITTED_KEY: Final = "recovery/admitted"
 
 
 def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | None:
@@ -66,8 +70,9 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
 
     Return None if a member, or the node that did the recovery, runs a release without this feature.
     """
-    if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
+    if not epoch.lineage or ledger.settings.get(_ADMITTED_KEY) == b"%d" % epoch.lineage:
         return True
+    # `line` has all epochs, oldest first. So this is the epoch in which the current lineage began.
     loss = next(recovery for recovery in epoch.line if recovery.lineage == epoch.lineage)
     # If the record of the recovery that lost data lacks `fork`, it was made by a release without `admit_writes`.
     is_from_old_release = loss.fork is None and not loss.is_copy
@@ -77,7 +82,8 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
 
 
 def admission_event(by: str, lineage: int) -> AuditEvent:
-    return AuditEvent(by, f"admit lineage {lineage}", SetSetting(_ADMITTED, b"%d" % lineage))
+    """Return the audit event by which the caller `by` lets gateways write in this lineage."""
+    return AuditEvent(by, f"admit lineage {lineage}", SetSetting(_ADMITTED_KEY, b"%d" % lineage))
 
 
 class LossOperations:
@@ -89,8 +95,8 @@ class LossOperations:
         self._group_commit = group_commit
 
     def admit_writes(self, call: Call, _: Request) -> None:
-        act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
-        self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_action=True)
+        event = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
+        self._group_commit.submit(call, check_single_request(event, "`raftpay admit`"), is_action=True)
 
     def close_loss(self, call: Call, request: ClosedLoss) -> None:
         self._close(call, request.bootstrap_id, "reconciled", "")
@@ -101,6 +107,7 @@ class LossOperations:
         self._close(call, request.bootstrap_id, "waived", request.reason)
 
     def _close(self, call: Call, bootstrap_id: int, state: LossState, reason: str) -> None:
+        """Close the loss that has this bootstrap id as "reconciled" or "waived", unless that was done already."""
         # An admin may have waived the loss and then found an old disk, so "waived" can become "reconciled". Never back.
         if self._loss(bootstrap_id).state in (state, "reconciled"):
             call.answer(ActionReply(self._ledger.time))
@@ -108,6 +115,7 @@ class LossOperations:
             self._submit(call, closing_event(call.caller.recorded_name, bootstrap_id, state, reason))
 
     def skip_lost(self, call: Call, request: SkippedIds) -> None:
+        """Record the ids of lost payments that are not to be made again. An id may end in * to match many."""
         for id_ in request.ids:
             if id_ == "*" or not (id_.isascii() and id_.isprintable()):
                 raise ProtocolError(f"ids: found {id_!r}, expected an id, or the start of ids followed by *")
@@ -125,6 +133,7 @@ class LossOperations:
         self._group_commit.submit(call, request, is_action=True)
 
     def replay(self, call: Call, params: ReplayRequest) -> None:
+        """Log steps by which `raftpay reconcile` makes lost writes again, as one request."""
         # Require all roles, because a replay pays, freezes and grants for other callers. Only a certificate has all.
         if with_current_rights(call.caller, self._ledger.access).operations != LOCAL.operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
@@ -134,16 +143,24 @@ class LossOperations:
         request = ReplaySteps(params.steps, params.planned_at, call.caller.recorded_name)
         if request.weight > BATCH_EVENTS_MAX:
             raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
-        check_rows(request.weight, more := successors_max(event for step in params.steps for event in step.transfers))
+        check_rows(
+            request.weight, extra_rows := successors_max(event for step in params.steps for event in step.transfers)
+        )
         checked = check_single_request(request, "`raftpay reconcile --apply`")
+        # Each leg of a transaction stores a copy of the transaction's metadata.
         batches = (step.request for step in params.steps if isinstance(step.request, CreateTransactions))
-        copied = sum(len(encode_metadata(event.metadata)) * event.weight for batch in batches for event in batch.events)
-        heavy = heavy_kib(checked.size_bytes + copied, request.weight)
-        self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=more))
+        copied_bytes = sum(
+            len(encode_metadata(event.metadata)) * event.weight for batch in batches for event in batch.events
+        )
+        heavy = heavy_kib(checked.size_bytes + copied_bytes, request.weight)
+        self._group_commit.submit(
+            call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=extra_rows)
+        )
 
 
-_DUE_MAX: Final = 1000
-_ENDED: Final = "another cluster has taken over this ledger: opened here too, there would be two ledgers"
+# The preview of an opening lists at most this many of the holds that will expire at once.
+_DUE_HOLDS_MAX: Final = 1000
+_TAKEN_OVER: Final = "another cluster has taken over this ledger: opened here too, there would be two ledgers"
 
 T = TypeVar("T")
 
@@ -191,35 +208,41 @@ class EpochOperations:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def opening(self, call: Call, _: Request) -> None:
+        """Answer with a preview of what opening the ledger would do. This changes nothing."""
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         # Use a linearizable read, because a deposed leader may not know that the ledger has been opened.
         self._reads.submit(PendingQuery(call, self._describe(call)))
 
     def _describe(self, call: Call) -> Iterator[None]:
-        yield from ()
+        """Answer the call with the `Opening`: the epoch, the overdue holds, and the cluster that would be closed."""
+        yield from ()  # This makes the function a generator, which runs only after the read barrier.
         epoch = self._machine.epoch
         try:
             self._check_may_open()
-            count = 0
+            due_count = 0
             due = list[str]()
             if not epoch.is_open:
-                count, due = self._ledger.first_due(self._raft.time_ns(), _DUE_MAX)
+                due_count, due = self._ledger.first_due(self._raft.time_ns(), _DUE_HOLDS_MAX)
         except (ClockError, NotLeaderError, ProtocolError) as error:
             self._refusals.refuse(call, error)
         else:
             shown = epoch if epoch.is_open else replace(epoch, time=self._restore_time())
             info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
-            opening = Opening(info, count, due)
+            opening = Opening(info, due_count, due)
             if (takeover := self._pending_takeover()) is None:
                 call.answer(opening)
             else:
                 self._start_task(
-                    call, takeover.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
+                    call,
+                    takeover.predecessor(),
+                    lambda predecessor: call.answer(replace(opening, predecessor=predecessor)),
                 )
 
     def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
-        # A leader with too few nodes commits nothing, and so never becomes ready.
+        """Open a restored ledger. If it has a backup target, first take it over from the old cluster there."""
+        # A leader with too few nodes commits nothing, and so never becomes ready. Say so before `_check_may_open` would
+        # report only that no leader is ready.
         if self._raft.followers_blocking_commit and self._refuse_without_majority(call):
             return
         self._check_may_open()
@@ -240,15 +263,15 @@ class EpochOperations:
             raise NotLeaderError(self._raft.leader)
         epoch = self._machine.epoch
         if epoch.successor:
-            raise ProtocolError(_ENDED)
+            raise ProtocolError(_TAKEN_OVER)
         if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
             raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
 
     def _refuse_without_majority(self, call: Call) -> bool:
         """Refuse the call and return True if the ledger is closed, and too few of the cluster's nodes have a vote yet.
 
-        A cluster whose hosts have restored for themselves begins with one voter (failover/host_restore.py). Opened
-        then, it would acknowledge payments that are on one disk.
+        If each host restores its own node, the cluster begins with one voter (failover/host_restore.py). If it were
+        opened then, it would acknowledge payments that are on only one disk.
         """
         members = {name: member for name, member in self._raft.members.items() if not member.is_spare}
         absent = [name for name, member in members.items() if not member.is_voter]
@@ -262,50 +285,62 @@ class EpochOperations:
         """Return the time up to which this closed ledger is complete. Later payments may be missing."""
         epoch = self._machine.epoch
         # A restored ledger is complete up to its restore time, and a standby up to the last payment that it applied.
+        # Only a restored ledger has its own bootstrap id as its lineage, because a standby keeps its primary's.
         return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
 
     def _open(self, call: Call, is_complete: bool) -> None:
+        """Log the entry that opens the ledger. `is_complete` says that the takeover has shown that nothing was lost."""
         epoch = self._machine.epoch
         if epoch.is_open:
             call.answer(ActionReply(self._ledger.time))
             return
         if epoch.successor:
-            call.refuse(INVALID, _ENDED)
+            call.refuse(INVALID, _TAKEN_OVER)
             return
         # Write an audit event even without TLS, because opening decides which copy of the ledger is the real one.
-        act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
-        self._epoch_changer.change(call, check_single_request(act), self._opened_epoch(is_complete=is_complete))
+        event = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
+        self._epoch_changer.change(call, check_single_request(event), self._opened_epoch(is_complete=is_complete))
 
     def open_automatically(self, evidence: str, admits: bool, is_complete: bool) -> None:
-        """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason."""
+        """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason.
+
+        `admits` says that the standby was armed to let gateways write even after a loss. `is_complete` says that
+        nothing was lost.
+        """
         epoch = self._machine.epoch
-        after = self._opened_epoch(is_complete=is_complete)
+        new_epoch = self._opened_epoch(is_complete=is_complete)
         if epoch.is_open or epoch.successor:
             return
-        acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
+        events = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
         # If this failover may have lost data and the standby was armed to admit writes, let gateways write at once. An
         # earlier loss that still awaits an operator's approval prevents this.
-        if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
-            acts.append(admission_event(BY, after.lineage))
-        self._epoch_changer.change_automatically(acts, after)
+        if (
+            admits
+            and new_epoch.lineage != epoch.lineage
+            and is_admitted(epoch, self._ledger, self._raft.command_version)
+        ):
+            events.append(admission_event(BY, new_epoch.lineage))
+        self._epoch_changer.change_automatically(events, new_epoch)
 
     def _opened_epoch(self, *, is_complete: bool) -> Epoch:
         """Return the epoch that opens this ledger. It keeps the old lineage only if nothing was lost.
 
-        That is so if the old cluster's last entry names this successor, or if `is_complete`: its backup was synchronous
-        in this very target, and a standby (`take_over`) or restore (`claim_ledger`) read all of it after its claim.
+        Nothing was lost if the old cluster's last entry names this cluster as its successor, or if `is_complete` is
+        true. That means that the old cluster's backup was synchronous in this very target, and that this standby
+        (`take_over`) or restore (`claim_ledger`) read all of the backup after it had claimed the ledger.
         """
         epoch = self._machine.epoch
-        own = self._raft.bootstrap_id
-        lineage = own
-        if epoch.origin is not None and (is_complete or epoch.origin.successor == own):
+        own_id = self._raft.bootstrap_id
+        lineage = own_id
+        if epoch.origin is not None and (is_complete or epoch.origin.successor == own_id):
             lineage = epoch.origin.lineage
-        # A node of an earlier release would drop the field, so it is set only when no member is that old.
-        may_note = self._raft.command_version >= LOSSES_VERSION
-        bypassed_id = self._takeover.bypassed_id if self._takeover is not None and may_note else 0
+        # A node of an earlier release would drop `bypassed_id`, so it is set only when no member is that old.
+        may_record_bypass = self._raft.command_version >= LOSSES_VERSION
+        bypassed_id = self._takeover.bypassed_id if self._takeover is not None and may_record_bypass else 0
         return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time(), bypassed_id=bypassed_id)
 
     def take_over(self, call: Call, request: TakeOver) -> None:
+        """Make this standby the successor of its primary, and open its ledger."""
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         if self._machine.epoch.is_copy:
@@ -313,6 +348,7 @@ class EpochOperations:
         elif self._machine.epoch.is_open:
             call.answer(ActionReply(self._ledger.time))
         elif self._was_standby and request.accepts_loss:
+            # A recovery has ended this cluster's time as a standby. Open it like a restore that replaces its origin.
             self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
         elif self._standby_follower is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
@@ -322,6 +358,7 @@ class EpochOperations:
             )
 
     def arm_standby(self, call: Call, request: ArmStandby) -> None:
+        """Arm the standby, or disarm it if `silence_s` is None. Answer whether it is armed now."""
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         if self._promoter is None or self._standby_follower is None or self._standby_follower.info is None:

@@ -1,6 +1,9 @@
 """Stores the state of each relay endpoint in the ledger's settings: its position, its relay and operators' orders.
 
-A relay delivers the ledger's events to endpoints such as webhooks, and reports its progress to the cluster.
+A relay delivers the ledger's events to endpoints such as webhooks, and reports its progress to the cluster. Each
+endpoint has one setting, `relay/OWNER/NAME/TARGET`, whose value is a `RelayRecord`. OWNER is the name under which the
+relay has logged in, and TARGET a hash of which events the endpoint gets and where they go. The endpoint's *position* is
+the cursor up to which it has confirmed events. An *order* tells the relay to skip an event, or to send events again.
 
 1. A caller needs the right "relay" to store a position. The key contains the caller's name, so no caller can move
    another's position.
@@ -37,7 +40,8 @@ from raftpay.times import timestamp_of
 
 ENDPOINTS_OF_OWNER_MAX: Final = 256
 SKIPS_MAX: Final = 32
-_KIND: Final = "relay/"
+_KEY_PREFIX: Final = "relay/"
+# The name of this feature in the error for a cluster whose command version is too old.
 _FEATURE: Final = "relay positions in the cluster"
 
 
@@ -47,14 +51,16 @@ def _decoded(value: bytes) -> RelayRecord:
 
 
 def _key(owner: str, name: str, target: str) -> str:
-    return f"{_KIND}{owner}/{name}/{target}"
+    return f"{_KEY_PREFIX}{owner}/{name}/{target}"
 
 
 def _id(key: str) -> str:
+    """Return the id by which operators name the endpoint with this setting key: its name, "@" and a short hash."""
     return f"{key.split('/')[-2]}@{blake2b(key.encode(), digest_size=4).hexdigest()}"
 
 
 def _state_of(record: RelayRecord, *, may_send: bool) -> str:
+    """Return the endpoint's state for `EndpointInfo`. `may_send` says that its relay's time to send is not over."""
     if record.progress.is_stopped:
         return "stopped"
     if not record.is_held:
@@ -73,12 +79,14 @@ class RelayTable:
         self._machine = replica.machine
 
     def now(self) -> int:
+        """Return the cluster's time in nanoseconds, or this machine's while the clocks do not agree."""
         try:
             return self._raft.time_ns()
         except ClockError:
             return time.time_ns()
 
     def get(self, key: str) -> RelayRecord | None:
+        """Return the record with this setting key, or None. Its `is_held` is False if the relay's lease has ended."""
         if not (value := self._ledger.settings.get(key)):
             return None
         record = _decoded(value)
@@ -99,7 +107,7 @@ class RelayTable:
         return has_failed_over and record.time <= epoch.time and MODE_KEY in self._ledger.settings
 
     def records(self) -> dict[str, RelayRecord]:
-        keys = sorted(key for key in self._ledger.settings if key.startswith(_KIND))
+        keys = sorted(key for key in self._ledger.settings if key.startswith(_KEY_PREFIX))
         return {key: record for key in keys if (record := self.get(key))}
 
     def endpoints(self) -> list[EndpointInfo]:
@@ -120,6 +128,7 @@ class RelayTable:
         progress = record.progress
         changes = self._ledger.changes
         now = self.now()
+        # The sum of a position's row and account numbers counts the events up to it, as `order_of` does for a cursor.
         lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
         may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
         if progress.waiting_since:
@@ -172,6 +181,7 @@ class RelayOperations:
             call.answer(self._reply(call, request, owner, arrived_s, is_kept=is_kept))
 
         def finish(result: int) -> None:
+            """Answer once the record has been written. A `result` of 0 means that it was stored."""
             # If the endpoint has a new target, forget the record of the former target, unless a relay still serves it.
             is_former_needless = former is not None and not former.is_held and former_key != key
             if not result and is_former_needless:
@@ -183,6 +193,7 @@ class RelayOperations:
             self._keep_in_memory(owner, key, request)
             answer(is_kept=False)
             return
+        # A report without progress only reads the record, and so does one from a relay that may not take over.
         if request.progress is None or (stored and not _may_write(request, stored)):
             answer()
             return
@@ -204,7 +215,7 @@ class RelayOperations:
         return self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(call.caller, self._ledger.access)
 
     def _is_full(self, owner: str) -> bool:
-        return sum(key.startswith(f"{_KIND}{owner}/") for key in self._ledger.settings) >= ENDPOINTS_OF_OWNER_MAX
+        return sum(key.startswith(f"{_KEY_PREFIX}{owner}/") for key in self._ledger.settings) >= ENDPOINTS_OF_OWNER_MAX
 
     def _keep_in_memory(self, owner: str, key: str, request: RelayReport) -> None:
         records = self._unstored.setdefault(owner, {})
@@ -215,6 +226,10 @@ class RelayOperations:
             )
 
     def _reply(self, call: Call, request: RelayReport, owner: str, arrived_s: float, *, is_kept: bool) -> RelayReply:
+        """Return the reply to a report. `is_kept` is False if the reported position could not be stored in the ledger.
+
+        For an endpoint without a record, the reply has a *namesake*: a similar record from which the relay can start.
+        """
         key = _key(owner, request.name, request.target)
         record = self._table.get(key)
         namesake = None
@@ -222,7 +237,8 @@ class RelayOperations:
             namesake = self._unstored.get(owner, {}).get(key) or self._find_namesake(call, request)
         lease = None if self._fence is None else self._fence.lease
         if lease is not None and lease.left_s > 0:
-            # The relay counts from when it sent the report, and a slow backup may have held that for long.
+            # The relay counts the lease's remaining time from when it sent the report. So add the time that the report
+            # has spent here, which a slow backup can make long.
             lease = replace(lease, left_s=lease.left_s + time.monotonic() - arrived_s)
         return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
 
@@ -247,6 +263,7 @@ class RelayOperations:
         return max(usable, key=lambda record: (record.target == request.target, record.time), default=None)
 
     def steer(self, call: Call, request: SteerRelayRequest) -> None:
+        """Store an admin's order to skip, replay or resume for one endpoint. "forget" deletes the endpoint's record."""
         key, record = self._find_endpoint(request.endpoint)
         what = f"relay_{request.action} {_id(key)}"
         now = self._table.now()
@@ -257,44 +274,48 @@ class RelayOperations:
         elif request.action == "replay":
             if request.time > now:
                 raise ProtocolError(f"time: found {timestamp_of(request.time)}, expected a time in the past")
-            is_due = orders.replay_time > record.progress.replayed
-            since = min(request.time, orders.replay_from) if is_due else request.time
+            # If the relay has yet to carry out an earlier order to replay, the new order must cover that one too.
+            has_pending_replay = orders.replay_time > record.progress.replayed
+            since = min(request.time, orders.replay_from) if has_pending_replay else request.time
             what = f"{what} {timestamp_of(request.time)}"
+            # A replay also cancels the skips.
             orders = RelayOrders(orders.time, (), orders.time, since)
         elif request.action == "forget" and record.is_held:
             raise ProtocolError(
                 f"endpoint: a relay serves {record.name}. Remove it from the relay's file, and restart the relay first"
             )
-        new = None if request.action == "forget" else replace(record, orders=orders)
-        self._write(call, key, new, lambda _: call.answer(_id(key)), what)
+        new_record = None if request.action == "forget" else replace(record, orders=orders)
+        self._write(call, key, new_record, lambda _: call.answer(_id(key)), what)
 
     def _find_endpoint(self, name: str) -> tuple[str, RelayRecord]:
         """Return the key and record of the one endpoint that `name` means: an id, or the name of a shown endpoint."""
         shown = [endpoint.id for endpoint in self._table.endpoints()]
-        found = []
+        matches = []
         for key, record in self._table.records().items():
             has_name = name in (record.name, record.name.partition(".")[2])
             if name == _id(key) or (has_name and _id(key) in shown):
-                found.append((key, record))
-        if len(found) != 1:
-            ids = ", ".join(([_id(key) for key, _ in found] or shown)[:20])
+                matches.append((key, record))
+        if len(matches) != 1:
+            ids = ", ".join(([_id(key) for key, _ in matches] or shown)[:20])
             expected = f"expected one of {ids}" if ids else "but no relay has reported to this cluster"
             raise ProtocolError(f"endpoint: found {name!r}, {expected}")
-        return found[0]
+        return matches[0]
 
     def _skips(self, record: RelayRecord, event: str) -> tuple[str, ...]:
         """Return the events that the endpoint is to skip: those that it has not passed yet, and now `event` too."""
-        passed = order_of(record.progress.cursor)
-        at = try_position(event)
+        confirmed_order = order_of(record.progress.cursor)
+        position = try_position(event)
         lineages = self._replica.machine.epoch.lineages(self._replica.raft.bootstrap_id)
-        is_in_ledger = at is not None and self._ledger.changes.has(at) and lineages.cursor_at(at) == event
-        is_ahead = is_in_ledger and order_of(event) > passed
+        is_in_ledger = (
+            position is not None and self._ledger.changes.has(position) and lineages.cursor_at(position) == event
+        )
+        is_ahead = is_in_ledger and order_of(event) > confirmed_order
         if not event or not (is_ahead or event == record.progress.event):
             raise ProtocolError(
                 f"event: found {event!r}, expected the cursor of an event that {record.name} has not confirmed; "
                 "`raftpay relay status` shows the one that fails"
             )
-        skips = [skip for skip in record.orders.skips if order_of(skip) > passed and skip != event]
+        skips = [skip for skip in record.orders.skips if order_of(skip) > confirmed_order and skip != event]
         if len(skips) >= SKIPS_MAX:
             raise ProtocolError(f"event: {SKIPS_MAX} skips are waiting already; let the relay pass those first")
         return (*skips, event)
@@ -311,11 +332,17 @@ class RelayOperations:
         self._group_commit.submit(_SettingCall(call, finish), request, is_action=True)
 
 
-def _may_write(request: RelayReport, found: RelayRecord) -> bool:
-    return found.holder == request.holder or (not found.is_held and found.time == request.known)
+def _may_write(request: RelayReport, stored: RelayRecord) -> bool:
+    """Return whether this relay may replace the stored record (rule 2).
+
+    It may if it is the record's holder, or if the holder's lease has ended and this relay has seen the latest record.
+    """
+    return stored.holder == request.holder or (not stored.is_held and stored.time == request.known)
 
 
 class _SettingCall(CallProxy):
+    """Wraps a call while a setting is written. It passes the result code to `finish`, or refuses on a conflict."""
+
     def __init__(self, call: Call, finish: Callable[[int], None]) -> None:
         super().__init__(call)
         self._finish = finish

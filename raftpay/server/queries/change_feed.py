@@ -1,7 +1,11 @@
 """Serves the change feed: checks a reader's cursor, returns the events after it, and waits if there are none yet.
 
 A node keeps no state for a reader between two requests, and only a timer for a reader that is waiting.
-ledger/change_feed.py defines which cursors are valid.
+
+A request's `after` is "start", "end", "@NANOSECONDS" for a time, or a cursor such as `7f3a-1200-35`. A cursor has the
+lineage in which its event happened, and then the position after the event: the numbers of the next row and account.
+If a recovery has lost that event, a reader that can *rewind* is told from which earlier cursor to go on. Other readers
+can use only cursors of the newest lineage. ledger/change_feed.py has the exact rules.
 """
 
 import asyncio
@@ -38,9 +42,14 @@ def _valid_lineages(lineages: Lineages, request: ChangesRequest) -> Lineages:
 
 
 def _cursor_lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
-    place = try_position(min(loss.rewind_to, after, key=order_of))
-    assert place is not None
-    rewind_to = f"{valid.cursor_at(place)}@{since}" if since else valid.cursor_at(place)
+    """Return the error that tells a reader whose cursor `loss` has invalidated where to continue.
+
+    That is the last event which survived the loss, or the reader's own position if that is earlier. A `since` other
+    than 0 is the time at the end of the reader's cursor, which the new cursor keeps.
+    """
+    position = try_position(min(loss.rewind_to, after, key=order_of))
+    assert position is not None
+    rewind_to = f"{valid.cursor_at(position)}@{since}" if since else valid.cursor_at(position)
     return CursorLost(
         f"after: {after!r} is from before the ledger was restored. Undo the events that you have read with a "
         f"sequence above {loss.sequence}, then continue after {rewind_to}",
@@ -59,15 +68,17 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition 
     return position if ledger.changes.has(position) else None
 
 
-def _in_kept_lineage(after: str, epoch: Epoch, bootstrap_id: int, lineages: Lineages) -> str:
-    """Translate a cursor that this ledger gave out before it was opened, if the opening has kept the old lineage.
+def _translate_early_cursor(after: str, epoch: Epoch, bootstrap_id: int, lineages: Lineages) -> str:
+    """Return the cursor `after`, renamed to the current lineage if it names one that the opening has dropped.
 
-    A node gives out such cursors if it cannot foresee that (cursor_epoch.py), and so does release 0.5.0.
+    A restore begins a new lineage, but the opening goes back to the old one if nothing was lost. Before the opening, a
+    node that cannot foresee that (cursor_epoch.py) gives out cursors in the new lineage, and so does release 0.5.0.
+    Those cursors are valid up to `epoch.fork`, the position up to which this ledger equals its origin.
     """
-    own = f"{bootstrap_id:x}"
-    is_unknown_own = lineage_of(after) == own and not lineages.knows(after)
+    own_lineage = f"{bootstrap_id:x}"
+    is_unknown_own = lineage_of(after) == own_lineage and not lineages.knows(after)
     if is_unknown_own and epoch.fork is not None and order_of(after) <= sum(epoch.fork):
-        return lineages.newest.first + after.removeprefix(own)
+        return lineages.newest.first + after.removeprefix(own_lineage)
     return after
 
 
@@ -101,7 +112,7 @@ def changes_after(
     if _SINCE.match(request.after):  # It is a time without a cursor.
         position: LedgerPosition | None = yield from ledger.changes.before(since)
     else:
-        position = _position(ledger, _in_kept_lineage(request.after, epoch, bootstrap_id, lineages), valid)
+        position = _position(ledger, _translate_early_cursor(request.after, epoch, bootstrap_id, lineages), valid)
     if position is None:
         raise _cursor_error(ledger, request, epoch, bootstrap_id, lineages)
     read_page = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
@@ -116,6 +127,7 @@ def _cursor_error(
     ledger: Ledger, request: ChangesRequest, epoch: Epoch, bootstrap_id: int, lineages: Lineages
 ) -> Exception:
     """Return the error that says why the request's cursor names no position in this node's ledger."""
+    # The text is repeated in the error messages, so its length is limited.
     after = request.after[:80]
     if after == "end":
         return Rejected(
@@ -128,6 +140,8 @@ def _cursor_error(
             f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
         )
     valid = _valid_lineages(lineages, request)
+    # In a lineage that this reader may use, only a lost event makes a cursor invalid. In any other, the loss that ended
+    # that lineage does.
     loss = lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)
     if loss is not None:
         if loss not in _reported_losses(lineages, epoch, bootstrap_id):
@@ -173,12 +187,14 @@ class ChangeWaiters:
         self._waiting_max = limits.queue_requests_max
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}
+        # The number of waiting requests of each caller.
         self._shares = FairShare()
         # The end of the change feed when the current readers began to wait. They are woken when the end moves.
         self._end = replica.ledger.changes.extent
         replica.machine.on_applied.append(self._wake_if_changed)
 
     def submit(self, call: Call, request: ChangesRequest) -> None:
+        """Answer the request now, unless it is at the end of the feed and asks to wait for new events."""
         replica = self._replica
         valid = _valid_lineages(self._cursor_epoch().lineages(replica.raft.bootstrap_id), request)
         position = _position(replica.ledger, request.after, valid)

@@ -1,5 +1,8 @@
 """The table of the queries that need nothing but the ledger, for service.py and for the in-memory ledger of tests.
 
+`QUERIES` maps each operation to a `LedgerQuery`. Most queries return `Slices`: a generator that yields between short
+steps, and finally returns the reply.
+
 This module and what it imports must work without the server's libraries.
 """
 
@@ -49,6 +52,7 @@ class QueryContext(Struct, frozen=True):
     name: str = ""
     prefix: str = ""
     reply_bytes_max: int = MESSAGE_BYTES_MAX
+    # The compiled fast path for common queries, or None if there is none.
     quick: QuickReplies | None = None
 
 
@@ -58,54 +62,61 @@ QueryFunction = Callable[[Ledger, QueryContext, Any], object]
 
 
 class LedgerQuery(NamedTuple):
-    """Describes one query: `answer` computes it, `uses` lists its accounts, and `rows` bounds its rows in memory."""
+    """Describes one query.
+
+    `answer` computes the reply. `uses` lists the accounts that a caller limited to an account prefix must own. `rows`
+    returns the most rows that the query loads. If `rows` is None, the query always counts as heavy.
+    """
 
     answer: QueryFunction
     uses: AccountsUsed
     rows: Callable[[Any], int] | None = None
 
 
-def changes_page(ledger: Ledger, at: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
-    page = yield from changes_after(ledger, request, at.epoch, at.bootstrap_id, at.prefix)
+def changes_page(ledger: Ledger, context: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
+    page = yield from changes_after(ledger, request, context.epoch, context.bootstrap_id, context.prefix)
     return (yield from pre_encode(page))
 
 
-def _losses(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.LossInfo]:
-    return [with_skipped(loss, ledger.settings) for loss in losses_of(at.epoch, ledger.settings)]
+def _losses(ledger: Ledger, context: QueryContext, _: object) -> list[protocol.LossInfo]:
+    return [with_skipped(loss, ledger.settings) for loss in losses_of(context.epoch, ledger.settings)]
 
 
-def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object]:
+def _trial_balance(ledger: Ledger, context: QueryContext, _: object) -> Slices[object]:
     lines = yield from ledger.queries.trial_balance()
-    return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
+    return {"index": context.index, "totals": [line.in_decimal() for line in lines]}
 
 
-def _lookup(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> LookupReply:
-    return LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max)
+def _lookup(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> LookupReply:
+    return LookupReply(ledger, request.ids, context.prefix, context.reply_bytes_max)
 
 
-def _accounts(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> object:
-    return (at.quick and at.quick.accounts(request.ids)) or _lookup(ledger, at, request).accounts()
+def _accounts(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> object:
+    """Look up accounts, by the compiled fast path if it exists and can answer, and otherwise in Python."""
+    return (context.quick and context.quick.accounts(request.ids)) or _lookup(ledger, context, request).accounts()
 
 
-def _transfers(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> Slices[object]:
-    found = at.quick and (yield from at.quick.transfers(request.ids, at.prefix))
-    return found or (yield from _lookup(ledger, at, request).transfers())
+def _transfers(ledger: Ledger, context: QueryContext, request: protocol.LookupRequest) -> Slices[object]:
+    quick_reply = context.quick and (yield from context.quick.transfers(request.ids, context.prefix))
+    return quick_reply or (yield from _lookup(ledger, context, request).transfers())
 
 
-def _balance_at(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
-    found = at.quick and (yield from at.quick.balance_at(request.account_id, request.time))
-    return found or (yield from ledger.queries.balance_at(request.account_id, request.time))
+def _balance_at(ledger: Ledger, context: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
+    quick_reply = context.quick and (yield from context.quick.balance_at(request.account_id, request.time))
+    return quick_reply or (yield from ledger.queries.balance_at(request.account_id, request.time))
 
 
-def _balance_with_currency(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
-    found = yield from _balance_at(ledger, at, request)
-    return None if found is None else (found, ledger.queries.currency_of(request.account_id))
+def _balance_with_currency(ledger: Ledger, context: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
+    balance = yield from _balance_at(ledger, context, request)
+    return None if balance is None else (balance, ledger.queries.currency_of(request.account_id))
 
 
 def _account_page(*, with_balances: bool) -> QueryFunction:
-    def answer(ledger: Ledger, at: QueryContext, request: protocol.HistoryRequest) -> Slices[object]:
-        found = at.quick and (yield from at.quick.account_page(request.query, with_balances=with_balances))
-        return found or (yield from ledger.queries.account_reply(request.query, with_balances=with_balances))
+    def answer(ledger: Ledger, context: QueryContext, request: protocol.HistoryRequest) -> Slices[object]:
+        quick_reply = context.quick and (
+            yield from context.quick.account_page(request.query, with_balances=with_balances)
+        )
+        return quick_reply or (yield from ledger.queries.account_reply(request.query, with_balances=with_balances))
 
     return answer
 
@@ -114,56 +125,62 @@ def _page_rows(request: protocol.HistoryRequest) -> int:
     return request.query.limit
 
 
-def _in(*fields: str) -> AccountsUsed:
+def _accounts_in(*fields: str) -> AccountsUsed:
+    """Return a function that lists the account ids in these fields of a request. A field may be a dotted path."""
     return lambda request: [attrgetter(field)(request) for field in fields]
 
 
 # Values for `uses`: the accounts that a caller limited to an account prefix must own to send the query. NO_ACCOUNT lets
-# any caller send it, which is right if the answer leaves out other callers' accounts.
+# any caller send it, which is right if the answer leaves out other callers' accounts. ALL_ACCOUNTS lets no such
+# caller send it.
 ALL_ACCOUNTS = None
-NO_ACCOUNT = _in()
-NAMED_ACCOUNT = _in("account_id")
-_QUERIED = _in("query.account_id")
+NO_ACCOUNT = _accounts_in()
+NAMED_ACCOUNT = _accounts_in("account_id")
+_QUERIED_ACCOUNT = _accounts_in("query.account_id")
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
     Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
     Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
-    Operations.lookup_transactions: LedgerQuery(lambda *given: _lookup(*given).transactions(), NO_ACCOUNT),
+    Operations.lookup_transactions: LedgerQuery(lambda *args: _lookup(*args).transactions(), NO_ACCOUNT),
     Operations.lookup_refusals: LedgerQuery(
-        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
+        lambda ledger, context, params: ledger.queries.lookup_refusals(
+            params.ids, context.name if context.prefix else None
+        ),
         NO_ACCOUNT,
         lambda request: len(request.ids),
     ),
     Operations.audit_subjects: LedgerQuery(
-        lambda ledger, at, q: ledger.queries.audit_subjects(q.ids, at.prefix),
+        lambda ledger, context, params: ledger.queries.audit_subjects(params.ids, context.prefix),
         NO_ACCOUNT,
         lambda request: len(request.ids),
     ),
-    Operations.account_transfers: LedgerQuery(_account_page(with_balances=False), _QUERIED, _page_rows),
-    Operations.account_balances: LedgerQuery(_account_page(with_balances=True), _QUERIED, _page_rows),
+    Operations.account_transfers: LedgerQuery(_account_page(with_balances=False), _QUERIED_ACCOUNT, _page_rows),
+    Operations.account_balances: LedgerQuery(_account_page(with_balances=True), _QUERIED_ACCOUNT, _page_rows),
     Operations.balance_at: LedgerQuery(_balance_at, NAMED_ACCOUNT, lambda _: 1),
     Operations.balance_with_currency: LedgerQuery(_balance_with_currency, NAMED_ACCOUNT, lambda _: 1),
     Operations.query_transfers: LedgerQuery(
-        lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), NO_ACCOUNT
+        lambda ledger, context, params: ledger.queries.query_transfers(params.query, context.prefix), NO_ACCOUNT
     ),
     Operations.open_holds: LedgerQuery(
-        lambda ledger, at, q: ledger.queries.open_holds(q.query, at.prefix),
-        lambda q: filter(None, [q.query.account_id]),
+        lambda ledger, context, params: ledger.queries.open_holds(params.query, context.prefix),
+        lambda params: filter(None, [params.query.account_id]),
     ),
     Operations.list_accounts: LedgerQuery(
-        lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
+        lambda ledger, context, params: ledger.queries.list_accounts(params.query, is_limited=bool(context.prefix)),
+        _accounts_in("query.prefix"),
     ),
     Operations.trial_balance: LedgerQuery(_trial_balance, ALL_ACCOUNTS),
     Operations.balances: LedgerQuery(
-        lambda ledger, at, q: query_replies.sum_part(ledger, at.epoch.lineage, q),
+        lambda ledger, context, params: query_replies.sum_part(ledger, context.epoch.lineage, params),
         lambda request: [request.query.account_id or request.query.prefix],
     ),
     Operations.value_transfers: LedgerQuery(
-        lambda ledger, at, q: query_replies.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
+        lambda ledger, context, params: query_replies.value_transfers(ledger, context.epoch.lineage, params.query),
+        _QUERIED_ACCOUNT,
     ),
     Operations.related_transfers: LedgerQuery(
-        lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), NO_ACCOUNT
+        lambda ledger, context, params: ledger.queries.related_transfers(params.transfer_id, context.prefix), NO_ACCOUNT
     ),
     Operations.losses: LedgerQuery(_losses, ALL_ACCOUNTS),
     Operations.period: LedgerQuery(lambda ledger, *_: query_replies.period_lock(ledger), NO_ACCOUNT, lambda _: 0),

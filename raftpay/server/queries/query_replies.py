@@ -1,9 +1,11 @@
 """Builds the replies to lookups, sums and statements, and keeps their cursors safe across a restore.
 
-Everything here is a pure function of the ledger, so the simulator can repeat it.
+The queries in ledger_queries.py call these functions. Everything here is a pure function of the ledger, so the
+simulator can repeat it. A function that returns `Slices` is a generator, which yields between short steps.
 
 A recovery that loses data starts a new version of the ledger's history, called a lineage. Old row numbers may then
-point to other rows. So each cursor names its lineage, and a cursor of an older lineage is refused.
+point to other rows. So each cursor names its lineage, and a cursor of an older lineage is refused. For example, the
+ledger's cursor "X" is sent as "7f3a.X" in lineage 0x7f3a, and unchanged in the first lineage, 0.
 
 Sums and statements by value date are computed as of a position, `LINEAGE-ROW-ACCOUNT-TIME`, which was the end of the
 ledger at some moment. Rows never change, so a position means the same on every node that has reached it.
@@ -47,8 +49,8 @@ def strip_lineage(request: Request, lineage: int) -> Request:
     """Remove the prefix that `with_lineage` added to the request's cursor. Raises CursorLost if data was lost since."""
     if not isinstance(request, _PAGED) or not request.query.cursor:
         return request
-    found, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
-    if found != _lineage_text(lineage):
+    cursor_lineage, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
+    if cursor_lineage != _lineage_text(lineage):
         raise CursorLost(
             f"query.cursor: {request.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
             f"be missing. {RESTART_ADVICE}"
@@ -88,12 +90,12 @@ class LookupReply:
         details = yield from self._queries.account_details(self._ids)
         # Before each further part, count the metadata of the previous one, so that a huge reply is refused early. The
         # last part is not counted here, because the size of the whole reply is checked when it is sent.
-        found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE], details)
-        while len(found) < len(self._ids):
+        records = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE], details)
+        while len(records) < len(self._ids):
             self._count(len(_encode([account.metadata for account in part if account and account.metadata])))
-            part = self._queries.lookup_accounts(self._ids[len(found) : len(found) + ROWS_PER_SLICE], details)
-            found += part
-        return found
+            part = self._queries.lookup_accounts(self._ids[len(records) : len(records) + ROWS_PER_SLICE], details)
+            records += part
+        return records
 
     def transfers(self) -> Slices[list[TransferRecord | None]]:
         def keep(record: TransferRecord) -> TransferRecord | None:
@@ -107,6 +109,8 @@ class LookupReply:
         return self._queries.lookup_transfers(self._ids, keep)
 
     def transactions(self) -> Slices[list[Raw | None]]:
+        """Look up the transactions, and return each one already encoded, or None if it is not found."""
+
         def keep(record: TransactionRecord) -> Raw:
             encoded = Raw(_encode(record))
             self._count(len(encoded) * self._repeats[record.id])
@@ -116,6 +120,7 @@ class LookupReply:
 
     @cached_property
     def _repeats(self) -> Counter[str]:
+        """How often each id occurs in the request. Its record is that often in the reply."""
         return Counter(self._ids)
 
     def _count(self, size_bytes: int) -> None:
@@ -132,7 +137,7 @@ _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0
 
 def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
     """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits."""
-    end, time = _position(ledger, lineage, request.query.position)
+    end, time = _parse_position(ledger, lineage, request.query.position)
     if request.progress:
         _check_reached(ledger, LedgerPosition(request.progress.row, 0))
     part = ledger.queries.partial_sum(request.query, end, (request.after, request.until))
@@ -145,7 +150,8 @@ def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[d
 
 
 def value_transfers(ledger: Ledger, lineage: int, query: ValueQuery) -> Slices[Page[TransferRecord]]:
-    end = end_of_cursor(query.cursor) if query.cursor else _position(ledger, lineage, query.position)[0].row
+    """Return a page of a statement by value date. The cursor, or else the position, fixes the last row it covers."""
+    end = end_of_cursor(query.cursor) if query.cursor else _parse_position(ledger, lineage, query.position)[0].row
     _check_reached(ledger, LedgerPosition(end, 0))
     return ledger.queries.value_transfers(query, end)
 
@@ -155,21 +161,26 @@ def ledger_clock(ledger: Ledger, now_ns: int) -> LedgerClock:
 
 
 def period_lock(ledger: Ledger) -> PeriodLock:
+    """Return the last day of the closed accounting period (None if none is closed), and the offset of the days."""
     calendar = Calendar.of(ledger.settings)
     return PeriodLock(date_of(calendar.closed) if calendar.closed > 0 else None, calendar.offset_minutes)
 
 
-def _position(ledger: Ledger, lineage: int, text: str) -> tuple[LedgerPosition, int]:
+def _parse_position(ledger: Ledger, lineage: int, text: str) -> tuple[LedgerPosition, int]:
+    """Parse `LINEAGE-ROW-ACCOUNT-TIME` into a position and its time. "" stands for the ledger's present end.
+
+    Raises ValueError for a malformed text, CursorLost for another lineage, and NotCommitted if this node is behind.
+    """
     if not text:
         return ledger.changes.extent, ledger.time
-    if (found := _POSITION.fullmatch(text)) is None:
+    if (match := _POSITION.fullmatch(text)) is None:
         raise ValueError(f"position: found {text!r}, expected that of an earlier answer")
-    if int(found[1], 16) != lineage:
+    if int(match[1], 16) != lineage:
         raise CursorLost(
             f"query.position: the ledger was restored since {text}, so rows may be missing. {RESTART_ADVICE}"
         )
-    _check_reached(ledger, end := LedgerPosition(int(found[2]), int(found[3])))
-    return end, int(found[4])
+    _check_reached(ledger, end := LedgerPosition(int(match[2]), int(match[3])))
+    return end, int(match[4])
 
 
 def _check_reached(ledger: Ledger, position: LedgerPosition) -> None:

@@ -4,8 +4,11 @@ A linearizable read waits for a read barrier, which confirms that this node has 
 waiting reads share one barrier, called a round. A round covers only reads that arrived before it began, so later reads
 wait for the next one. Each read therefore waits for at most two rounds, however many readers there are.
 
-A read that accepts slightly old data is answered at once if the last round began recently enough. This node's lease
-clock measures that age, so time spent suspended counts too.
+For example, read A arrives and round 1 begins. Reads B and C arrive during that round. When it ends, A runs, and round
+2 begins for B and C together.
+
+A read that accepts slightly old data is answered at once if the last successful round began recently enough. This
+node's lease clock measures that age, because it also counts time in which the machine was suspended.
 """
 
 import asyncio
@@ -25,7 +28,7 @@ if TYPE_CHECKING:
     from raftpay.raft.node import RaftNode
 
 # All waiting reads together can be as large as this many messages of the maximum size.
-_LONGEST_MAX: Final = 4
+_FULL_MESSAGES_MAX: Final = 4
 
 
 class LinearizableReads:
@@ -47,7 +50,7 @@ class LinearizableReads:
         self._raft = raft
         self._refusals = refusals
         self._waiting_max = limits.queue_requests_max
-        self._size_bytes_max = _LONGEST_MAX * limits.message_bytes_max
+        self._size_bytes_max = _FULL_MESSAGES_MAX * limits.message_bytes_max
         self._timeout_s = limits.request_timeout_s
         # These reads arrived after the current barrier began, so they wait for the next one.
         self._waiting: list[PendingQuery] = []
@@ -58,7 +61,8 @@ class LinearizableReads:
         self._served: list[PendingQuery] = []
         # True if the last barrier served a single read. The next one then begins without waiting for others.
         self._is_lone_reader = False
-        # One timer watches barrier after barrier, because setting one for each would be a good part of a read's cost.
+        # One timer serves barrier after barrier, because setting one for each would be a good part of a read's cost.
+        # `_deadline_s` is when the current barrier times out.
         self._timer: asyncio.TimerHandle | None = None
         self._deadline_s = 0.0
         self._now_s = clock.now_s
@@ -85,7 +89,8 @@ class LinearizableReads:
     def submit(self, query: PendingQuery, ahead: Iterator[DiskJob | None] | None = None) -> None:
         """Run the query once this node has applied every write acknowledged before its call.
 
-        `ahead` prefetches data for it and must not raise. It runs during the wait if no other read is active.
+        `ahead` is a generator that prefetches the query's data, and must not raise. It runs during the wait for the
+        barrier, if no other read is active.
         """
         call = query.call
         if self._try_admit(call):
@@ -119,6 +124,7 @@ class LinearizableReads:
             (self._balances if query.is_balance else self._scheduler).add_counted(query)
 
     def _try_admit(self, call: Call) -> bool:
+        """Count the call as an unanswered read and return True, or refuse it if too many reads are waiting."""
         name = call.caller.name
         counts = self._scheduler.counts
         sizes = self._scheduler.sizes
@@ -139,27 +145,29 @@ class LinearizableReads:
         self._served = []
         self._waiting = []
         self._round = None
-        for call in self._given_up(waiting):
+        for call in self._uncount(waiting):
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._scheduler.close()
         self._balances.close()
 
     def _start_round(self) -> None:
-        # Begin in the next iteration of the event loop, so that the reads that arrive together share one barrier.
+        """Begin a round in the next iteration of the event loop, so that reads that arrive together share it."""
         self._round = self._loop.call_soon(self._begin_round)
 
     def _begin_round(self) -> None:
+        """Begin a read barrier now, for all reads that are waiting."""
         self._served += self._waiting
         self._waiting = []
         self.round_count += 1
         self._begun_s = self._now_s()
         self._round = barrier = self._raft.read_barrier()
-        barrier.add_done_callback(self._confirmed)
+        barrier.add_done_callback(self._on_barrier_done)
         self._deadline_s = self._loop.time() + self._timeout_s
         if self._timer is None:
             self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self.round_count)
 
     def _on_timer(self, watched_round: int) -> None:
+        """Time out the round for which the timer was set, if it is still running. Otherwise watch the current round."""
         self._timer = None
         if not isinstance(self._round, asyncio.Future):
             return
@@ -168,7 +176,7 @@ class LinearizableReads:
         else:
             self._timer = self._loop.call_at(self._deadline_s, self._on_timer, self.round_count)
 
-    def _confirmed(self, barrier: "asyncio.Future[object]") -> None:
+    def _on_barrier_done(self, barrier: "asyncio.Future[object]") -> None:
         """Run or refuse the reads of the finished read barrier, then start the next barrier if reads are waiting."""
         error = TimeoutError() if barrier.cancelled() else barrier.exception()
         if barrier is not self._round:
@@ -183,20 +191,20 @@ class LinearizableReads:
                 self._run(served)
             case RaftError():
                 # Send the client to another node. A read changes nothing, so repeating it is always safe.
-                for call in self._given_up(served):
+                for call in self._uncount(served):
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():
                 reason = f"no majority confirmed the leader within {self._timeout_s} s; try again"
                 if (catch_up := self._raft.catch_up) is not None:
                     reason = f"this node {catch_up.progress}; ask another node"
-                for call in self._given_up(served):
+                for call in self._uncount(served):
                     call.refuse(UNAVAILABLE, reason)
             case _:
                 raise error
         if self._waiting and self._round is None:
             self._begin_round()
 
-    def _given_up(self, queries: list[PendingQuery]) -> list[Call]:
+    def _uncount(self, queries: list[PendingQuery]) -> list[Call]:
         """Stop counting these queries as unanswered, and return their calls."""
         for query in queries:
             self._scheduler.update_counts(query.call, -1)

@@ -49,6 +49,7 @@ def operations_of(role: Role | None) -> frozenset[Operation[Any, Any]]:
     return frozenset(operation for operation in OPERATIONS.values() if operation.role in roles)
 
 
+# Every caller of a cluster without TLS. It may do everything.
 LOCAL: Final = Caller("a program on this machine", operations_of(None))
 # Another node of the cluster gets read access, because it has the whole ledger on its own disk anyway.
 NODE: Final = Caller("a node", operations_of(Role.READER))
@@ -58,7 +59,8 @@ UNAUTHENTICATED: Final = Caller("a program without certificate or token", frozen
 def known_client(name: str, role: str) -> Caller:
     """Return the Caller for a name and role taken from a certificate or the access list.
 
-    An empty role allows everything. A role that this release does not know allows only monitoring.
+    An empty role, which is that of a certificate of all roles, allows everything. A role that this release does not
+    know allows only monitoring.
     """
     if not role:
         return Caller(name, operations_of(None))
@@ -69,7 +71,7 @@ def with_current_rights(caller: Caller, access: Mapping[str, Access]) -> Caller:
     """Return the caller with the rights that the access list gives it now. The list can only reduce its rights."""
     entry = access.get(caller.name)
     if entry is None:
-        return caller
+        return caller  # A caller that is not listed keeps the rights of its certificate.
     listed = _caller_of_entry(entry)
     if caller is listed or listed.operations <= caller.operations:
         return listed
@@ -78,6 +80,7 @@ def with_current_rights(caller: Caller, access: Mapping[str, Access]) -> Caller:
 
 @lru_cache(maxsize=4096)
 def _caller_of_entry(entry: Access) -> Caller:
+    """Return the Caller for an entry of the access list. A revoked entry has the role "", and gets no operations."""
     operations = known_client(entry.name, entry.plain_role).operations if entry.role else frozenset()
     return Caller(entry.name, operations, entry.accounts)
 
@@ -111,9 +114,10 @@ def caller_for_token(token: str, access: Mapping[str, Access]) -> Caller | None:
 
     White space and a byte order mark from the token's file are ignored, unless the token was granted with them.
     """
-    for form in (token, token.removeprefix("\ufeff").strip()):
-        entry = access.get(form.partition(".")[0])
-        if entry is not None and compare_digest(entry.token, token_hash(form)):
+    for candidate in (token, token.removeprefix("\ufeff").strip()):
+        # A token begins with its owner's name and a dot.
+        entry = access.get(candidate.partition(".")[0])
+        if entry is not None and compare_digest(entry.token, token_hash(candidate)):
             return _caller_of_entry(entry)
     return None
 

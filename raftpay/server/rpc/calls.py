@@ -41,7 +41,7 @@ QUERY_LACKS_HISTORY: Final = f"{UNAVAILABLE}/{LACKS_HISTORY}"
 # With this code the request may have taken effect, or still may.
 UNKNOWN: Final = "unknown"
 
-# The code and the message of a refusal.
+# The code and the message for refusing a request whose caller will have given up: `call.refuse(*TOO_LATE)`.
 TOO_LATE: Final = (f"{OVERLOADED}/{LACKS_TIME}", "this node is too busy to answer in time; nothing was written")
 
 
@@ -111,7 +111,7 @@ class Call(Protocol):
     def is_refused(self) -> bool: ...
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
-        """Send the reply, or refuse it if it is longer than size_bytes_max."""
+        """Send the reply, or refuse the call if the reply is longer than `size_bytes_max`. None means no limit."""
         ...
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:

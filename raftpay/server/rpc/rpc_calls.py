@@ -1,6 +1,9 @@
 """Decodes MessagePack-RPC requests using the table of operations, and encodes their replies.
 
-A batch of events is never decoded and re-encoded: its bytes are checked once and go into the log as they came.
+rpc_server.py makes an `RpcCall` for each request and calls `begin_request`, which passes it on to service.py.
+
+A batch of events (accounts, transfers or transactions) is never decoded and re-encoded: its bytes are checked once and
+go into the log as they came.
 """
 
 from collections import Counter
@@ -68,6 +71,7 @@ class RpcCall:
         self.size_bytes = size_bytes
         self.is_open = True
         self.is_refused = False
+        # The event loop's time after which the client no longer waits. rpc_server.py sets it if the client has said.
         self.gives_up_s = inf
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
@@ -135,6 +139,8 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
         return operation.request_decoder.decode(params)
     except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         path, what = describe_decode_error(error)
+        # Parameters are sent as an array, so replace the first index of the path by its field's name. For example,
+        # "[0][3]" becomes "ids[3]". An empty path means the parameters as a whole.
         number, bracket, rest = path.removeprefix("[").partition("]")
         place = f"{operation.request.__struct_fields__[int(number)]}{rest}" if bracket else "params"
         raise ProtocolError(f"{place}: {what}") from error
@@ -152,6 +158,7 @@ def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedReque
     """Check the parameters [events] or [events, after]. `after` is the message id of a write that must come first."""
     data = memoryview(params)
     if len(data) > 1 and data[0] == _ARRAY_OF_ONE:
+        # The usual form, [events], needs no decoding: the events are all that follows the array's first byte.
         return _check_events(data[1:], check)
     try:
         events, after = _events_and_after_decoder.decode(data)

@@ -28,6 +28,7 @@ from raftpay.times import utc_text
 
 logger = logging.getLogger("raftpay.node")
 
+# The file in the data directory that has the time of each name's last use.
 USES_NAME: Final = "token-uses"
 _SAVED_AGE_NS_MAX: Final = 3600 * 10**9
 # Warnings about an expired token end after this long, because evidently nobody needs the token.
@@ -46,9 +47,9 @@ class TokenTracker:
         self._background = replica.background
         self._now_ns = now_ns
         # For each name in the access list, the ledger time at which this node last accepted a call from it.
-        self._used = _read_uses(replica.disk)
+        self._last_use_ns = _read_uses(replica.disk)
         # The times of last use as they were most recently handed to the worker that saves them.
-        self._saved = dict(self._used)
+        self._saved_use_ns = dict(self._last_use_ns)
         self._is_saving = self._is_save_due = False
 
     def current(self, caller: Caller) -> Caller:
@@ -69,18 +70,22 @@ class TokenTracker:
         return f"{caller.name} {ACCESS_REVOKED}"
 
     def note_use(self, name: str) -> None:
+        """Record that the caller `name` is being served, and save the times if its saved one is over an hour old."""
         if name in self._ledger.access:
-            self._used[name] = now_ns = self._now_ns()
-            if now_ns - self._saved.get(name, 0) > _SAVED_AGE_NS_MAX:
+            self._last_use_ns[name] = now_ns = self._now_ns()
+            if now_ns - self._saved_use_ns.get(name, 0) > _SAVED_AGE_NS_MAX:
                 self._is_save_due = True
                 self._save_if_due()
 
     def _save_if_due(self) -> None:
+        """Start saving the times of last use if that is due. Only one save runs at a time."""
         if self._is_save_due and not self._is_saving:
             self._is_saving = True
             self._is_save_due = False
-            self._saved = dict(self._used)
-            self._background.run(write_file(self._disk, USES_NAME, [msgspec.json.encode(self._saved)]), self._on_saved)
+            self._saved_use_ns = dict(self._last_use_ns)
+            self._background.run(
+                write_file(self._disk, USES_NAME, [msgspec.json.encode(self._saved_use_ns)]), self._on_saved
+            )
 
     def _on_saved(self, error: StorageError | None) -> None:
         if error is not None:
@@ -92,8 +97,10 @@ class TokenTracker:
         """Return the access list, with each token's last use on this node and whether it has expired by now."""
         now_ns = self._now_ns()
         return [
-            replace(one, last_used_at=self._used.get(one.name), is_expired=0 < (one.expires_at or 0) <= now_ns)
-            for one in granted_access(self._ledger)
+            replace(
+                info, last_used_at=self._last_use_ns.get(info.name), is_expired=0 < (info.expires_at or 0) <= now_ns
+            )
+            for info in granted_access(self._ledger)
         ]
 
 
@@ -103,7 +110,7 @@ def granted_access(ledger: Ledger) -> list[AccessInfo]:
         AccessInfo(
             entry.name,
             entry.plain_role,
-            entry.accounts if entry.role else "",
+            entry.accounts if entry.role else "",  # A revoked entry has the role "".
             entry.withheld,
             entry.extra,
             created_at=granted_at(ledger.settings, entry.name),
@@ -115,16 +122,17 @@ def granted_access(ledger: Ledger) -> list[AccessInfo]:
 
 def expiring_tokens(ledger: Ledger, now_ns: int) -> list[ExpiringClient]:
     """Return the tokens that expire soon or have just expired, the earliest first."""
-    found = []
+    expiring = []
     for entry in ledger.access.values():
         if expires_at := entry.expires_at:
             # A short-lived token is reported only in the last quarter of its life, not from the day it is granted.
             life_s = (expires_at - (granted_at(ledger.settings, entry.name) or 0)) / 1e9
             warning_s = min(TOKEN_WARNING_S, life_s / 4)
             left_s = (expires_at - now_ns) / 1e9
+            # `left_s` is negative once the token has expired.
             if -min(warning_s, _EXPIRED_S_MAX) < left_s < warning_s:
-                found.append(ExpiringClient(entry.name, left_s))
-    return sorted(found, key=lambda token: token.left_s)
+                expiring.append(ExpiringClient(entry.name, left_s))
+    return sorted(expiring, key=lambda token: token.left_s)
 
 
 def _read_uses(disk: Disk) -> dict[str, int]:
