@@ -1,4 +1,9 @@
-"""Works out whether the backup should be synchronous but is not yet, and whether payments must wait for it."""
+"""Works out whether the backup should be synchronous but is not yet, and whether payments must wait for it.
+
+With a synchronous backup, a committed entry is applied and acknowledged only once the backup target has it too. The
+mode is a setting in the ledger, which the leader switches on with a log entry (synchronous_backup.py). Payments are
+refused until it has done so, and while the target does not take the log. lifecycle.py asks this module about both.
+"""
 
 from typing import Final
 
@@ -19,36 +24,42 @@ class BackupMode:
         self._raft = replica.raft
         self._machine = replica.machine
         self._ledger = replica.ledger
+        # The fence knows whether another cluster has taken over. The tail uploads the entries that wait for the target.
+        # Both are None without a [backup] section.
         self._fence = protection.fence
         self._tail = protection.tail
         self._has_lease = config is not None and config.lease_s is not None
-        self._is_in_file = config is not None and config.synchronous
+        self._is_configured_synchronous = config is not None and config.synchronous
         # Why the last attempt to make the backup synchronous failed, or "".
         self.begin_problem = ""
 
     @property
-    def _is_missing(self) -> bool:
+    def _is_switch_pending(self) -> bool:
         """Return whether this open ledger's backup should be synchronous, but is not yet.
 
-        It should if the cluster file says so, or if this cluster has a lease and its predecessor used that mode.
+        It should if the cluster file says so, or if this cluster has a lease and its predecessor used that mode. The
+        predecessor has then left MODE_KEY in the ledger's settings.
         """
-        if not (self._is_in_file or (self._has_lease and MODE_KEY in self._ledger.settings)):
+        if not (self._is_configured_synchronous or (self._has_lease and MODE_KEY in self._ledger.settings)):
             return False
+        # A test copy (`is_copy`) makes no backup. `synchronous_term` is 0 while this cluster's backup is asynchronous.
         epoch = self._machine.epoch
         return epoch.is_open and not epoch.is_copy and not self._machine.synchronous_term
 
     @property
     def is_beginning(self) -> bool:
         """Return whether this node, if it leads, must make the backup synchronous before it takes payments."""
-        return self._is_missing and self._raft.command_version >= SYNCHRONOUS_VERSION
+        return self._is_switch_pending and self._raft.command_version >= SYNCHRONOUS_VERSION
 
     @property
     def waits_for_upgrade(self) -> bool:
         """Return whether the backup should be synchronous, but stays asynchronous until every member is upgraded."""
-        return self._is_missing and 0 < self._raft.command_version < SYNCHRONOUS_VERSION
+        # The command version is 0 while this node knows no members.
+        return self._is_switch_pending and 0 < self._raft.command_version < SYNCHRONOUS_VERSION
 
     @property
     def waits_for_target(self) -> bool:
+        """Whether writes are refused only until the target works. Waiting cannot help if it holds a different log."""
         return bool(self.refusal) and not (self._tail is not None and self._tail.has_found_fork)
 
     def extra_timeout_s(self) -> float:
@@ -57,10 +68,11 @@ class BackupMode:
         return 2 * self._tail.usual_wait_s if self._tail is not None and self._machine.synchronous_term else 0.0
 
     def _is_stalled(self) -> bool:
+        """Return whether this node leads, and its next committed entry has waited too long for the backup target."""
         held_s = self._raft.gate.held_s
         if held_s <= _HELD_S_MAX or self._raft.role != LEADER:
             return False
-        # A leader that is not ready takes no writes anyway, so it says at once what it waits for.
+        # A leader that is not ready takes no writes anyway, so it reports the stall without adding the usual wait.
         return self._tail is None or not self._raft.is_ready or held_s > _HELD_S_MAX + self._tail.usual_wait_s
 
     @property
@@ -73,7 +85,7 @@ class BackupMode:
         if self._fence is None or self._tail is None:
             return "the backup is synchronous, but the leader's cluster file has no [backup]. Add it, and restart"
         if self._fence.is_over:
-            return ""
+            return ""  # Another cluster has taken over, and lifecycle.py refuses writes for that reason.
         return (
             "the backup is synchronous, and its target does not take the log. Payments resume when it does: "
             f"{self._tail.problem or 'it is too slow, or does not answer'}"

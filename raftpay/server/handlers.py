@@ -11,17 +11,21 @@ from raftpay.server.writes.requests import CheckedRequest
 
 class OperationHandler(NamedTuple):
     handle: Callable[[Call, Any], None]  # The request is Any because its type varies by operation.
-    # Returns the accounts in the request that a caller limited to an account prefix must own.
+    # Returns the accounts in the request that a caller limited to an account prefix must own. It is None if the
+    # operation concerns all accounts, so that no such caller may use it.
     uses: AccountsUsed
     # If True, a write needs this node to lead an open ledger, and is refused if a restore has lost data since the
     # client last saw the ledger. Operations that must work on a closed ledger set this to False.
     is_guarded: bool
-    # True if the request can exceed REQUEST_BYTES_MAX. Lookups are exempt from that limit anyway.
+    # True if the request may exceed REQUEST_BYTES_MAX (service.py). Lookups are exempt from that limit anyway.
     is_long: bool
 
 
 class HandlerTable:
-    """Its methods let the type checker compare each handler with the request of its operation."""
+    """Maps each operation to its handler.
+
+    It is filled through methods, so that the type checker compares each handler with its operation's request type.
+    """
 
     def __init__(self) -> None:
         self.rows: Final[dict[Operation[Any, Any], OperationHandler]] = {}  # The types vary by operation.
@@ -39,5 +43,5 @@ class HandlerTable:
         self.rows[operation] = OperationHandler(handle, uses, is_guarded, is_long)
 
     def add_batch(self, operation: Operation[Any, Any], handle: Callable[[Call, CheckedRequest], None]) -> None:
-        """Add an operation whose events reach the handler checked, but still encoded."""
+        """Add an operation that takes a batch, such as of transfers. Its handler gets them checked, but encoded."""
         self.rows[operation] = OperationHandler(handle, USED_BY_BATCH[operation], is_guarded=True, is_long=True)

@@ -3,6 +3,10 @@
 `decide_state` turns facts into a `LedgerState`, and `RULES` says what each state allows and what a refused client is
 told. `Lifecycle` collects the facts from the running node and applies both. A node knows only its own cluster, so it
 reports its state, and clients compare the clusters (client/connections/live_ledger.py).
+
+The *fence* is the part of a node that watches the backup target for a takeover by another cluster, and keeps the lease
+if there is one. It is None without a [backup] section. A log has *forked* if two nodes, or a node and the backup, have
+committed different entries, so that one side may lack acknowledged payments.
 """
 
 from dataclasses import dataclass
@@ -142,7 +146,7 @@ class Lifecycle:
 
     @property
     def missing_payments(self) -> str:
-        """Return how this node knows that a peer or the backup has committed entries which it will never get, or ""."""
+        """Return the evidence that a peer or the backup has committed entries which this node will never get, or ""."""
         if self._raft.fork:
             return _FORKED
         return "" if self._fence is None else self._fence.fork
@@ -206,8 +210,12 @@ class Lifecycle:
         return LedgerClosedError(RULES[self.state].write_refusal or RULES[LedgerState.UNOPENED].write_refusal)
 
     def read_refusal(self, *, has_passed_barrier: bool) -> str | None:
-        """Return why a read that must be current is refused, or None if it may be answered."""
-        # Only these four facts can refuse a read, so the whole state is not worked out.
+        """Return why a read that must be current is refused, or None if it may be answered.
+
+        `has_passed_barrier` says that the leader has already confirmed the read (queries/reads.py).
+        """
+        # Only a successor, being a standby, missing payments or a lost lease refuses a read. So test just those, and do
+        # not work out the whole state.
         if self._has_successor():
             return RULES[LedgerState.CLOSED].read_refusal
         if self._standby_follower is not None and self._is_following(is_empty=self.is_empty):
@@ -225,7 +233,10 @@ class Lifecycle:
         return self._machine.epoch.successor != 0 or (self._fence is not None and self._fence.is_over)
 
     def _is_following(self, *, is_empty: bool) -> bool:
-        """An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake."""
+        """Return whether this cluster is a standby that follows a primary. `is_empty` says that the node has no data.
+
+        An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake.
+        """
         follower = self._standby_follower
         if follower is None:
             return False
@@ -240,12 +251,14 @@ class Lifecycle:
         if raft.fork:
             is_confirmed = False
         elif fence is None or epoch.is_copy:
+            # Without a backup, and in a test copy, there is no target to check.
             is_confirmed = True
         elif is_leader:
             is_confirmed = fence.may_acknowledge() and not self.mode.is_beginning
         else:
-            leader = raft.health.peers.get(raft.leader or "")
-            is_confirmed = fence.has_looked and not (leader and leader.is_refusing)
+            # A follower relies on its own check of the target, and on what the leader reports about itself.
+            leader_health = raft.health.peers.get(raft.leader or "")
+            is_confirmed = fence.has_looked and not (leader_health and leader_health.is_refusing)
         return LedgerFacts(
             has_successor=self._has_successor(),
             is_following=self._is_following(is_empty=is_empty),

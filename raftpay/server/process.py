@@ -29,6 +29,7 @@ from raftpay.wire.limits import USUAL_CLIENTS, clients_max, default_clients_max,
 
 logger = logging.getLogger("raftpay.node")
 
+# While the node is starting, it repeatedly asks systemd for this much more time.
 _START_EXTENSION_S: Final = 600
 
 
@@ -46,7 +47,10 @@ def notify_systemd_started(loop: asyncio.AbstractEventLoop) -> None:
 
 @contextlib.contextmanager
 def extended_start(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Keep systemd from ending a start whose loop runs. A long repair from peers ends by itself if it stalls."""
+    """Keep extending systemd's start timeout inside this block, for as long as the event loop runs.
+
+    A start can take long if the node must repair its files from its peers. Such a repair ends by itself if it stalls.
+    """
     timer: asyncio.TimerHandle | None = None
 
     def extend(path: str) -> None:
@@ -117,11 +121,13 @@ async def run_node(
             "this Python runs without asserts (-O or PYTHONOPTIMIZE), which the ledger needs as checks. "
             "Start it without the option"
         )
-    own = config.node(name)
+    node_config = config.node(name)
     if metrics:
         if complaint := address_complaint(metrics, has_tls=True, is_dialled=False):
             raise ConfigError(f"--metrics: {complaint}")
-        config = dataclasses.replace(config, nodes={**config.nodes, name: dataclasses.replace(own, metrics=metrics)})
+        config = dataclasses.replace(
+            config, nodes={**config.nodes, name: dataclasses.replace(node_config, metrics=metrics)}
+        )
     handler = BackgroundHandler(_STDERR)
     log_through(handler, is_json=logs_json)
     # Log lines of asyncio and other libraries also go through the handler, so that stderr cannot block the loop.
@@ -129,7 +135,7 @@ async def run_node(
     try:
         await _run(config, name, handler, on_start)
     finally:
-        for source in ("raftpay", None):
+        for source in ("raftpay", None):  # None names the root logger.
             logging.getLogger(source).removeHandler(handler)
         handler.wait_written()
         handler.close()
@@ -166,13 +172,15 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 
 async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_start: OnStart) -> None:
+    """Set up the process, then run the node until a stop signal, starting it again whenever it asks for a restart."""
     loop = asyncio.get_running_loop()
+    # This completes with the first exception that no code has handled, which stops the node.
     broken: asyncio.Future[Exception] = loop.create_future()
     loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
     stop = _listen_to_signals(loop, log)
     # Remember a SIGHUP that arrives during startup, so that the certificates are reloaded once the node runs.
-    hung_up = asyncio.Event()
-    loop.add_signal_handler(signal.SIGHUP, hung_up.set)
+    sighup_received = asyncio.Event()
+    loop.add_signal_handler(signal.SIGHUP, sighup_received.set)
     # From here on most new objects are ledger data without cycles. Collect garbage rarely, because each full scan
     # blocks the event loop for longer as the ledger grows.
     gc.freeze()
@@ -180,7 +188,7 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     tune_allocator()
     config = _within_file_limit(config)
     while not stop.done():
-        await _run_once(config, name, on_start, hung_up, stop=stop, broken=broken)
+        await _run_once(config, name, on_start, sighup_received, stop=stop, broken=broken)
         if not stop.done():
             gc.collect()  # Free the old ledger before the restart. Reference cycles would keep it in memory.
 
@@ -189,13 +197,14 @@ async def _run_once(
     config: ClusterConfig,
     name: str,
     on_start: OnStart,
-    hung_up: asyncio.Event,
+    sighup_received: asyncio.Event,
     *,
     stop: "asyncio.Future[None]",
     broken: "asyncio.Future[Exception]",
 ) -> None:
     """Start a node, and run it until a signal stops it or `raftpay standby rejoin` makes it restart."""
     loop = asyncio.get_running_loop()
+    # If `raftpay standby rejoin` has prepared new data for the directory, put that in place first.
     DirectorySwap(config.node(name).data).finish()
     check_files_are_back(config.node(name).data)
     if metrics := config.node(name).metrics:
@@ -206,7 +215,7 @@ async def _run_once(
     if on_start is not None:
         on_start(node)
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
-    if hung_up.is_set():
+    if sighup_received.is_set():
         _reload(node)
     stops = [stop] if node.rejoining is None else [stop, node.rejoining.restart]
     with contextlib.ExitStack() as opened:
@@ -216,9 +225,10 @@ async def _run_once(
             watching = asyncio.create_task(node.tls.watch.run(node.renew_certificates), name="watch certificates")
             opened.callback(watching.cancel)
         error = await _serve(node, stops, broken)
-    loop.add_signal_handler(signal.SIGHUP, hung_up.set)
+    loop.add_signal_handler(signal.SIGHUP, sighup_received.set)
     if error is None:
         if metrics and not stop.done():
+            # The node is about to restart, and will need the metrics port again.
             await asyncio.to_thread(port.thread.join)
         return
     log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=str(error))
@@ -246,10 +256,10 @@ async def _serve(
     failed.cancel()
     # Check for deleted files first, because they may be the real cause of another error. The check also keeps the node
     # from restarting without those files.
-    if (lost := node.data_watch.look()) is not None:
+    if (lost_files_error := node.data_watch.look()) is not None:
         if not failure.done():
-            node.raft.fail(lost)
-        return lost
+            node.raft.fail(lost_files_error)
+        return lost_files_error
     for end in (broken, failure):
         if end.done():
             return end.result()
@@ -266,16 +276,18 @@ def _reload(node: Node) -> None:
 def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
     """Return the configuration with `connections_max` lowered to fit the open file limit. Raises ConfigError."""
     files_max = raise_file_limit()
-    room = clients_max(files_max, has_tls=config.tls is not None)
+    fitting_clients = clients_max(files_max, has_tls=config.tls is not None)
     is_default = not config.sets_connections_max and config.limits.connections_max == LimitsConfig().connections_max
     if is_default:
-        room = default_clients_max(room)
-    if room >= config.limits.connections_max:
+        # Unless the operator has set the limit, keep some descriptors for history files.
+        fitting_clients = default_clients_max(fitting_clients)
+    if fitting_clients >= config.limits.connections_max:
         return config
     message = "connections_max is lowered to fit the limit of open files; raise the hard limit (ulimit -n)"
-    level = logging.INFO if is_default and room >= USUAL_CLIENTS else logging.WARNING
-    log_line(logger, level, message, files_max=files_max, connections_max=room)
-    return dataclasses.replace(config, limits=dataclasses.replace(config.limits, connections_max=room))
+    # An operator who has not set the limit is warned only if few clients fit.
+    level = logging.INFO if is_default and fitting_clients >= USUAL_CLIENTS else logging.WARNING
+    log_line(logger, level, message, files_max=files_max, connections_max=fitting_clients)
+    return dataclasses.replace(config, limits=dataclasses.replace(config.limits, connections_max=fitting_clients))
 
 
 def tune_allocator() -> None:

@@ -2,6 +2,9 @@
 
 `Node` implements `HostPort`, and the packages backup and failover implement the others. A node imports those packages
 only if its cluster file needs them, because their libraries are slow to load.
+
+A *port* here is such an interface, not a network port. `Protection` bundles the ports that protect the ledger against
+the loss of its cluster. With a *synchronous* backup, a committed entry is applied only once the backup target has it.
 """
 
 from dataclasses import dataclass
@@ -16,6 +19,8 @@ from raftpay.raft.messages import TargetAccess
 
 
 class HostPort(Protocol):
+    """What the node knows of its own process and machine."""
+
     def host_refusal(self) -> str:
         """Return why this node's data directory keeps it from taking writes and what to do, or "" if it does not."""
 
@@ -30,11 +35,15 @@ class HostPort(Protocol):
 
 
 class BackupPort(Protocol):
+    """Reports on the continuous upload of the log (backup/log_shipper.py)."""
+
     @property
     def info(self) -> ShippingInfo: ...
 
 
 class FencePort(Protocol):
+    """Keeps this cluster from acknowledging payments once another may have taken over (failover/fence.py)."""
+
     @property
     def is_over(self) -> bool:
         """Whether the backup target has shown that another cluster has taken over from this one."""
@@ -75,6 +84,8 @@ class FencePort(Protocol):
 
 
 class TailPort(Protocol):
+    """Uploads the newest entries of the log for a synchronous backup (backup/tail_shipper.py)."""
+
     # Why the last upload to the synchronous backup failed, or "".
     problem: str
     # True if it failed because the target has another log than this cluster.
@@ -92,12 +103,17 @@ class TailPort(Protocol):
 
 
 class ProbePort(Protocol):
+    """Tests whether this node can reach the backup target (failover/target_probe.py)."""
+
     @property
     def access(self) -> TargetAccess: ...
 
 
 class TakeoverPort(Protocol):
-    # After `claim_ledger`, the bootstrap id of the replaced cluster if that is not the origin itself; otherwise 0.
+    """Makes a restored cluster the successor of its origin, the cluster whose backup it was restored from."""
+
+    # After `claim_ledger`: the bootstrap id of the replaced cluster, if that was not the origin but a cluster that had
+    # already taken over from the origin. Otherwise 0.
     bypassed_id: int
 
     async def predecessor(self) -> Predecessor:
@@ -106,19 +122,28 @@ class TakeoverPort(Protocol):
     async def claim_ledger(self, replaces: int | None) -> bool:
         """Take the ledger over from the cluster that it was restored from, and return True if nothing was lost.
 
+        `replaces` is the bootstrap id of the cluster that the operator has chosen to close, or None if none was named.
         Raises NotCommitted, Rejected or OutcomeUnknown.
         """
 
 
 class StandbyPort(Protocol):
+    """Replays a primary's backup on a standby (failover/standby.py). `info` is None once it has taken over."""
+
     @property
     def info(self) -> FollowingInfo | None: ...
 
     async def take_over(self, *, accepts_loss: bool) -> bool:
-        """Make this standby the successor of its primary. Returns and raises like `TakeoverPort.claim_ledger`."""
+        """Make this standby the successor of its primary. Return True if nothing was lost.
+
+        With `accepts_loss` it takes over even without the primary's last writes. Raises NotCommitted, Rejected or
+        OutcomeUnknown.
+        """
 
 
 class PromotionPort(Protocol):
+    """Lets an armed standby take over by itself (failover/auto_promotion.py)."""
+
     @property
     def info(self) -> ArmingInfo | None: ...
 
@@ -127,6 +152,8 @@ class PromotionPort(Protocol):
 
 
 class RejoinPort(Protocol):
+    """Turns a former primary into a standby of its successor (failover/rejoin.py)."""
+
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
         """Do this node's part in turning its cluster into a standby. Return None while that is in progress.
 
@@ -150,4 +177,5 @@ class Protection:
     rejoining: RejoinPort | None
     # True if this cluster is no longer a standby, although its cluster file still has a [standby] section.
     was_standby: bool
+    # The clock for leases and for the age of reads. It also counts the time in which the machine was suspended.
     lease_clock: LeaseClock

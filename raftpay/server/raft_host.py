@@ -1,4 +1,9 @@
-"""Implements `RaftHost` (raft/host.py), through which Raft gets facts about the ledger and its backup."""
+"""Implements `RaftHost` (raft/host.py), through which Raft gets facts about the ledger and its backup.
+
+node.py passes it to Raft at the start. Raft uses these facts to judge which node is fit to lead, and whether a
+committed entry may be applied. With a synchronous backup, an entry is applied only once the backup target has it too.
+Letting such an entry through is called its *release*.
+"""
 
 from raftpay.raft.messages import TargetAccess
 from raftpay.replica.automatic_steps import pause_of
@@ -9,7 +14,11 @@ from raftpay.server.writes.group_commit import GroupCommit
 
 
 class ServerRaftHost:
-    """The `RaftHost` of a running node. `fence`, `tail` and `probe` are None without a [backup] section."""
+    """The `RaftHost` of a running node.
+
+    `fence` watches the backup target for a takeover by another cluster, `tail` uploads the entries that wait for their
+    release, and `probe` tests whether the target can be reached. All three are None without a [backup] section.
+    """
 
     def __init__(
         self,
@@ -39,14 +48,17 @@ class ServerRaftHost:
         return self._lifecycle.has_lost_files
 
     def has_seen_target(self) -> bool | None:
+        """Return whether this node has checked the backup target for a takeover, or None if there is no backup."""
         return None if self._fence is None else self._fence.has_seen_target
 
     def target_access(self) -> TargetAccess:
+        """Return whether payments wait for the backup target, and what this node's probes of the target have shown."""
         if self._probe is None:
             return TargetAccess(are_payments_waiting=self._lifecycle.waits_for_target())
         return self._probe.access
 
     def has_peer_seen_target(self, peer: str) -> bool:
+        """Return whether the peer reports that it has checked for a takeover. Without a backup it does not have to."""
         if self._fence is None:
             return True
         health = self._replica.raft.health.peers.get(peer)
@@ -56,7 +68,7 @@ class ServerRaftHost:
         return pause_of(self._replica) is not None
 
     def needs_release(self) -> bool:
-        return self._machine.synchronous_term > 0
+        return self._machine.synchronous_term > 0  # It is 0 while the backup is asynchronous.
 
     def request_release(self) -> None:
         if self._tail is not None and self.needs_release():

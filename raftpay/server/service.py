@@ -1,7 +1,12 @@
 """Dispatches each request to its handler, after checking the caller's rights.
 
-rpc_calls.py delivers the calls. Payments go to group commit, queries to reads.py, and the requests of controllers and
-admins to admin_operations.py.
+rpc/rpc_calls.py passes each call to `Service.begin`. Payments go on to writes/group_commit.py, and the requests of
+controllers and admins to operations/. Queries go to queries/reads.py, which by default holds them until a *read
+barrier* has confirmed that this node has applied every acknowledged write. A query then runs as a generator
+(`_answer`), in short *slices* of time between which the event loop does other work.
+
+A read barrier shows only that this node is current within its own cluster. So a query that needs current data is also
+refused if another cluster may have taken over. That is checked on arrival, and again when the query's turn comes.
 """
 
 import asyncio
@@ -112,6 +117,7 @@ class Service:
         self._machine = replica.machine
         self._host = host
         self._fetcher = replica.fetcher
+        # Records the clients that were served or redirected, by which Raft notices a leader that no client reaches.
         self._traffic = raft.health.clients
         mode = BackupMode(config.backup, replica, protection)
         self._quick = CompiledReplies(replica.ledger, replica.archive) if replica.archive.is_compiled else None
@@ -125,9 +131,10 @@ class Service:
         self.reads = LinearizableReads(
             raft, self._refusals, config.limits, replica.query_jobs.run, protection.lease_clock, priority=self.priority
         )
-        # True once a query has passed the check for stale data in this iteration of the event loop. Others skip it.
-        self._are_reads_admitted = False
-        # The slice of time in which that check, repeated after the read barrier, last passed, or -1.
+        # True once a query has passed the check on arrival in this iteration of the event loop. Later ones skip it.
+        self._has_passed_stale_check = False
+        # The number of the slice in which the check after the read barrier last passed, or -1. Nothing else runs during
+        # a slice, so its later queries skip the check.
         self._checked_slice = -1
         self._cursor_epoch = CursorEpoch(replica).current
         answer_changes = partial(self._submit_query, changes_page)
@@ -203,7 +210,7 @@ class Service:
         does not decode a batch that it cannot accept.
         """
         access = self._ledger.access
-        entry = self.handlers.rows[operation]
+        handler = self.handlers.rows[operation]
         caller = self.tokens.current(call.caller) if access else call.caller
         if operation not in caller.operations:
             self._refuse_without_right(call, caller, operation)
@@ -211,26 +218,28 @@ class Service:
         if access:
             self.tokens.note_use(caller.name)
         try:
-            if operation.kind is not RetryKind.QUERY and entry.is_guarded:
+            if operation.kind is not RetryKind.QUERY and handler.is_guarded:
                 self._traffic.has_served = True
                 self.group_commit.check_writable()
+                # The lineage is None if the client has not said which one it knows.
                 if call.connection.lineage not in (None, self._machine.epoch.lineage):
                     call.refuse(RESTORED, self._loss_message(call.connection.lineage))
                     return
-            if call.size_bytes > REQUEST_BYTES_MAX and not (entry.is_long or operation.request is LookupRequest):
+            if call.size_bytes > REQUEST_BYTES_MAX and not (handler.is_long or operation.request is LookupRequest):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
             request = self._read_large(read) if call.size_bytes > _LARGE_BYTES else read()
             if caller.accounts:  # The caller is limited to the accounts with this prefix.
                 if isinstance(request, requests.CheckedRequest):
                     request = screened(self._ledger, request, caller.name)
-                if complaint := scope_violation(operation, entry.uses, request, caller.accounts):
+                if complaint := scope_violation(operation, handler.uses, request, caller.accounts):
                     call.refuse(FORBIDDEN, scope_refusal(caller.name, caller.accounts, complaint))
                     return
+            # This wrapper adds the affected records to the reply, for which it needs the request.
             if isinstance(call, RecordReturningCall):
                 call.expect(request, caller.accounts, self._ledger, self.reads)
-            entry.handle(call, request)
+            handler.handle(call, request)
         except (ProtocolError, NotLeaderError, LedgerClosedError, ClockError) as error:
-            if isinstance(error, NotLeaderError) and entry.is_guarded:
+            if isinstance(error, NotLeaderError) and handler.is_guarded:
                 self._traffic.redirect_count += 1
             self._refusals.refuse(call, error)
 
@@ -243,7 +252,10 @@ class Service:
         call.refuse(code, f"{caller.name} may not call {operation.name}: that requires the role {operation.role.value}")
 
     def _read_large(self, read: Callable[[], Any]) -> Any:  # Any: the type varies by operation.
-        """Decode a request between heartbeats, because other callers' requests may come before and after it."""
+        """Decode a large request, and send overdue Raft heartbeats before and after.
+
+        Several large requests in a row could otherwise block the event loop long enough to cause an election.
+        """
         self._raft.keep_alive()
         try:
             return read()
@@ -252,20 +264,22 @@ class Service:
 
     def _loss_message(self, lineage: int) -> str:
         """Return the error message for a client that last saw the ledger before a restore that may have lost data."""
-        since = self._machine.epoch.lost_since(lineage)
-        if since is None:
+        since_ns = self._machine.epoch.lost_since(lineage)
+        if since_ns is None:
             lost = (
                 "this ledger does not descend from the one that this client knows: payments acknowledged there may "
                 "be missing"
             )
         else:
-            at = strftime("%Y-%m-%d %H:%M:%S UTC", gmtime(since // 10**9))
-            lost = f"the ledger was restored as of {at}: payments acknowledged after that may be missing"
+            restored_at = strftime("%Y-%m-%d %H:%M:%S UTC", gmtime(since_ns // 10**9))
+            lost = f"the ledger was restored as of {restored_at}: payments acknowledged after that may be missing"
         return f"{lost}, and sending one again would pay it again. Nothing was written"
 
     def _status(self, call: Call, _: Request) -> None:
         status = self.reporter.status(self.group_commit.refusal)
         if accounts := with_current_rights(call.caller, self._ledger.access).accounts:
+            # A caller that is limited to some accounts sees only its own relays, and no expiries, pause or automatic
+            # steps.
             status = replace(status, caller_accounts=accounts)
             relays = [relay for relay in status.relays if relay.owner == call.caller.name]
             status = replace(status, relays=relays, expiring_clients=[], expiring_tokens=[], pause=None, automatic=[])
@@ -278,13 +292,14 @@ class Service:
         call.answer(self.reporter.members())
 
     def _log_in(self, call: Call, request: protocol.Token) -> None:
+        # A node that may not have heard of the token's grant must not call it bad, so it answers UNAVAILABLE.
         caller = caller_for_token(request.token, self._ledger.access)
-        expiry = "" if caller is None else self.tokens.lost_access(caller)
-        if caller is not None and not expiry:
+        why_lost = "" if caller is None else self.tokens.lost_access(caller)
+        if caller is not None and not why_lost:
             call.connection.identify(caller)
             call.answer(caller.name)
         elif self.lifecycle.may_reject_token:
-            call.refuse(BAD_TOKEN, expiry or "the token is unknown, or was revoked: ask an admin for another one")
+            call.refuse(BAD_TOKEN, why_lost or "the token is unknown, or was revoked: ask an admin for another one")
         else:
             call.refuse(
                 UNAVAILABLE, "this node does not know the token, but only the live ledger's leader can judge it"
@@ -306,23 +321,35 @@ class Service:
         self._submit_query(query.answer, call, request, is_heavy=is_heavy)
 
     def _submit_query(self, answer: QueryFunction, call: Call, request: Request, *, is_heavy: bool = True) -> None:
+        """Queue a query, to be answered by `answer` once this node's data is as fresh as the request demands.
+
+        `is_heavy` says that the query may load many rows. Only a few such queries of a caller run at once.
+        """
+        # `read` is "linearizable", "local", or the most seconds by which the answer may be out of date.
         read = request.read if isinstance(request, ReadRequest) else "local"
         if read != "local" and self._refuse_if_stale(call, request):
             return
         steps = self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access), read)
-        # A probe must wait behind the connection's other queries, because it is to fail if one of them hangs.
+        # Lookups of balances have queues of their own. A probe stays in the connection's ordinary queue, because it is
+        # meant to fail if a query there hangs.
         is_balance = answer is _LOOKUP_ACCOUNTS and request != _PROBE
         query = PendingQuery(call, steps, is_heavy=is_heavy, wanted=_account_read(request), is_balance=is_balance)
         if read == "linearizable":
-            ahead = self._ledger.queries.prefetch_for(request.query) if isinstance(request, TransfersRequest) else None
-            self.reads.submit(query, ahead)
+            prefetch = (
+                self._ledger.queries.prefetch_for(request.query) if isinstance(request, TransfersRequest) else None
+            )
+            self.reads.submit(query, prefetch)
         elif read == "local":
             self.reads.submit_local(query)
         else:
             self.reads.submit_recent(query, age_max_s=read)
 
     def _refuse_if_stale(self, call: Call, request: Request, *, has_passed_barrier: bool = False) -> bool:
-        """Refuse a query that needs current data if another cluster may have newer data. Return whether it did."""
+        """Refuse a query that needs current data if another cluster may have newer data. Return whether it did.
+
+        `has_passed_barrier` is False for the check on arrival, and True for the check just before the query is
+        answered.
+        """
         why: str | None = None
         if request == _PROBE:
             why = self._fetcher.probe_refusal()
@@ -330,22 +357,25 @@ class Service:
             if self._checked_slice != (slice_count := self.reads.slice_count):
                 why = self.lifecycle.read_refusal(has_passed_barrier=True)
                 self._checked_slice = -1 if why else slice_count
-        elif not self._are_reads_admitted:
+        elif not self._has_passed_stale_check:
             why = self.lifecycle.read_refusal(has_passed_barrier=False) or self._fetcher.read_refusal()
             if not why:
-                self._are_reads_admitted = True
-                asyncio.get_running_loop().call_soon(self._end_read_admission)
+                self._has_passed_stale_check = True
+                asyncio.get_running_loop().call_soon(self._reset_stale_check)
         if why:
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 
-    def _end_read_admission(self) -> None:
-        self._are_reads_admitted = False
+    def _reset_stale_check(self) -> None:
+        self._has_passed_stale_check = False
 
     def _answer(
         self, call: Call, answer: QueryFunction, request: Request, admitted: Caller, read: Read
     ) -> Iterator[None]:
-        """Check that a query which has waited for its turn may still be answered, and then answer it in steps."""
+        """Check that a query which has waited for its turn may still be answered, and then answer it in steps.
+
+        `admitted` is the caller with the rights that it had when the query arrived.
+        """
         if _is_abandoned(call):
             call.refuse(*TOO_LATE)
             return
@@ -398,6 +428,7 @@ class Service:
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
 
     def _refuse_cursor(self, call: Call, error: CursorLost) -> None:
+        """Refuse a query whose cursor is not valid here. The code tells a reader that can rewind where to go on."""
         if error.rewind_to:
             call.refuse(f"{INVALID}/{error.code}/{error.rewind_to}/{error.sequence}", str(error))
         elif not self.lifecycle.may_reject_cursor:
@@ -423,14 +454,16 @@ class Service:
 
 
 def _is_abandoned(call: Call) -> bool:
+    """Return whether the client has disconnected, or its deadline has passed."""
     return call.connection.is_lost or (call.gives_up_s != inf and call.gives_up_s < asyncio.get_running_loop().time())
 
 
 def _account_read(request: Request) -> AccountRead | None:
+    """Return what the request reads of one account's history, so that its pages can be prefetched, or None."""
     if isinstance(request, protocol.HistoryRequest):
         return request.query
     return (request.account_id, request.time) if isinstance(request, protocol.BalanceAt) else None
 
 
-def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:
-    return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
+def _digest(ledger: Ledger, context: QueryContext, _: object) -> Slices[protocol.StateDigest]:
+    return protocol.StateDigest(context.index, (yield from ledger.state_digest_in_slices()))

@@ -1,7 +1,9 @@
 """Begins and ends the synchronous backup, and lets one request wait for an asynchronous backup.
 
-A leader whose cluster file asks for the mode begins it with a log entry, and takes no payments before that. Only an
-admin's request ends the mode. A file without the key does not, so one forgotten file cannot weaken the cluster.
+With a synchronous backup, a payment is acknowledged only once the backup target has its log entry. A leader whose
+cluster file has `synchronous = true` begins the mode with a log entry, and takes no payments before that. Only an
+admin's request ends the mode. Removing the line from a file does not, so one node's outdated file cannot weaken the
+cluster.
 """
 
 import asyncio
@@ -52,21 +54,23 @@ class SynchronousBackupOperations:
         self._reads = reads
         self._fence = protection.fence
         self._tail = protection.tail
-        self._beginning: asyncio.Task[None] | None = None
+        # The task that runs `_begin`, or None if there has been none.
+        self._begin_task: asyncio.Task[None] | None = None
         # The `wait_for_backup` calls that `_answer_waiting` will handle next, and the task that runs it.
         self._waiting: list[Call] = []
         self._answering: asyncio.Task[None] | None = None
         self._raft.health.on_second.append(self._on_second)
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._beginning, self._answering)
+        await cancel_and_wait(self._begin_task, self._answering)
 
     # ---- the mode
 
     def _on_second(self) -> None:
-        is_beginning = self._beginning is not None and not self._beginning.done()
+        """Begin the mode if that is due, and refuse the queued writes while a synchronous backup is stalled."""
+        is_beginning = self._begin_task is not None and not self._begin_task.done()
         if self._tail is not None and self._must_begin() and not is_beginning:
-            self._beginning = asyncio.create_task(self._begin(self._tail))
+            self._begin_task = asyncio.create_task(self._begin(self._tail))
         if self._machine.synchronous_term and (why := self._mode.refusal):
             self._group_commit.refuse_queued(LedgerClosedError(f"nothing was written: {why}"))
 
@@ -74,6 +78,7 @@ class SynchronousBackupOperations:
         return self._raft.is_ready and self._mode.is_beginning
 
     async def _begin(self, tail: TailPort) -> None:
+        """Put a marker into the backup target, then propose the entry that begins the mode. Retry as needed."""
         while self._must_begin():
             term = self._raft.term
             try:
@@ -82,6 +87,8 @@ class SynchronousBackupOperations:
                 self._mode.begin_problem = str(error)
             else:
                 self._mode.begin_problem = ""
+                # Propose only in the term that the marker names, and only once the whole log is applied. An unapplied
+                # entry may be an earlier attempt.
                 if self._must_begin() and self._raft.term == term and self._raft.applied_index == self._raft.last_index:
                     log_line(logger, logging.INFO, "the backup becomes synchronous")
                     event = begin_event(BY, epoch_number=self._machine.epoch.number, term=term)
@@ -94,19 +101,22 @@ class SynchronousBackupOperations:
                 "the leader's cluster file has `synchronous = true`, so the mode would begin again. Remove that line "
                 "from every node's file, restart the nodes one by one, and run this again"
             )
-        act = check_single_request(end_event(call.caller.recorded_name), "`raftpay backup synchronous --end`")
-        self._group_commit.submit(call, act, is_action=True)
+        request = check_single_request(end_event(call.caller.recorded_name), "`raftpay backup synchronous --end`")
+        self._group_commit.submit(call, request, is_action=True)
 
     # ---- waiting for one request
 
     def wait_for_backup(self, call: Call, _: Request) -> None:
+        """Answer with a log index once the backup has every write that was acknowledged before this call."""
         if self._fence is None or self._machine.epoch.is_copy:
             raise ProtocolError("this cluster makes no backup: it is a test copy, or its leader's file has no [backup]")
         # The read barrier makes sure that this node has applied every write that was acknowledged before the call.
         self._reads.submit(PendingQuery(call, self._enqueue(call, self._fence)))
 
     def _enqueue(self, call: Call, fence: FencePort) -> Iterator[None]:
-        yield from ()
+        """Answer the call if the backup already has all applied entries, or else add it to the waiting calls."""
+        yield from ()  # This makes the function a generator, which runs only after the read barrier.
+        # `passed_index` is the last entry that a synchronous backup has taken, or 0.
         if self._raft.gate.passed_index >= self._raft.applied_index:
             call.answer(self._raft.applied_index)
             return
@@ -115,8 +125,9 @@ class SynchronousBackupOperations:
             self._answering = asyncio.create_task(self._answer_waiting(fence))
 
     async def _answer_waiting(self, fence: FencePort) -> None:
+        """Wait for the backup once for all waiting calls, and repeat that for the calls that arrive meanwhile."""
         while self._waiting:
-            # The upload and the checks that follow it take as many requests as two synchronous payments.
+            # The upload and the checks after it take as many requests to the target as two synchronous payments.
             timeout_s = self._config.limits.request_timeout_s + (2 * self._tail.usual_wait_s if self._tail else 0.0)
             calls = self._waiting
             self._waiting, index = [], self._raft.applied_index

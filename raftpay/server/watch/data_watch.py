@@ -7,6 +7,9 @@
 | a sealed file | it fetches a peer's copy |
 | a table file | it fetches a peer's copy, or else takes a new snapshot if memory has the content |
 
+The *hard state* has the node's term and vote. A *sealed file* holds old history, and a *table file* a part of the
+ledger's state that several snapshots share.
+
 A node that lacks a snapshot or a sealed file cannot start, so stopping it could destroy the last copy of the ledger.
 It stays up instead, and as leader refuses writes for as long as it cannot replace the file.
 """
@@ -29,6 +32,7 @@ CHECK_INTERVAL_S: Final = 0.25
 # Each check covers only this many segments of archived history, so that its cost stays the same as history grows.
 _SEGMENTS_PER_CHECK: Final = 8
 _TABLE_FILES_PER_CHECK: Final = 24
+# The wait after a lost file could not be fetched, before the next attempt.
 _RETRY_S: Final = 5.0
 
 
@@ -47,11 +51,13 @@ class DataWatch:
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        # The checks go round all segments and table files in portions. These say where the next portion begins.
         self._next_segment = self._next_table_file = 0
         # `_lost` has the missing history and table files by name. `_unavailable` has those that no peer could supply.
         self._lost: dict[str, StateFile] = {}
         self._unavailable: dict[str, StateFile] = {}
         self._fetching: asyncio.Task[None] | None = None
+        # True from the loss of a snapshot until a restart would work again.
         self._has_lost_snapshot = False
 
     def start(self) -> None:
@@ -103,6 +109,7 @@ class DataWatch:
             self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._on_timer)
 
     def _check_snapshots(self) -> None:
+        """Give up the snapshots whose files are gone, which makes the node write a new one."""
         snapshots = self._replica.raft.snapshots
         assert snapshots is not None
         for info in (snapshots.store.previous, snapshots.store.newest):
@@ -127,13 +134,14 @@ class DataWatch:
                 self._lost[file.name] = file
 
     def _check_sealed(self) -> None:
+        """Check the next few segments of history, and start fetching all lost files, including table files."""
         sealed = self._replica.archive.sealed
         headers = sealed.headers
         first = self._next_segment if self._next_segment < len(headers) else 0
         self._next_segment = first + _SEGMENTS_PER_CHECK
         for header in headers[first : self._next_segment]:
             if header.manifest.number in sealed.missing:
-                continue
+                continue  # This node has yet to fetch the segment, so its files are not expected.
             for file in header.files:
                 if self._is_here(file.name, file.size_bytes):
                     self._forget(file.name)
@@ -143,6 +151,7 @@ class DataWatch:
             self._fetching = self._loop.create_task(self._fetch(), name="fetch lost files")
 
     async def _fetch(self) -> None:
+        """Have the scrubber replace each lost file with a peer's copy, and keep trying until none is left."""
         try:
             while self._lost:
                 name, file = next(iter(self._lost.items()))
@@ -150,7 +159,7 @@ class DataWatch:
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
                     await self._replica.scrubber.check_now(name)
                 # Done if the file is back, or if the archive now lists a peer's copy instead, whose size can differ.
-                # A table file is also done with once the snapshots that needed it have been given up.
+                # A table file is no longer needed once the snapshots that used it have been given up.
                 is_needed = name in self._table_files() if is_table_file(name) else self._replica.archive.has(file)
                 if not is_needed or self._is_here(name, file.size_bytes):
                     self._has_lost_snapshot |= is_table_file(name) and not is_needed

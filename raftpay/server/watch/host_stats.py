@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+# With this value in /proc/sys/vm/overcommit_memory, the kernel refuses allocations beyond its CommitLimit.
 _STRICT_OVERCOMMIT: Final = b"2"
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 # Where each cgroup version reports memory: (the files with limits, the file with the usage, two keys of memory.stat).
@@ -19,6 +20,7 @@ _CGROUPS: Final = Path("/sys/fs/cgroup")
 # the kernel slows a process severely beyond it.
 _MEMORY_V2: Final = (("memory.max", "memory.high"), "memory.current", (b"file", b"shmem"))
 _MEMORY_V1: Final = (("memory.limit_in_bytes",), "memory.usage_in_bytes", (b"total_cache", b"total_shmem"))
+# A limit of this size or more means none. Version 1 reports "unlimited" as a huge number.
 _NO_LIMIT: Final = 1 << 60
 
 
@@ -41,6 +43,7 @@ def cpu_pressure_s() -> float | None:
 
 
 def memory_bytes() -> int | None:
+    """Return this process's resident memory."""
     words = _read("/proc/self/statm").split()
     return int(words[1]) * os.sysconf("SC_PAGE_SIZE") if words else None
 
@@ -71,6 +74,7 @@ def _left_of_process_limits(meminfo: bytes) -> Iterator[int]:
 def _left_of_cgroup_limits() -> Iterator[int]:
     """Yield the bytes that are left in each cgroup with a memory limit, from this process's own up to the root."""
     for line in os.fsdecode(_read("/proc/self/cgroup")).splitlines():
+        # A line is ID:CONTROLLERS:PATH. In version 2, CONTROLLERS is empty.
         _, controllers, group = line.split(":", 2)
         if controllers not in ("", "memory"):
             continue
@@ -89,11 +93,13 @@ def _left_of_cgroup_limits() -> Iterator[int]:
 
 
 def _number_after(name: bytes, text: bytes) -> int | None:
+    """Return the number that follows the word `name` in the text, or None if the word is not there."""
     words = text.split()
     return int(words[words.index(name) + 1]) if name in words else None
 
 
 def _read(path: str | Path) -> bytes:
+    """Return the first 8 KiB of a file, or b"" if it cannot be read."""
     with suppress(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:

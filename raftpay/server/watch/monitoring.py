@@ -43,6 +43,7 @@ from raftpay.server.node import Node
 from raftpay.server.rpc import calls
 from raftpay.wire.names import family_of
 
+# The upper bounds of the histograms' buckets.
 _EDGES_S: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, inf)
 HISTOGRAMS: Final = {
     "fsync": "Fsyncs of the journal, and probes of an idle disk",
@@ -54,7 +55,7 @@ HISTOGRAMS: Final = {
 # Identifies a time series: (the metric's name without "raftpay_", the value of its only label or "").
 Series = tuple[str, str]
 # These counters are exported as 0 from the start, because Prometheus's rate() misses a new series' first increase.
-_EXPECTED: Final = (
+_PRESET_COUNTERS: Final = (
     *(("declined", result.wire_name) for result in CreateTransferResult if not result.is_ok),
     *(("refused", code) for name, code in vars(calls).items() if name.isupper() and isinstance(code, str)),
     *(("refused", f"{calls.INVALID}/{reason}") for reason in ("field", "limit", "cursor", "state")),
@@ -66,17 +67,20 @@ class Metrics(Collector):
 
     def __init__(self, info: Mapping[str, str]) -> None:
         self._info = info
-        self._added: deque[tuple[Sample, dict[Series, list[float]]]] = deque(maxlen=SAMPLES_MAX)
-        self._added_s = time.monotonic()
-        # The node's latest status, and whether the node is ready.
+        # The samples that `add_up` has yet to count, each with its sorted timings by series; and when the last one
+        # came.
+        self._queued: deque[tuple[Sample, dict[Series, list[float]]]] = deque(maxlen=SAMPLES_MAX)
+        self._last_queued_s = time.monotonic()
+        # The node's latest status, and whether the node is ready. It is None until `HealthPort` sets it.
         self.state: tuple[NodeStatus, bool] | None = None
         # The lock protects all attributes defined below.
         self._lock = threading.Lock()
         self._latest = Sample(time_s=0.0)
-        self._totals: Counter[Series] = Counter(dict.fromkeys(_EXPECTED, 0))
+        self._totals: Counter[Series] = Counter(dict.fromkeys(_PRESET_COUNTERS, 0))
         self._buckets: defaultdict[Series, Counter[float]] = defaultdict(Counter)
         self._sums_s: defaultdict[Series, float] = defaultdict(float)
-        self._led_term = 0
+        # The last term in which this node knew a leader, or 0 if it has not known one yet.
+        self._last_leader_term = 0
         self._leader_changes = 0
         self._registry = CollectorRegistry()
         self._registry.register(self)
@@ -85,26 +89,28 @@ class Metrics(Collector):
         """Queue the sample and timings of the last second. This is the only method that runs on the event loop."""
         timings = {("fsync", ""): health.fsyncs, ("commit", ""): health.commits, ("loop_delay", ""): health.loop_delays}
         timings |= {("peer_round_trip", peer): health.round_trips[peer] for peer in sample.peers}
-        self._added.append((sample, {series: each.last for series, each in timings.items()}))
-        self._added_s = time.monotonic()
+        self._queued.append((sample, {series: timing.last for series, timing in timings.items()}))
+        self._last_queued_s = time.monotonic()
 
     def add_up(self) -> None:
         """Add the queued samples to the totals. Call this regularly, even if Prometheus is not scraping."""
         with self._lock:
-            while self._added:
-                self._latest, timings = self._added.popleft()
+            while self._queued:
+                self._latest, timings = self._queued.popleft()
                 self._count(self._latest)
                 for series, times_s in timings.items():
                     self._sums_s[series] += sum(times_s)
+                    # Prometheus's buckets are cumulative: each counts all timings up to its bound.
                     self._buckets[series].update({edge: bisect_right(times_s, edge) for edge in _EDGES_S})
 
     def _count(self, sample: Sample) -> None:
+        """Add one sample to the counters. The first leader that this node sees does not count as a change."""
         for name, about, _, values in _values(sample):
             if about.unit == "count":
                 self._totals.update({(name, label): value for label, value in values.items()})
-        if sample.has_leader and sample.term != self._led_term:
-            self._leader_changes += self._led_term > 0
-            self._led_term = sample.term
+        if sample.has_leader and sample.term != self._last_leader_term:
+            self._leader_changes += self._last_leader_term > 0
+            self._last_leader_term = sample.term
 
     def render(self) -> bytes:
         self.add_up()
@@ -115,7 +121,7 @@ class Metrics(Collector):
         info = GaugeMetricFamily("raftpay_info", "Which node this is", labels=list(self._info))
         info.add_metric(list(self._info.values()), 1)
         yield info
-        age_s = time.monotonic() - self._added_s
+        age_s = time.monotonic() - self._last_queued_s
         yield GaugeMetricFamily("raftpay_sample_age_seconds", "Grows while the event loop hangs", age_s)
         yield CounterMetricFamily("raftpay_leader_changes", "New leaders that this node has seen", self._leader_changes)
         if (state := self.state) is not None:
@@ -126,9 +132,10 @@ class Metrics(Collector):
             yield self._histogram(name, meaning)
 
     def _indicator(self, name: str, about: IndicatorInfo, labels: Sequence[str], values: Mapping[str, float]) -> Metric:
-        ending = {"seconds": "_seconds", "ratio": "_ratio"}.get(about.unit, "")
+        """Return the metric for one indicator: a counter of its totals so far, or a gauge of the latest `values`."""
+        unit_suffix = {"seconds": "_seconds", "ratio": "_ratio"}.get(about.unit, "")
         kind = CounterMetricFamily if about.unit == "count" else GaugeMetricFamily
-        family = kind(f"raftpay_{name.removesuffix('_s')}{ending}", about.meaning, labels=labels)
+        family = kind(f"raftpay_{name.removesuffix('_s')}{unit_suffix}", about.meaning, labels=labels)
         if about.unit == "count":
             values = {label: total for (counted, label), total in self._totals.items() if counted == name}
         for label, value in values.items():
@@ -146,6 +153,7 @@ class Metrics(Collector):
 
 
 def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
+    """Yield the gauges that come from the node's status rather than from its samples."""
     shipping = status.shipping
     catch_up = status.catch_up
     for name, meaning, flag in (
@@ -186,6 +194,7 @@ def _optional_gauges(status: NodeStatus) -> Iterator[Metric]:
     yield behind
 
     tested = GaugeMetricFamily("raftpay_backup_verified_age_seconds", "Age of the last good restore test, or +Inf")
+    # This time is 0 if the backup was never tested, and None if that is unknown.
     verified_ns = status.shipping.verified_ns if status.shipping else None
     if verified_ns is not None and status.epoch.is_open:
         tested.add_metric([], _age_s(verified_ns) if verified_ns else inf)
@@ -273,6 +282,8 @@ class HealthPort:
         is_leader_refusing = bool(status.refusal or raft.dispute or has_refusing_leader)
         unready = why_not_ready(status, is_current=is_current, is_leader_refusing=is_leader_refusing)
         self._due_index = raft.leader_commit_index
+        # When the loop last ran this method, and why the node is not ready ("" if it is). One tuple keeps the two
+        # consistent for the threads.
         self._readiness = time.monotonic(), unready
         self._metrics.state = status, not unready
 
@@ -293,6 +304,7 @@ class HealthPort:
                 time.sleep(PAUSE_S)
 
     def _answer(self, path: str) -> tuple[HTTPStatus, bytes]:
+        """Return the HTTP status and the body for a request. A hung event loop fails both health checks."""
         if path == "/metrics":
             return HTTPStatus.OK, self._metrics.render()
         if path not in ("/alive", "/ready"):
@@ -319,6 +331,7 @@ class _Server(socketserver.ThreadingTCPServer):
         super().__init__((host, port), _Handler)
 
     def get_request(self) -> tuple[socket.socket, object]:
+        """Accept a connection, and shut down the oldest open one if there are now more than CONNECTIONS_MAX."""
         connection, caller = super().get_request()
         self._open = [*(other for other in self._open if other.fileno() >= 0), connection]
         if len(self._open) > CONNECTIONS_MAX:

@@ -53,7 +53,12 @@ class SampleFile:
         with suppress(OSError):
             self._descriptor = open_or_create(folder / FILE_NAME, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
             data = os.pread(self._descriptor, SAMPLES_MAX * SLOT_BYTES, 0)
-        slots = dict(filter(None, (_try_decode(data[at : at + SLOT_BYTES]) for at in range(0, len(data), SLOT_BYTES))))
+        slots = dict(
+            filter(
+                None, (_try_decode(data[offset : offset + SLOT_BYTES]) for offset in range(0, len(data), SLOT_BYTES))
+            )
+        )
+        # The sequence number of the next sample. Its slot is this number modulo SAMPLES_MAX.
         self._next = max(slots, default=-1) + 1
         self.found = [slots[number] for number in sorted(slots)]
 
@@ -61,7 +66,9 @@ class SampleFile:
         """Overwrite the file's oldest measurement with `sample`, and return whether that succeeded."""
         body = msgspec.msgpack.encode(sample)
         if _HEADER.size + len(body) > SLOT_BYTES:
+            # The sample does not fit into a slot, so save it without `declined` and `peers`.
             body = msgspec.msgpack.encode(msgspec.structs.replace(sample, declined={}, peers={}))
+        # Build the slot without its first four bytes, and then put the CRC of that in front.
         rest = _HEADER.pack(0, self._next, len(body))[4:] + body
         slot = (zlib.crc32(rest).to_bytes(4, "little") + rest).ljust(SLOT_BYTES, b"\0")
         if self._descriptor is not None:
@@ -83,6 +90,7 @@ class SampleFile:
 
 
 def _try_decode(slot: bytes) -> tuple[int, Sample] | None:
+    """Return the sequence number and the sample in a slot, or None if the slot is empty or damaged."""
     with suppress(struct.error, ValueError):
         crc, number, size = _HEADER.unpack_from(slot)
         if crc == zlib.crc32(slot[4 : _HEADER.size + size]):
@@ -103,6 +111,7 @@ class _ResourceUsage(NamedTuple):
 class _Totals(NamedTuple):
     """The node's cumulative counters at one moment. Rates come from the difference between two such readings."""
 
+    # The time of the reading, by the monotonic clock.
     steady_s: float
     cpu_wait_s: float | None
     cpu_pressure_s: float | None
@@ -126,15 +135,18 @@ class Sampler:
         self._loop = asyncio.get_running_loop()
         self.on_sample: list[Callable[[Sample], None]] = []
         self._machine = host_stats.machine_id()
-        self._epoch_s = time.time() - time.monotonic()
+        # Adding this to the monotonic clock gives the wall time. It is fixed, so a later step of the wall clock cannot
+        # disorder the samples.
+        self._wall_offset_s = time.time() - time.monotonic()
         # The first sample includes the damage that the start has found.
         self._totals = self._read_totals(service.reporter.status())._replace(damage_found=0)
         self._usage = _ResourceUsage()
         # When the running fsync that measures an idle disk began, or None if none is running.
         self._probing_s: float | None = None
         file = SampleFile(folder)
-        self._samples = _with_rising_times(file.found, self._epoch_s + time.monotonic())
-        # Work for the writer thread: (sample, whether to time an fsync). The queue is bounded, because a disk can hang.
+        self._samples = _with_rising_times(file.found, self._wall_offset_s + time.monotonic())
+        # Work for the writer thread: (sample, whether to time an fsync), or None to stop. The queue is bounded, because
+        # a disk can hang.
         self._unwritten: queue.Queue[tuple[Sample, bool] | None] = queue.Queue(SAMPLES_MAX)
         self._thread = threading.Thread(
             target=self._write_samples, args=(file,), name="raftpay indicators", daemon=True
@@ -150,8 +162,9 @@ class Sampler:
         await asyncio.to_thread(self._thread.join, _STOP_WAIT_S)
 
     def samples(self, after_s: float = 0.0) -> Samples:
+        """Return the samples that were taken after the wall time `after_s`, oldest first."""
         first = bisect_right(self._samples, after_s, key=lambda sample: sample.time_s)
-        return Samples(self._epoch_s + time.monotonic(), self._machine, list(islice(self._samples, first, None)))
+        return Samples(self._wall_offset_s + time.monotonic(), self._machine, list(islice(self._samples, first, None)))
 
     # ---- on the loop ------------------------------------------------------------------------------------------------
 
@@ -177,10 +190,12 @@ class Sampler:
         )
 
     def _take(self, status: NodeStatus) -> Sample:
+        """Return the sample for the time since the previous one, and reset the counters of refusals and declines."""
         old = self._totals
         new = self._read_totals(status)
         span_s = new.steady_s - old.steady_s
         health = self._raft.health
+        # Each `last` has the durations that were measured in the past second, sorted.
         fsyncs = health.fsyncs.last
         commits = health.commits.last
         delays = health.loop_delays.last
@@ -193,7 +208,7 @@ class Sampler:
         expires_s = status.certificate_expires_s
         declined = self._service.group_commit.proposer.declined
         sample = Sample(
-            time_s=self._epoch_s + new.steady_s,
+            time_s=self._wall_offset_s + new.steady_s,
             span_s=span_s,
             uptime_s=status.uptime_s,
             is_leader=status.role == "leader",
@@ -256,6 +271,7 @@ class Sampler:
     # ---- in the thread ----------------------------------------------------------------------------------------------
 
     def _write_samples(self, file: SampleFile) -> None:
+        """Save each queued sample, time an fsync if the disk is idle, and measure memory and disk space."""
         self._usage = self._read_usage()
         while (job := self._unwritten.get()) is not None:
             sample, is_idle = job
@@ -278,12 +294,13 @@ class Sampler:
         return _ResourceUsage(*memory, volume.f_blocks * volume.f_frsize, volume.f_bavail * volume.f_frsize)
 
 
-def _with_rising_times(found: Sequence[Sample], now_s: float) -> deque[Sample]:
+def _with_rising_times(saved_samples: Sequence[Sample], now_s: float) -> deque[Sample]:
     """Return the samples from before this start. If the clock was set back, move their times back to keep the order."""
     samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
     later_s = now_s
     shift_s = 0.0
-    for sample in reversed(found):
+    # Go from the newest to the oldest. A sample that is not before its successor moves to one second before it.
+    for sample in reversed(saved_samples):
         if sample.time_s + shift_s >= later_s:
             shift_s = later_s - sample.time_s - 1
         later_s = sample.time_s + shift_s
