@@ -3,6 +3,10 @@
 `AccountHistory` asks the account index which segments to read, and splits the work into slices that are short enough
 for the event loop. `AccountPager` reads the rows from those segments.
 
+In this file, `number` is a segment's number and `place` a row's position in that segment. Each segment's lookup file
+lists the rows of each account in order, and an *entry* is a position in that list (index/lookup_reader.py). A range of
+rows given as `first` and `last` does not include `last`.
+
 native/paging.pyx is a compiled version of `AccountPager` and must give the same results. If the query allows it
 (`RowQuery.names`), the compiled version also encodes the rows directly as the msgpack of the reply.
 """
@@ -50,6 +54,7 @@ class AccountPager:
             lookup = self._archive.lookup(number)
             first = self._archive.sealed.firsts[number]
             entries = lookup.entries_between(lookup.entries(account), query.first - first, query.last - first)
+            # Take one entry more than may be examined, to learn the row at which to continue.
             entries = entries[:: -1 if query.newest_first else 1][: looked_at_max - looked_at + 1]
             places = lookup.entry_places(entries) if entries else []
             while count := min(len(places), query.limit - len(rows), looked_at_max - looked_at):
@@ -77,11 +82,15 @@ class AccountPager:
         return None
 
     def _with_balances(self, account: int, number: int, places: Sequence[int]) -> list[AccountRow]:
+        """Read the rows at `places`, each with the account's four balances after it."""
         balances = self._archive.lookup(number).tuples(places, BALANCES)
         rows: list[AccountRow] = []
-        for ledger_row, both in zip(self._movements(number, places), balances, strict=True):
-            dp, d, cp, c = both[:4] if ledger_row.debit == account else both[4:]
-            rows.append(AccountRow(ledger_row, (dp, d, cp, c)))
+        for ledger_row, of_both_sides in zip(self._movements(number, places), balances, strict=True):
+            # A row stores the four balances of its debit account, and then those of its credit account.
+            debits_pending, debits_posted, credits_pending, credits_posted = (
+                of_both_sides[:4] if ledger_row.debit == account else of_both_sides[4:]
+            )
+            rows.append(AccountRow(ledger_row, (debits_pending, debits_posted, credits_pending, credits_posted)))
         return rows
 
 
@@ -95,13 +104,13 @@ def _last_until(lookup: LookupFile, entries: range, time: int) -> int | None:
         count = bisect_right(entries, time, key=time_at)
         return lookup.entry_places(entries[count - 1 : count])[0] if count else None
     # Imported transfers can put a segment's times out of order, so binary search would not work here.
-    found = next((entry for entry in reversed(entries) if time_at(entry) <= time), None)
-    return None if found is None else lookup.entry_places(range(found, found + 1))[0]
+    last_entry = next((entry for entry in reversed(entries) if time_at(entry) <= time), None)
+    return None if last_entry is None else lookup.entry_places(range(last_entry, last_entry + 1))[0]
 
 
 def compiled_pager(archive: Archive) -> AccountPager:
-    makers = LedgerRow, AccountRow, AccountRows, Raw
-    pager = native.paging.Pager(reply_encoding(), archive.lookup, archive.sealed.segment_of_row, makers)
+    result_types = LedgerRow, AccountRow, AccountRows, Raw
+    pager = native.paging.Pager(reply_encoding(), archive.lookup, archive.sealed.segment_of_row, result_types)
     return cast("AccountPager", pager)
 
 
@@ -117,8 +126,11 @@ class TimeFloors:
     def end_until(self, time: int) -> int:
         """Return 1 + the number of the last segment that has a row at or before `time`, or 0 if none has."""
         sealed = self._sealed
+        # Recompute the floors if segments were added. A segment without rows counts as TIME_MAX.
         if len(self._floors) != (count := len(sealed.headers.encoded)):
-            firsts, ends, times = (np.asarray(one[:count]) for one in (sealed.firsts, sealed.ends, sealed.time_mins))
+            firsts, ends, times = (
+                np.asarray(column[:count]) for column in (sealed.firsts, sealed.ends, sealed.time_mins)
+            )
             floors = np.minimum.accumulate(np.where(firsts < ends, times, TIME_MAX)[::-1])[::-1]
             self._floors = array("q", floors.tobytes())
         return bisect_right(self._floors, time)
@@ -132,13 +144,15 @@ _SEGMENTS_PER_SLICE: Final = 24
 _BUSY_ROWS_MIN: Final = 32
 _BUSY_GAP_ROWS: Final = 32
 
+# Runs a function that reads from disk, without blocking the event loop, and returns its result (queries.py).
 Read = Callable[[Callable[[], Any]], Slices[Any]]
 
 
 def read_ahead_if_busy(archive: Archive, start_row: int, next_row: int, count: int) -> None:
-    """Call this once `count` of an account's rows have been read, from `start_row` up or down to `next_row`.
+    """Prefetch the rows beyond `next_row` if the account's rows lie close together.
 
-    A busy account, such as that of the fees, has rows on nearly every page. So its statement reads many pages at once.
+    Call this once `count` of an account's rows have been read, from `start_row` up or down to `next_row`. A busy
+    account, such as that of the fees, has rows on nearly every disk page, so its statement reads many pages at once.
     """
     is_busy = count >= _BUSY_ROWS_MIN and abs(next_row - start_row) <= count * _BUSY_GAP_ROWS
     sealed = archive.sealed
@@ -160,22 +174,24 @@ class AccountHistory:
         self._floors = TimeFloors(archive.sealed)
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
+        """Return the account's rows that match the query, examining at most `looked_at_max` of its rows."""
         rows = list[AccountRow]()
         looked_at = 0
         numbers = self._segments(account, query.first, query.last)[:: -1 if query.newest_first else 1]
         while numbers:
             scan = partial(self._pager.rows, account, query, min(looked_at_max - looked_at, _ROWS_PER_SLICE))
-            found, numbers = yield from self._slice(account, numbers, scan, _has_next_row)
-            rows += found.rows
-            looked_at = looked_at + found.looked_at
-            limit = query.limit - len(found.rows)
-            row = found.next_row
-            if row is not None:
+            part, numbers = yield from self._slice(account, numbers, scan, _has_next_row)
+            rows += part.rows
+            looked_at = looked_at + part.looked_at
+            limit = query.limit - len(part.rows)
+            next_row = part.next_row
+            if next_row is not None:
                 start_row = query.last if query.newest_first else query.first
-                read_ahead_if_busy(self._archive, start_row, row, found.looked_at)
+                read_ahead_if_busy(self._archive, start_row, next_row, part.looked_at)
                 if not limit or looked_at == looked_at_max:
-                    return AccountRows(rows, looked_at, row)
-                first, last = (query.first, row + 1) if query.newest_first else (row, query.last)
+                    return AccountRows(rows, looked_at, next_row)
+                # The slice ended within a segment. Continue with a query for the rows from `next_row` on.
+                first, last = (query.first, next_row + 1) if query.newest_first else (next_row, query.last)
                 query = structs.replace(query, first=first, last=last)
                 numbers = self._segments(account, first, last)[:: -1 if query.newest_first else 1]
             if numbers:
@@ -184,6 +200,7 @@ class AccountHistory:
         return AccountRows(rows, looked_at, None)
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
+        """Return the account's newest row with a number below `last` and a timestamp of at most `time`, or None."""
         found = None
         numbers = self._segments(account, 0, last)
         numbers = range(numbers.start, min(numbers.stop, self._floors.end_until(time)))[::-1]
@@ -209,6 +226,7 @@ class AccountHistory:
 
         answer: tuple[Answer, range] = yield from self._read(work)
         if self._index.damaged:
+            # Tell the listeners that an index file must be rebuilt.
             self._index.report_damaged(0)
         return answer
 

@@ -1,5 +1,12 @@
 """Manages the segments in one data directory: writes new ones, loads existing ones, and adds those from a peer.
 
+`Archive` is a node's handle on its sealed history. The sealer adds the ledger's complete segments to it, a follower
+adds those that it fetches, queries.py reads through it, and the scrubber has it replace damaged files.
+
+Each segment has Parquet files, a *manifest* that links it to the previous segment by hash (chain.py), a *lookup file*
+for fast reads of single rows (index/), and a *summary* of what it contains (summaries.py). A method that returns
+`Steps` is a generator, which does its work as the caller iterates.
+
 A segment belongs to the archive only if its files are complete and it continues the hash chain without a gap. Other
 files are ignored. *Derived* files (lookup files, catalogs and indexes) only speed up reads, and are rebuilt from the
 segments if they are missing or corrupt.
@@ -61,6 +68,7 @@ class Archive:
     # The number of segments in a group. Each full group gets a file list, so that snapshots need not name every file,
     # and a catalog, so that startup need not read every segment.
     list_segments = 256
+    # The classes of the two indexes, which a subclass may replace.
     index_type = KeyIndex
     by_account_type = AccountSegmentIndex
     # At most this many lookup files stay open. Others are opened when they are needed, off the event loop.
@@ -77,17 +85,19 @@ class Archive:
         self.sealed = SealedSegments()
         # All reads of lookup files and indexes go through this cache.
         self.read_cache = ReadCache(cache_bytes)
+        # `index` finds rows by id, reference and other keys. `by_account` finds the segments with an account's rows.
         self.index = self.index_type(disk, self.read_cache, self._segment)
-        self.by_account = self.by_account_type(disk, self.read_cache, self.sealed, self._moved)
+        self.by_account = self.by_account_type(disk, self.read_cache, self.sealed, self._accounts_with_rows)
         self.indexes = self.index, self.by_account
         self.summaries = SummaryFiles(disk, self.list_segments, self.sealed.manifest, self._segment)
-        # While the archive is partial, this has the files that its marker names. Otherwise it is empty.
-        self._marked: Sequence[StateFile] = ()
+        # The files that the marker of a partial archive names (missing.py). It is empty for a complete archive.
+        self._marker_files: Sequence[StateFile] = ()
         # Outside a node, this may be set to a function that returns the content of a missing segment's file.
         self.read_missing: Callable[[StateFile], bytes] | None = None
         self._groups = GroupFiles(disk, self.sealed, self.list_segments)
         self._chain_reader = ChainReader(disk, self.store)
         self._deriver = BackgroundDeriver(disk, self._chain_reader)
+        # The digest to which the first segment is chained.
         self._genesis = genesis(cluster_id)
         # The open lookup files by segment, the least recently used first. Use them only with `read_cache.lock`.
         self.opened: OrderedDict[int, LookupFile] = OrderedDict()
@@ -114,7 +124,8 @@ class Archive:
         """Open the archive on this disk. `store` encodes and decodes its files, and defaults to a new ParquetStore.
 
         With `is_thorough`, it checks that the files of every segment exist. Otherwise it trusts the catalogs, which
-        summarise older segments, so a missing old file is noticed only later.
+        summarise older segments, so a missing old file is noticed only later. `writes_row_major` chooses the layout of
+        new lookup files.
 
         Raises FormatVersionError, and CorruptionError for a segment that differs from what was sealed.
         """
@@ -139,7 +150,7 @@ class Archive:
     @property
     def is_partial(self) -> bool:
         """Whether segments are missing, or `finish` has not been run since the last one arrived."""
-        return bool(self._marked)
+        return bool(self._marker_files)
 
     @property
     def files(self) -> list[StateFile]:
@@ -159,12 +170,15 @@ class Archive:
 
     @property
     def summarised_files(self) -> list[StateFile]:
-        """The `state_files`, and then the summary files that cover their segments, unless one is not written yet."""
+        """The `state_files`, followed by the summary files that cover all segments.
+
+        While one of those summary files is not written yet, all of them are left out.
+        """
         # Read the lists before the segments, because another thread may be adding to both.
         lists = self._groups.lists
         segments = self.segments
-        rest = self.sealed.headers[len(lists) * self.list_segments : segments]
-        return [*lists, *(file for header in rest for file in header.files), *self.summaries.covering(segments)]
+        ungrouped = self.sealed.headers[len(lists) * self.list_segments : segments]
+        return [*lists, *(file for header in ungrouped for file in header.files), *self.summaries.covering(segments)]
 
     def close(self) -> None:
         self._deriver.stop()
@@ -197,34 +211,36 @@ class Archive:
         for table in TABLES:
             if len(segment.tables[table.name]):
                 yield from self._seal_table(segment, manifest, table, files)
-        yield from self._derive(segment, manifest, files)
+        yield from self._derive_and_add(segment, manifest, files)
+        # Background work that has failed, for example on a full disk, gets another try with each new segment.
         self.by_account.retry_deferred()
         self.summaries.retry_deferred()
         yield from self._groups.write()
 
     def _seal_table(
-        self, segment: SegmentColumns, manifest: Manifest, table: TableSchema, sealed: list[StateFile]
+        self, segment: SegmentColumns, manifest: Manifest, table: TableSchema, files: list[StateFile]
     ) -> Steps:
-        """Write the Parquet file of one table, and append the file's description to `sealed`."""
+        """Write the Parquet file of one table, and append the file's description to `files`."""
         name = file_name(manifest, table.name)
         data = self.store.encode(segment.tables[table.name], chain.file_metadata(manifest))
         yield
         yield from publish(self.disk, name, parts_of(data))
-        sealed.append(StateFile(name, len(data), sha256(data)))
+        files.append(StateFile(name, len(data), sha256(data)))
         yield
 
     def _check_same(self, segment: SegmentColumns) -> None:
-        found = self.sealed.headers[segment.number].manifest
-        if segment.digest(found.previous) != found.digest:
+        stored = self.sealed.headers[segment.number].manifest
+        if segment.digest(stored.previous) != stored.digest:
             raise CorruptionError(
                 f"segment {segment.number} on this disk differs from what the log gives: one of the two was altered",
                 advice=REBUILD_ADVICE,
             )
 
     def _previous(self, number: int) -> bytes:
+        """Return the digest to which segment `number` is chained: that of the segment before it, or the genesis."""
         return self.sealed.headers[number - 1].manifest.digest if number else self._genesis
 
-    def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
+    def _derive_and_add(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
         """Write the segment's lookup file and summary, add it to the key index, and then make it visible to readers."""
         number = manifest.number
         summary = summary_of(segment, manifest)
@@ -252,45 +268,50 @@ class Archive:
     # ---- Loading segments that are already on disk
 
     def _start(self, *, is_thorough: bool) -> Steps:
-        names = [name for name in self._names(chain.DERIVED_FOLDER) if not name.endswith(chain.LOOKUP_SUFFIX)]
+        """Load the segments on disk and their indexes, and build the derived files that are missing."""
+        derived_names = [name for name in self._names(chain.DERIVED_FOLDER) if not name.endswith(chain.LOOKUP_SUFFIX)]
         try:
-            self._marked = read_marker(self.disk) if is_partial(self.disk) else ()
-            marked = known_segments(self.disk, self._marked, self._genesis)
+            self._marker_files = read_marker(self.disk) if is_partial(self.disk) else ()
+            marked = known_segments(self.disk, self._marker_files, self._genesis)
         except CorruptionError as error:
             raise CorruptionError(error.found, advice=REBUILD_ADVICE, files=error.files) from error
+        # The older segments are known from the marker if the archive is partial, and otherwise from the catalogs. The
+        # later ones are found by following the hash chain through their files.
         self.sealed.append_known(marked)
-        self._groups.load_lists(self._marked)
-        self._groups.load_catalogs(() if is_thorough or marked else names, self._genesis)
-        known = self.segments
-        waiting = list(self._chain_reader.manifests_after(known, self._previous(known)))
+        self._groups.load_lists(self._marker_files)
+        self._groups.load_catalogs(() if is_thorough or marked else derived_names, self._genesis)
+        known_count = self.segments
+        later_manifests = list(self._chain_reader.manifests_after(known_count, self._previous(known_count)))
 
         def digest_of(number: int) -> bytes:
-            return self._previous(number + 1) if number < known else waiting[number - known].digest
+            return self._previous(number + 1) if number < known_count else later_manifests[number - known_count].digest
 
-        self.index.load(names, known + len(waiting), digest_of)
+        self.index.load(derived_names, known_count + len(later_manifests), digest_of)
         if marked:
             self._find_missing(marked)
-        for number in self.index.gaps(known):
+        for number in self.index.gaps(known_count):
             if number not in self.sealed.missing:
                 yield from self.index.add(*self._segment(number))
-        yield from self._take_all(waiting)
+        yield from self._add_all_from_disk(later_manifests)
         self.summaries.load(self._names(chain.FOLDER), self.segments, self.sealed.missing.__contains__)
-        self.by_account.load(names, self.segments, digest_of)
+        self.by_account.load(derived_names, self.segments, digest_of)
 
     def take_in(self, arrived: str = "") -> Steps:
         """Add the segments that have been fetched from a peer and continue the chain. Other files are ignored.
 
         Their lookup and index files are built on background threads. `arrived` names the one file that is new since the
-        last call, and segments that are not ready yet are then left for a later call. Without it, all are added. Raises
-        CorruptionError for a segment that differs from what was sealed, after deleting the files of all segments that
-        are not added yet. Nothing depends on them, and the node fetches them again.
+        last call, and segments that are not ready yet are then left for a later call. If `arrived` is "", the call
+        waits until all segments are added.
+
+        Raises CorruptionError for a segment that differs from what was sealed, after deleting the files of all segments
+        that are not added yet. Nothing depends on those files, and the node fetches them again.
         """
         try:
-            manifests = self._deriver.fetched(arrived, self.segments, self._previous(self.segments))
+            manifests = self._deriver.find_fetched(arrived, self.segments, self._previous(self.segments))
             hasher = self.index.hasher
             is_row_major = self.writes_row_major
-            yield from self._take_all(
-                self._deriver.ready(manifests, hasher, waits=not arrived, is_row_major=is_row_major)
+            yield from self._add_all_from_disk(
+                self._deriver.derive_in_order(manifests, hasher, waits=not arrived, is_row_major=is_row_major)
             )
         except StorageError as error:
             self._deriver.stop()
@@ -299,7 +320,7 @@ class Archive:
                     self.disk.remove(name)
             raise
 
-    def _take_all(self, manifests: Iterable[Manifest]) -> Steps:
+    def _add_all_from_disk(self, manifests: Iterable[Manifest]) -> Steps:
         for manifest in manifests:
             yield
             yield from self._take(manifest)
@@ -308,7 +329,7 @@ class Archive:
     def _take(self, manifest: Manifest) -> Steps:
         """Add a segment whose Parquet files are on disk, building its lookup and index files unless they exist."""
         header = self._chain_reader.header(lookup_name(manifest))
-        if header is not None and header.manifest == manifest and self._has_sizes(header.files):
+        if header is not None and header.manifest == manifest and self._have_recorded_sizes(header.files):
             if not self.index.covers(manifest.number) and not (yield from self.index.take(manifest)):
                 yield from self.index.add(self._chain_reader.segment(manifest), manifest)
             self.summaries.expect(manifest.number)
@@ -318,9 +339,9 @@ class Archive:
         yield
         segment = self._chain_reader.segment(manifest)
         yield
-        yield from self._derive(segment, manifest, files)
+        yield from self._derive_and_add(segment, manifest, files)
 
-    def _has_sizes(self, files: Iterable[StateFile]) -> bool:
+    def _have_recorded_sizes(self, files: Iterable[StateFile]) -> bool:
         for known in files:
             with closing(self.disk.open(known.name)) as file:
                 if file.size() != known.size_bytes:
@@ -335,7 +356,8 @@ class Archive:
     def take_summaries(self, named: Sequence[StateFile]) -> Steps:
         """Add the segments of a snapshot that names these files, as missing. Its lists and summaries must be on disk.
 
-        Raises CorruptionError if they describe another history, or if one is damaged. That one is then removed.
+        Raises CorruptionError if those files describe another history. It also does if one of them is damaged, after
+        removing that file.
         """
         self._deriver.stop()
         try:
@@ -346,13 +368,14 @@ class Archive:
             raise
         first = self.segments
         missing = self.sealed.missing
-        if (both := min(first, len(known))) and known[both - 1].summary.manifest.digest != self._previous(both):
-            raise CorruptionError(f"segment {both - 1} of the snapshot differs from the one on this disk")
+        # Each digest covers all earlier segments, so it is enough to compare the last one that both sides have.
+        if (common := min(first, len(known))) and known[common - 1].summary.manifest.digest != self._previous(common):
+            raise CorruptionError(f"segment {common - 1} of the snapshot differs from the one on this disk")
         self.summaries.take([segment.encoded for segment in known])
         if len(known) <= first:
             return
         yield from mark_partial(self.disk, named)
-        self._marked = named
+        self._marker_files = named
         numbers = (*missing.newest_first(range(first)), *range(first, len(known)))
         self.sealed.missing = MissingSegments({number: known[number].summary for number in numbers})
         self.sealed.append_known(known[first:])
@@ -360,12 +383,16 @@ class Archive:
         yield from self._groups.write()
 
     def _find_missing(self, marked: Sequence[KnownSegment]) -> None:
-        """Note at a start which segments have not arrived yet, and which copies of their files the others have."""
+        """Work out at a start which of the marker's segments are still missing.
+
+        A segment that has arrived may have files with other bytes than the marker names (other_copies.py). Their sizes
+        and digests are therefore taken from its lookup file.
+        """
         # An index file does not prove enough, because `take_in` deletes rejected segments but not their derived files.
-        here = set(self._names(chain.FOLDER))
+        on_disk = set(self._names(chain.FOLDER))
         absent = []
         for number, segment in enumerate(marked):
-            if any(file.name not in here for file in segment.files):
+            if any(file.name not in on_disk for file in segment.files):
                 absent.append(number)
         numbers = (*absent, *self.index.gaps(len(marked)))
         self.sealed.missing = MissingSegments({number: marked[number].summary for number in numbers})
@@ -380,8 +407,8 @@ class Archive:
     def fill(self, number: int, contents: Mapping[str, bytes]) -> Steps:
         """Verify, store and index a missing segment. `contents` has its files by name, except those already on disk.
 
-        Any release's files will do. Raises CorruptionError if their rows differ from those in the hash chain. After
-        that, or after DiskFullError, the segment is still missing.
+        The files may have been encoded by any release. Raises CorruptionError if their rows differ from those in the
+        hash chain. After that, or after DiskFullError, the segment is still missing.
         """
         if number not in self.sealed.missing:
             return
@@ -392,7 +419,9 @@ class Archive:
         yield
         for name in filter(contents.__contains__, names):
             yield from publish(self.disk, name, parts_of(data[name]))
-        yield from self._derive(segment, manifest, [StateFile(name, len(it), sha256(it)) for name, it in data.items()])
+        yield from self._derive_and_add(
+            segment, manifest, [StateFile(name, len(raw), sha256(raw)) for name, raw in data.items()]
+        )
 
     def fetch_now(self, numbers: Iterable[int]) -> None:
         """Get those segments that are missing through `read_missing`. Raises HistoryMissingError if that is not set."""
@@ -405,24 +434,25 @@ class Archive:
     def finish(self) -> Steps:
         """Turn a partial archive into a complete one, if no segment is missing any more."""
         if self.is_partial and not self.sealed.missing:
+            # No catalog was written while segments were missing, so go through all groups again.
             yield from self._groups.rewrite(0)
             if is_partial(self.disk):
                 self.disk.remove(MARKER)
             self.disk.fsync_folder(chain.FOLDER)
-            self._marked = ()
+            self._marker_files = ()
             self.store.rest()
 
     # ---- Reading from lookup files
 
     def lookup(self, number: int) -> LookupFile:
         """Return a segment's open lookup file, for use within one `ReadCache.do` only. Raises CorruptionError."""
-        known = self.opened.get(number)
-        if known is None:
-            known = self.opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
+        lookup = self.opened.get(number)
+        if lookup is None:
+            lookup = self.opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
             if len(self.opened) > self.open_max:
                 self.opened.popitem(last=False)[1].close()
         self.opened.move_to_end(number)
-        return known
+        return lookup
 
     def _open(self, manifest: Manifest, read_cache: ReadCache) -> LookupFile:
         """Open the segment's lookup file. Raises PageDamagedError if it is corrupt, missing or for another segment."""
@@ -431,16 +461,16 @@ class Archive:
         name = lookup_name(manifest)
         if (file := read_cache.open(self.disk, name)) is not None:
             try:
-                found = open_lookup(file, read_cache)
+                lookup = open_lookup(file, read_cache)
             except CorruptionError as error:
                 file.close()
                 raise PageDamagedError(name, 0) from error
-            if found.header.manifest == manifest:
-                return found
-            found.close()
+            if lookup.header.manifest == manifest:
+                return lookup
+            lookup.close()
         raise PageDamagedError(name, 0)
 
-    def _moved(self, number: int) -> Numbers:
+    def _accounts_with_rows(self, number: int) -> Numbers:
         """Return the accounts that have rows in a segment.
 
         This runs off the event loop, and bypasses the shared read cache so that it does not block queries.
@@ -449,6 +479,7 @@ class Archive:
             with closing(self._open(self.sealed.headers[number].manifest, ReadCache(0))) as lookup:
                 return lookup.moved()
         except PageDamagedError:
+            # The lookup file is damaged, so read the Parquet files. An account with only notes has no entries left.
             segment, _ = self._segment(number)
             moves = without_notes(segment.moves, segment.transfers.numbers["flags"])
             return moves.accounts.compress(moves.starts[:-1] < moves.starts[1:])
@@ -479,11 +510,11 @@ class Archive:
 
     def _forget(self, number: int) -> None:
         """Close the segment's lookup file, so that the next read opens it again."""
-        if (known := self.opened.pop(number, None)) is not None:
-            known.close()
+        if (lookup := self.opened.pop(number, None)) is not None:
+            lookup.close()
 
     def _header_of(self, name: str) -> CatalogEntry | None:
-        """Return the summary of the segment whose number is in this file name, or None if there is no such segment."""
+        """Return the catalog entry of the segment whose number is in this file name, or None if there is none."""
         number = chain.number_in(name)
         return self.sealed.headers[number] if 0 <= number < self.segments else None
 
@@ -515,6 +546,7 @@ class Archive:
         if self.summaries.is_written(manifest, is_missing=number in self.sealed.missing):
             yield chain.summary_name(manifest)
         if (number + 1) % self.list_segments == 0 and number < len(self._groups.lists) * self.list_segments:
+            # A partial archive writes no catalogs, so it gets only the list.
             yield from [chain.list_name(manifest), catalog_name(manifest)][: 1 if self.is_partial else 2]
 
     @property
@@ -544,8 +576,10 @@ class Archive:
         The rebuild of a large index file is only started here. Later calls of `RunSet.work` finish it.
         """
         header = self._header_of(name)
+        # The file is the marker, an index file (which names no single segment), a lookup file, a summary, or else a
+        # group's list or catalog.
         if name == MARKER:
-            yield from mark_partial(self.disk, self._marked) if self.is_partial else ()
+            yield from mark_partial(self.disk, self._marker_files) if self.is_partial else ()
         elif header is None:
             self.index_of(name).distrust(name)
             yield from self.index_of(name).work()
@@ -575,10 +609,10 @@ class Archive:
         file.close()
         yield
         try:
-            found = state_file(self.disk, copy)
+            fetched = state_file(self.disk, copy)
             yield
-            known = next(file for file in header.files if file.name == name)
-            is_same = (found.size_bytes, found.digest) == (known.size_bytes, known.digest)
+            recorded = next(file for file in header.files if file.name == name)
+            is_same = (fetched.size_bytes, fetched.digest) == (recorded.size_bytes, recorded.digest)
             segment = None if is_same else self._chain_reader.segment(header.manifest, {name: copy})
         except CorruptionError:
             self.disk.remove(copy)
@@ -587,7 +621,8 @@ class Archive:
         put_in_place(self.disk, copy, name)
         if segment is None:
             return
-        files = [StateFile(name, found.size_bytes, found.digest) if f.name == name else f for f in header.files]
+        # The copy has other bytes. Update all that records the file's size and digest.
+        files = [StateFile(name, fetched.size_bytes, fetched.digest) if f.name == name else f for f in header.files]
         yield from self._rewrite_lookup(segment, header.manifest, files)
         self.sealed.replace_files(header.manifest, files)
         yield from self._groups.rewrite(header.manifest.number)

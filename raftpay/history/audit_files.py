@@ -1,6 +1,9 @@
 """Keeps what the audit of history must remember of each row in temporary files, so that its memory does not grow.
 
 The files take 40 bytes for each row. They have no names, so they vanish even if the process is killed.
+
+The audit is `check_archive` in verification.py. It keeps the accounts and the amount of each row in a `RecordFile`, to
+check the later rows that refer to it, and a hash of each id in an `IdFile`, to find ids that occur twice.
 """
 
 import io
@@ -25,9 +28,11 @@ _BLOCK_RECORDS: Final = 1024
 # Fixed seeds are enough, because the audit looks for faults and not attacks.
 _HASHERS: Final = {"hash": KeyHasher(0x5EED), "second_hash": KeyHasher(0x5EED2)}
 _ID: Final = np.dtype([("hash", np.uint64), ("second_hash", np.uint32), ("segment", np.uint32)])
-# This many ids are sorted in memory. A larger file is first split by this many further bits of the hash.
+# At most this many ids are sorted in memory.
 _SORTED_MAX: Final = 1 << 19
+# A file with more ids is first split into parts, by this many further bits of the hash.
 _SPLIT_BITS: Final = 5
+# The highest of the 64 bits is the same for all ids (index/keys.py).
 _HASH_BITS: Final = 63
 
 
@@ -50,6 +55,7 @@ class RecordFile:
             while rest:
                 rest = rest[self._file.write(rest) :]
         except OSError:
+            # The temporary file takes no more. Move its content into memory, and continue there.
             with self._file as full:
                 full.seek(0)
                 self._file = io.BytesIO()
@@ -63,12 +69,12 @@ class RecordFile:
 
     def pick(self, places: Ints) -> Records:
         """Return the records at these places, in the same order."""
-        found = np.zeros(len(places), self._kind)
-        for _, chosen in _groups(places // _BLOCK_RECORDS):
-            wanted = places[chosen]
+        records = np.zeros(len(places), self._kind)
+        for _, in_block in _group_indexes(places // _BLOCK_RECORDS):
+            wanted = places[in_block]
             first = int(wanted.min())
-            found[chosen] = self.read(first, int(wanted.max()) + 1 - first)[wanted - first]
-        return found
+            records[in_block] = self.read(first, int(wanted.max()) + 1 - first)[wanted - first]
+        return records
 
     def close(self) -> None:
         self._file.close()
@@ -87,7 +93,7 @@ class IdFile:
         for name, hasher in _HASHERS.items():
             records[name] = np.frombuffer(hasher.of(KeyKind.ID, keys), np.uint64)
         records["segment"] = segment
-        self._file.append(records[keys.are_filled])
+        self._file.append(records[keys.are_nonempty])
 
     def repeats(self) -> Counter[int]:
         """Return for each segment how many of its ids had occurred before."""
@@ -115,14 +121,14 @@ def _segments_of_repeats(file: RecordFile, equal_bits: int) -> Iterator[int]:
         parts = [opened.enter_context(closing(RecordFile(_ID))) for _ in range(1 << _SPLIT_BITS)]
         for first in range(0, file.count, _SORTED_MAX):
             records = file.read(first, _SORTED_MAX)
-            for number, chosen in _groups((records["hash"].astype(np.int64) >> equal_bits) % len(parts)):
+            for number, chosen in _group_indexes((records["hash"].astype(np.int64) >> equal_bits) % len(parts)):
                 parts[number].append(records[chosen])
         for part in parts:
             yield from _segments_of_repeats(part, equal_bits + _SPLIT_BITS)
 
 
-def _groups(keys: Ints) -> Iterator[tuple[int, Ints]]:
-    """Yield each distinct key with the places at which it stands."""
+def _group_indexes(keys: Ints) -> Iterator[tuple[int, Ints]]:
+    """Yield each distinct value of `keys`, together with the indexes at which it occurs."""
     order = np.argsort(keys)
     distinct, firsts = np.unique(keys[order], return_index=True)
     return zip(distinct.tolist(), np.split(order, firsts)[1:], strict=True)

@@ -4,9 +4,10 @@ A sealed row stores the balances of its two accounts, and those follow from the 
 of them is wrong, nothing in the segment shows it, and the files would reach the backup and any node that is refilled.
 Nodes do compare their balances, but with millions of accounts they need minutes to cover them all.
 
-So the sealer remembers a 16-bit checksum of each account's balances at the end of the last segment, and checks the
-accounts that the next segment uses. A single flipped bit always changes the checksum. For the first segment after a
-start or a snapshot it has no checksums yet. It then reads all accounts, and checks that debits equal credits.
+So the sealer (replica/sealer.py) remembers a 16-bit checksum of each account's balances at the end of the last segment,
+and checks the accounts that the next segment uses. A single flipped bit always changes the checksum. For the first
+segment after a start or an installed snapshot, the sealer has no checksums yet. It then reads all accounts, and checks
+that debits equal credits.
 """
 
 from array import array
@@ -21,7 +22,8 @@ from raftpay.ledger.sealed_history import BalanceColumns, SegmentRows
 from raftpay.storage.background import Steps
 
 _ACCOUNTS_PER_STEP: Final = 65_536
-# Each balance has an odd factor without 16 equal bits in a row, so that each bit reaches the top 16 of the product.
+# A checksum is the top 16 bits of the sum of the four balances, each multiplied by its factor. Each factor is odd and
+# has no 16 equal bits in a row, so that every bit of a balance affects those top bits.
 _FACTORS: Final = (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB, 0xD6E8FEB86659FD93)
 
 _Checksums = NDArray[np.uint16]
@@ -55,6 +57,7 @@ class BalanceChecksums:
             self._checksums = yield from _checksums_at_start(rows)
             self._segment = rows.number
         count = rows.accounts.first + len(rows.accounts.ids)
+        # Grow with an eighth to spare, so that the array is seldom copied.
         if count > len(self._checksums):
             self._checksums = np.append(self._checksums, np.zeros(count + count // 8 - len(self._checksums), np.uint16))
         used = _accounts_of(rows)
@@ -72,9 +75,10 @@ class BalanceChecksums:
 
 def _accounts_of(rows: SegmentRows) -> NDArray[np.int32]:
     """Return the accounts that the segment's rows debit or credit, ascending and without duplicates."""
-    named = np.concatenate((rows.cells.debits, rows.cells.credits), dtype=np.int32)
-    named.sort()
-    return named[np.flatnonzero(np.append(len(named) > 0, named[1:] != named[:-1]))]
+    accounts = np.concatenate((rows.cells.debits, rows.cells.credits), dtype=np.int32)
+    accounts.sort()
+    # Keep the first element, if there is one, and each element that differs from its predecessor.
+    return accounts[np.flatnonzero(np.append(len(accounts) > 0, accounts[1:] != accounts[:-1]))]
 
 
 def _checksums_of(balances: BalanceColumns) -> _Checksums:
@@ -87,8 +91,8 @@ def _checksums_of(balances: BalanceColumns) -> _Checksums:
 def _checksums_at_start(rows: SegmentRows) -> Generator[None, None, _Checksums]:
     """Return the checksums of all accounts at the segment's start. Raises CorruptBalanceError unless they balance."""
     count = rows.accounts.first
-    # The totals may wrap around, which hides no flipped bit.
     checksums = np.zeros(count, np.uint16)
+    # The totals may wrap around, which hides no flipped bit.
     totals = np.zeros(4, np.int64)
     for first in range(0, count, _ACCOUNTS_PER_STEP):
         last = min(first + _ACCOUNTS_PER_STEP, count)
@@ -96,6 +100,7 @@ def _checksums_at_start(rows: SegmentRows) -> Generator[None, None, _Checksums]:
         checksums[first:last] = _checksums_of(balances)
         totals += np.array([np.asarray(column).sum() for column in balances])
         yield
+    # The totals are those of debits pending, debits posted, credits pending and credits posted.
     if not np.array_equal(totals[:2], totals[2:]):
         raise CorruptBalanceError(f"the debits and the credits of all accounts differ before segment {rows.number}")
     return checksums

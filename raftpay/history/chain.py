@@ -3,6 +3,16 @@
 A segment is stored as one Parquet file for each table that has rows in it. A file's name contains the segment's number
 and the start of its digest. That digest also covers the previous segment's digest, so two nodes with a file of the same
 name have the same history up to that segment. Each file has the manifest in its metadata, so it can be read alone.
+
+For example, the files of segment 7 are named as follows, where DIGEST is 32 hexadecimal digits:
+
+| name | content |
+| --- | --- |
+| archive/00000007-DIGEST-transfers.parquet | its rows; likewise `-accounts` and `-failed` for the other two tables |
+| index/00000007-DIGEST.lookup | its *lookup file*, a copy of the rows for fast reads (index/lookup_format.py) |
+
+Summaries (summaries.py), and the lists and catalogs of groups of segments (groups.py), are named in the same way after
+the last segment that they describe.
 """
 
 import re
@@ -65,6 +75,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def failed(self) -> RowSpan:
+        """The segment's row range in the table of refused ids."""
         return self.spans[2]
 
     @property
@@ -79,6 +90,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 def manifest_of(segment: SegmentColumns, previous: bytes) -> Manifest:
+    """Compute the manifest of a segment. `previous` is the digest of the segment before it."""
     rows, accounts, failed = (
         RowSpan(table.first, len(table)) for table in map(segment.tables.__getitem__, _TABLE_NAMES)
     )
@@ -130,17 +142,18 @@ def _stem(manifest: Manifest) -> str:
     return f"{manifest.number:08d}-{manifest.digest[:_NAMED_DIGEST_BYTES].hex()}"
 
 
+# The names of Parquet files, by segment number and then by the digest in the name.
 SegmentNames = dict[int, dict[str, list[str]]]
 
 
 def segments_in(names: Iterable[str]) -> SegmentNames:
     """Group the segment files among `names` by segment number, and then by the digest in the name."""
-    found: SegmentNames = {}
+    by_segment: SegmentNames = {}
     for name in names:
         match = _NAME.fullmatch(name)
         if match is not None:
-            found.setdefault(int(match[1]), {}).setdefault(match[2], []).append(name)
-    return found
+            by_segment.setdefault(int(match[1]), {}).setdefault(match[2], []).append(name)
+    return by_segment
 
 
 def file_metadata(manifest: Manifest) -> dict[str, str]:

@@ -2,6 +2,9 @@
 
 A segment belongs to the chain if all its files exist and its manifest names the previous segment's digest. Listing the
 chain reads only the manifests. The rows are checked against the digest when `ChainReader.segment` reads them.
+
+The manifest is a segment's description (chain.py). Each Parquet file has a copy of it, and so has the header of the
+segment's lookup file (index/lookup_format.py), which is cheaper to read.
 """
 
 from bisect import bisect_left
@@ -40,8 +43,8 @@ def try_read_lookup_header(disk: Disk, name: str) -> LookupHeader | None:
     if (file := try_open_derived(disk, name)) is None:
         return None
     try:
-        found = read_header(file)[0]
-        return found if lookup_name(found.manifest) == name else None
+        header = read_header(file)[0]
+        return header if lookup_name(header.manifest) == name else None
     except CorruptionError:
         return None
     finally:
@@ -67,25 +70,30 @@ class ChainReader:
         return self.manifests_among(later, number, previous)
 
     def manifests_among(self, on_disk: SegmentNames, number: int, previous: bytes) -> Iterator[Manifest]:
-        """Like `manifests_after`, but for a caller that knows which files there are."""
+        """Yield the manifests from segment `number` on, using the files in `on_disk` instead of listing the folder."""
         while (manifest := self._next(on_disk.get(number, _NO_FILES), number, previous)) is not None:
             yield manifest
             number = number + 1
             previous = manifest.digest
 
-    def _next(self, found: dict[str, list[str]], number: int, previous: bytes) -> Manifest | None:
+    def _next(self, by_digest: dict[str, list[str]], number: int, previous: bytes) -> Manifest | None:
         """Return the manifest of segment `number`, or None if a file is missing or it does not follow `previous`.
 
-        `previous` is the digest of the segment before. `found` has the segment's file names, by the digest in the name.
+        `previous` is the digest of the segment before. `by_digest` has the segment's file names, grouped by the digest
+        in the name.
         """
         manifests = [
-            manifest for names in found.values() if (manifest := self._manifest(names[0])).file_names == sorted(names)
+            manifest
+            for names in by_digest.values()
+            if (manifest := self._manifest(names[0])).file_names == sorted(names)
         ]
         manifests = [manifest for manifest in manifests if (manifest.number, manifest.previous) == (number, previous)]
         if len(manifests) > 1:
-            several = [name for manifest in manifests for name in manifest.file_names]
+            all_names = [name for manifest in manifests for name in manifest.file_names]
             raise CorruptionError(
-                f"segment {number} exists more than once: {', '.join(several)}", advice=REBUILD_ADVICE, files=several
+                f"segment {number} exists more than once: {', '.join(all_names)}",
+                advice=REBUILD_ADVICE,
+                files=all_names,
             )
         return manifests[0] if manifests else None
 
@@ -98,12 +106,14 @@ class ChainReader:
         try:
             return manifest_from_metadata(name, metadata)
         except FormatVersionError as error:
-            # The metadata has no checksum, but the segment's digest covers the version.
-            if any(self._has_version(name, metadata, version) for version in VERSIONS):
+            # An unknown version may be damage, because the metadata has no checksum. The segment's digest covers the
+            # version, so if a known version gives the right digest, the file is damaged and not newer.
+            if any(self._matches_digest_as(name, metadata, version) for version in VERSIONS):
                 raise CorruptionError(f"{name}: the format version in its metadata is damaged", files=[name]) from error
             raise
 
-    def _has_version(self, name: str, metadata: Mapping[str, str], version: int) -> bool:
+    def _matches_digest_as(self, name: str, metadata: Mapping[str, str], version: int) -> bool:
+        """Return whether the segment of the file `name` matches its digest when it is read as this format version."""
         try:
             self.segment(manifest_from_metadata(name, {**metadata, VERSION_KEY: str(version)}))
         except StorageError:
@@ -111,6 +121,7 @@ class ChainReader:
         return True
 
     def header(self, name: str) -> LookupHeader | None:
+        """Return the header of the lookup file `name`, or None if that file is missing or unusable."""
         return try_read_lookup_header(self._disk, name)
 
     def segment(self, manifest: Manifest, instead: Mapping[str, str] = NO_SUBSTITUTES) -> SegmentColumns:
@@ -121,7 +132,10 @@ class ChainReader:
         return self._decode(manifest, lambda name: read_whole(self._disk, instead.get(name, name)))
 
     def verified(self, manifest: Manifest, contents: Mapping[str, bytes]) -> SegmentColumns:
-        """Like `segment`, for files that were fetched into memory. It also checks the manifest in each of them."""
+        """Decode a segment from `contents`, which has the bytes of its files by name, and return its rows.
+
+        Raises CorruptionError if the rows do not match the digest, or if a file's metadata has another manifest.
+        """
         for name, data in contents.items():
             if self._store.about(name, data) != file_metadata(manifest):
                 raise CorruptionError(f"{name}: describes another segment than the hash chain does", files=[name])

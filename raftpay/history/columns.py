@@ -1,5 +1,8 @@
 """Represents a segment in memory as columns, and computes its digest and the account balances after each row.
 
+A segment has three tables: `transfers` (the ledger's rows), `accounts` (those opened in it) and `failed` (the ids of
+refused transfers). `segment_of` builds them from the ledger when a segment is sealed, and chain_reader.py from files.
+
 A segment's rows never change. If a hold ends or a transfer is refunded later, that is recorded in a new row. The digest
 covers the values and not the bytes of a file, so nodes that compress differently still agree on it.
 
@@ -37,8 +40,8 @@ from raftpay.ledger.sealed_history import SegmentRows
 
 # Text columns are processed in pieces of this many strings, so that no single call holds the GIL for a millisecond.
 PIECE_ROWS: Final = 4096
-# A text column is hashed in parts of this many strings. Only the accounts of a segment from before command version 6
-# can be more, and they may be millions.
+# A text column is hashed in parts of this many strings. Only the accounts table of a segment from before command
+# version 6 can be longer than one part, and it may have millions of rows.
 _HASHED_ROWS: Final = 1 << 18
 
 
@@ -94,8 +97,9 @@ def extremes_of(texts: Sequence[str], rows: slice) -> tuple[bytes, bytes]:
 Numbers = NDArray[Any]
 Ints = NDArray[np.int64]
 
-_PART: Final = struct.Struct("<QQ")
-_HEAD: Final = struct.Struct("<IQQ")
+# The digest covers each table's first row number and row count, and the segment's version, number and time.
+_TABLE_HEAD: Final = struct.Struct("<QQ")
+_SEGMENT_HEAD: Final = struct.Struct("<IQQ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +139,8 @@ def _accounts(version: int) -> TableSchema:
 def _failed(version: int) -> TableSchema:
     """Return the schema of the `failed` table, which stores the ids of transfers that the ledger refused.
 
-    It has only the refusals that depended on the ledger's state at that moment, such as insufficient funds.
+    It has only the refusals that depended on the ledger's state at that moment, such as insufficient funds. Its later
+    columns are the fields of a `Refusal` (ledger/results.py).
     """
     if version < CALLERS_VERSION:
         return TableSchema("failed", ("id",), {})
@@ -171,10 +176,10 @@ class SegmentDigest:
     """Computes a segment's SHA-256 from the previous digest, its version, number and time, and its tables."""
 
     def __init__(self, previous: bytes, *, version: int, number: int, time: int) -> None:
-        self._hash = hashlib.sha256(previous + _HEAD.pack(version, number, time))
+        self._hash = hashlib.sha256(previous + _SEGMENT_HEAD.pack(version, number, time))
 
     def begin_table(self, first: int, count: int) -> None:
-        self._hash.update(_PART.pack(first, count))
+        self._hash.update(_TABLE_HEAD.pack(first, count))
 
     def add_numbers(self, column: Numbers) -> None:
         self._hash.update(np.ascontiguousarray(column).data)
@@ -221,12 +226,12 @@ class TableColumns:
     def add_to(self, digest: SegmentDigest) -> None:
         digest.begin_table(self.first, len(self))
         for number in self.table.numbers:
-            digest.add_numbers(_hashed(number, self.numbers[number]))
+            digest.add_numbers(_hashed_form(number, self.numbers[number]))
         for name in self.table.texts:
             digest.add_texts(self.texts[name])
 
 
-def _hashed(name: str, column: Numbers) -> Numbers:
+def _hashed_form(name: str, column: Numbers) -> Numbers:
     """Return a column in the form in which it is hashed. The column `link` is hashed as 32 bits if its values fit.
 
     Early releases stored that column in 32 bits, and a segment must have the same digest in every release.
@@ -259,6 +264,7 @@ def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
     accounts[::2] = debits
     accounts[1::2] = credits
     keys.sort()
+    # An account's entries start at the first key, if there is one, and wherever the account changes.
     starts = np.flatnonzero(np.append(count > 0, accounts[1:] != accounts[:-1]))
     return AccountMoves(accounts[starts], entries.copy(), np.append(starts, 2 * count))
 
@@ -275,20 +281,22 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
         native.sealing.replay(moves.entries, moves.starts, flags, amounts, target_amounts, balances, after)
         return dict(zip(BALANCES, after, strict=True))
     pending, posted = _changes(flags, amounts, target_amounts)
+    # An entry is 2 * the row's position, plus 1 on the credit side.
     rows = moves.entries >> 1
     is_credit = (moves.entries & 1).astype(np.bool_)
     firsts = moves.starts[:-1]
     ends = moves.starts[1:]
-    sides = ((pending, False), (posted, False), (pending, True), (posted, True))
-    for place, (change, is_of_credit) in enumerate(sides):
+    # The four balances of an account, in order: what each row adds to it, and whether it is on the credit side.
+    balance_kinds = ((pending, False), (posted, False), (pending, True), (posted, True))
+    for kind, (change, is_of_credit) in enumerate(balance_kinds):
         # Compute all accounts' running balances with one cumulative sum, from which each account subtracts the part
         # before its first entry. The result is exact even if the sum wraps around.
         deltas = np.where(is_credit == is_of_credit, change[rows], 0)
         sums = np.cumsum(deltas)
-        found = sums + np.repeat(balances[place] - sums[firsts] + deltas[firsts], ends - firsts)
-        after[place, rows[~is_credit]] = found[~is_credit]
-        after[4 + place, rows[is_credit]] = found[is_credit]
-        balances[place] = found[ends - 1]
+        running = sums + np.repeat(balances[kind] - sums[firsts] + deltas[firsts], ends - firsts)
+        after[kind, rows[~is_credit]] = running[~is_credit]
+        after[4 + kind, rows[is_credit]] = running[is_credit]
+        balances[kind] = running[ends - 1]
     return dict(zip(BALANCES, after, strict=True))
 
 
@@ -338,23 +346,29 @@ class SegmentColumns:
 
 def segment_of(rows: SegmentRows) -> SegmentColumns:
     """Convert a complete segment of the ledger to columns. It is safe to call this from a background thread."""
+    # The segment needs CALLERS_VERSION if an account or a refusal has a value in a column that this version added.
     has_callers = any(map(has_values, (rows.accounts.callers, rows.accounts.metadata)))
     has_callers = has_callers or bool(np.asarray(rows.accounts.first_rows).any())
     has_callers = has_callers or any(refusal != NO_REFUSAL for refusal in rows.refusals)
     version = max(rows.cells.version, CALLERS_VERSION if has_callers else FIRST_VERSION)
-    table, of_accounts, of_failed = tables_of(version)
+    transfers_schema, accounts_schema, failed_schema = tables_of(version)
     cells = {column.name: getattr(rows.cells, column.plural) for column in sealed_columns(version)}
-    numbers = {name: _numbers(cells[name], dtype) for name, dtype in table.numbers.items() if name not in BALANCES}
+    numbers = {
+        name: _numbers(cells[name], dtype) for name, dtype in transfers_schema.numbers.items() if name not in BALANCES
+    }
     moves = moves_of(numbers["debit"], numbers["credit"])
-    moved = array("i", moves.accounts.astype(np.int32).tobytes())
-    balances = np.array([_numbers(column, "<i8") for column in rows.opening.balances(moved)], "<i8")
+    used_accounts = array("i", moves.accounts.astype(np.int32).tobytes())
+    balances = np.array([_numbers(column, "<i8") for column in rows.opening.balances(used_accounts)], "<i8")
     numbers |= replay(numbers, moves, balances)
-    if not all(map(np.array_equal, balances, map(np.asarray, rows.closing.balances(moved)))):
+    # `replay` has advanced `balances` to the segment's end, where they must equal the ledger's own.
+    if not all(map(np.array_equal, balances, map(np.asarray, rows.closing.balances(used_accounts)))):
         raise AssertionError("the segment's rows do not lead from its opening to its closing")
-    transfers = TableColumns(table, rows.first, {name: cells[name] for name in table.texts}, numbers)
+    transfers = TableColumns(
+        transfers_schema, rows.first, {name: cells[name] for name in transfers_schema.texts}, numbers
+    )
     accounts = rows.accounts
     opened = _columns(
-        of_accounts,
+        accounts_schema,
         accounts.first,
         {
             "id": accounts.ids,
@@ -369,8 +383,8 @@ def segment_of(rows: SegmentRows) -> SegmentColumns:
             "first_row": accounts.first_rows,
         },
     )
-    refusals = {name: [getattr(one, name) for one in rows.refusals] for name in ("caller", "result", "place")}
-    failed = _columns(of_failed, rows.first_failed, {"id": rows.failed, **refusals})
+    refusals = {name: [getattr(reason, name) for reason in rows.refusals] for name in ("caller", "result", "place")}
+    failed = _columns(failed_schema, rows.first_failed, {"id": rows.failed, **refusals})
     tables = {columns.table.name: columns for columns in (transfers, opened, failed)}
     return SegmentColumns(rows.number, rows.time, tables, moves, version)
 
@@ -391,13 +405,14 @@ def _compact(texts: list[str]) -> list[str]:
 def balances_of(accounts: Numbers, columns: Sequence[Ints]) -> Ints:
     """Return the four balances of `accounts`: debits pending, debits posted, credits pending and credits posted.
 
-    `columns` has these balances indexed by account number. An account beyond the end of the columns has 0.
+    `accounts` must ascend. `columns` has these balances indexed by account number. An account beyond the end of the
+    columns has 0.
     """
-    found = np.zeros((len(columns), len(accounts)), "<i8")
-    known = np.searchsorted(accounts, len(columns[0]))
-    for balances, column in zip(found, columns, strict=True):
-        balances[:known] = column[accounts[:known]]
-    return found
+    result = np.zeros((len(columns), len(accounts)), "<i8")
+    known_count = np.searchsorted(accounts, len(columns[0]))
+    for balances, column in zip(result, columns, strict=True):
+        balances[:known_count] = column[accounts[:known_count]]
+    return result
 
 
 def _numbers(column: "array[int]", dtype: str) -> Numbers:

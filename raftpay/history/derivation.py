@@ -1,6 +1,10 @@
 """Builds the lookup and index files of segments fetched from a peer, on background threads.
 
 On a single thread, a node that is catching up could not build them as fast as the segments arrive.
+
+A segment's lookup file and index file are *derived* from its Parquet files, and only make reads fast (index/).
+`Archive.take_in` uses `BackgroundDeriver` while a node fetches segments. A restore calls `derive` directly
+(derive_all.py).
 """
 
 import os
@@ -27,7 +31,7 @@ PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffini
 _THREADS: Final = min(3, PROCESSORS)
 # The most segments in the queue. It is small because, after a crash, the node must process them before it serves.
 _WAITING_MAX: Final = 8
-# While a thread has a large segment in memory, no other reads the next.
+# A thread holds this while it reads a segment, and keeps it if the segment is large, until it is done with it.
 _reading_lock: Final = threading.Lock()
 
 
@@ -45,14 +49,15 @@ def derive(
     With `takes_turns`, only one thread at a time has a large segment in memory. Otherwise the caller must limit that.
     """
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
-    with ExitStack() as alone:
+    with ExitStack() as turn:
         if takes_turns:
-            alone.enter_context(_reading_lock)
+            turn.enter_context(_reading_lock)
         segment = chain_reader.segment(manifest)
         if is_large(segment):
-            alone.callback(give_back_memory)
+            turn.callback(give_back_memory)
         else:
-            alone.close()
+            # A small segment needs little memory, so let the next thread read now.
+            turn.close()
         name = lookup_name(manifest)
         run_steps(publish(disk, name, encode_lookup(segment, manifest, files, is_row_major=is_row_major)))
         name = run_name(range(manifest.number, manifest.number + 1))
@@ -70,20 +75,23 @@ class BackgroundDeriver:
         self._disk = disk
         self._chain_reader = chain_reader
         self._threads: ThreadPoolExecutor | None = None
+        # The queue: each segment that has been submitted but not yielded yet, oldest first.
         self._waiting: deque[tuple[Manifest, Future[None]]] = deque()
-        # The segments' files on disk, or None until the folder is listed. Listing it for each would be quadratic.
+        # The segments' files on disk, or None until the folder is listed. Listing the folder again for each arriving
+        # file would take quadratic time.
         self._names: SegmentNames | None = None
 
-    def fetched(self, arrived: str, number: int, previous: bytes) -> list[Manifest]:
-        """Return the segments on disk that follow the queue. With an empty one, they are as in `manifests_after`.
+    def find_fetched(self, arrived: str, number: int, previous: bytes) -> list[Manifest]:
+        """Return the manifests of the segments on disk that continue the hash chain after the queued segments.
 
-        `arrived` names the only file that is new since the last call. If it is "", the folder is listed again.
+        If the queue is empty, they begin at segment `number`, which must follow the digest `previous`. `arrived` names
+        the only file that is new since the last call. If it is "", the folder is listed again.
         """
         if self._names is None or not arrived:
             self._names = segments_in(f"{FOLDER}/{name}" for name in self._disk.list(FOLDER))
-        for at, by_digest in segments_in([arrived]).items():
+        for arrived_number, by_digest in segments_in([arrived]).items():
             for digest in by_digest:
-                known = self._names.setdefault(at, {})
+                known = self._names.setdefault(arrived_number, {})
                 known[digest] = sorted({*known.get(digest, ()), arrived})
         if self._waiting:
             last_queued, _ = self._waiting[-1]
@@ -91,13 +99,14 @@ class BackgroundDeriver:
             previous = last_queued.digest
         return list(self._chain_reader.manifests_among(self._names, number, previous))
 
-    def ready(
+    def derive_in_order(
         self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool, is_row_major: bool
     ) -> Iterator[Manifest]:
         """Add `manifests` to the queue, and yield the queued segments in order as their files are finished.
 
-        `manifests` must come from `fetched`. With `waits`, this ends when the queue is empty, and otherwise as soon
-        as it is short enough. An error from a background thread is raised when its segment would be yielded.
+        `manifests` must come from `find_fetched`. With `waits`, this ends when the queue is empty. Otherwise it ends
+        once at most _WAITING_MAX segments are queued. An error from a background thread is raised when its segment
+        would be yielded.
         """
         for manifest in manifests:
             if not isinstance(self._disk, RealDisk):
@@ -108,12 +117,13 @@ class BackgroundDeriver:
                 self._threads = ThreadPoolExecutor(_THREADS, "raftpay deriving")
             work = partial(derive, self._disk, self._chain_reader, hasher, manifest, is_row_major=is_row_major)
             self._waiting.append((manifest, self._threads.submit(work)))
-            yield from self._derived(_WAITING_MAX)
-        yield from self._derived(0 if waits else _WAITING_MAX)
+            yield from self._pop_finished(_WAITING_MAX)
+        yield from self._pop_finished(0 if waits else _WAITING_MAX)
         if waits:
             self.stop()
 
-    def _derived(self, waiting_max: int) -> Iterator[Manifest]:
+    def _pop_finished(self, waiting_max: int) -> Iterator[Manifest]:
+        """Yield the finished segments at the front of the queue. Wait while more than `waiting_max` are queued."""
         while self._waiting:
             manifest, work = self._waiting[0]
             if len(self._waiting) <= waiting_max and not work.done():

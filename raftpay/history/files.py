@@ -1,4 +1,8 @@
-"""Writes the archive's files atomically (storage/atomic_files.py), and reads them back to verify them."""
+"""Helpers that write the files of sealed history atomically, verify them by reading them back, and open them.
+
+A function that returns `Steps` is a generator. It does its work as the caller iterates, and yields between short pieces
+of it. A `StateFile` is a file's name, size and SHA-256.
+"""
 
 import errno
 import hashlib
@@ -34,6 +38,7 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def parts_of(data: bytes) -> list[bytes]:
+    """Split `data` into parts for `publish`, which yields after each part."""
     return [data[offset : offset + _PART_BYTES] for offset in range(0, len(data), _PART_BYTES)]
 
 

@@ -1,7 +1,11 @@
-"""Writes and loads the two files that describe each full group of segments, so that no work grows with their number.
+"""Writes and loads the two files that describe each full *group* of 256 consecutive segments. archive.py calls it.
 
-A snapshot names a group's *list* instead of its Parquet files. A start reads its *catalog* (index/catalog.py) instead
-of its lookup files.
+- The group's *list* has the names, sizes and digests of its Parquet files. A snapshot names the list instead of all
+  those files.
+- The group's *catalog* has what a node keeps in memory about each segment (index/catalog.py). A starting node reads the
+  catalog instead of opening a file for each segment.
+
+So the size of a snapshot and the time of a start hardly grow with the number of segments.
 """
 
 from collections.abc import Iterable
@@ -21,11 +25,14 @@ class GroupFiles:
         self._disk = disk
         self._sealed = sealed
         self._size = size
-        # The lists of the first groups. It is replaced and never changed, because other threads read it.
+        # The list file of each group that has one, oldest first. Other threads read this, so it is only ever replaced.
         self.lists: tuple[StateFile, ...] = ()
 
     def load_catalogs(self, names: Iterable[str], genesis: bytes) -> None:
-        """Add to the archive the segments of the catalogs among `names`, as far as these continue the hash chain."""
+        """Add to the archive the segments of the catalogs among `names`, as far as these continue the hash chain.
+
+        `genesis` is the digest to which the first segment is chained.
+        """
         for name in sorted(filter(is_catalog, names), key=number_in):
             catalog = read_catalog(self._disk, name)
             if catalog is not None and self._continues(catalog, genesis):

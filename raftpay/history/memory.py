@@ -1,7 +1,8 @@
-"""Returns freed memory to the system when keeping it would add to a node's peak.
+"""Returns freed memory to the operating system around the work on a segment with much text, to lower a node's peak.
 
-A node keeps freed blocks for the next segment (server/process.py). They are too small for the texts of a segment with
-much metadata, and each catch-up leaves more of them. So they are returned before and after such a segment.
+A node tells malloc to keep freed blocks, so that the next segment can reuse them (server/process.py). But a segment
+with much metadata needs larger blocks than those, so the kept ones would only add to the peak. Each catch-up leaves
+more of them behind. They are therefore returned before and after such a segment is sealed or indexed.
 """
 
 import ctypes
@@ -11,7 +12,7 @@ from raftpay.history.columns import SegmentColumns, utf8_view_of
 
 # A segment with more text than this is large. Encoding it takes three times its texts in memory.
 TEXTS_BYTES_MAX: Final = 16 << 20
-# Only glibc has this.
+# Only glibc has `malloc_trim`. With another C library this is None, and no memory is returned.
 _malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 

@@ -1,8 +1,11 @@
-"""Keeps track of the segments that an archive knows from summary files (summaries.py), but whose rows it lacks.
+"""Keeps track of the segments that a node knows only from their summaries (summaries.py), and has yet to fetch.
 
-Such an archive is *partial*, and its data directory has the file `archive/missing.list`. That file names the summaries
-and the files of the segments, as a snapshot does. It is removed when the last segment has arrived. Which segments have
-arrived is not stored: they have their files, and the index of ids covers them, which is the last step.
+A node that installs a peer's snapshot can run before it has all of the sealed history. Its archive is then *partial*,
+and its data directory has the *marker* file `archive/missing.list`. The marker names the summary files and the
+segments' files, as a snapshot does, and is removed when the last segment has arrived.
+
+Which segments have arrived is not stored. A segment has arrived if its files exist and the index of ids covers it,
+because indexing is the last step of adding a segment.
 
 A read first asks `MissingSegments` which of the missing segments could change its answer, and waits for those.
 """
@@ -36,7 +39,7 @@ MARKER: Final = f"{FOLDER}/missing{LIST_SUFFIX}"
 READER_ADVICE: Final = "Use the directory of another node, or wait until `raftpay node ready` succeeds for this one"
 # A read asks for at most this many segments at a time, the newest first.
 ASKED_MAX: Final = 4
-# A search for the segments that may have an id skips this many at once.
+# The id ranges of this many segments are united in a `_Block`, so that a search for an id can skip them all at once.
 _BLOCK_SEGMENTS: Final = 256
 
 
@@ -48,6 +51,7 @@ def is_partial(disk: Disk) -> bool:
 def check_complete(disk: Disk, place: object, advice: str) -> None:
     """Raise HistoryMissingError if the data directory, which is at `place`, still lacks some history."""
     if is_partial(disk):
+        # The error needs a segment's number. No particular segment is meant here, so 0 is given.
         raise HistoryMissingError(0, f"{place}: its node has not fetched all history yet. {advice}")
 
 
@@ -78,13 +82,16 @@ def known_segments(disk: Disk, named: Sequence[StateFile], genesis: bytes) -> li
 
     Raises CorruptionError if a list or a summary is missing or damaged, or if they do not describe one hash chain. It
     is a DamagedFileError if a certain file is at fault.
+
+    `genesis` is the digest to which the first segment is chained.
     """
+    # Group the Parquet files by segment. A snapshot names some of them directly, and the others through list files.
     files: dict[int, list[StateFile]] = {}
     for file in named:
-        for one in decode_list(file.name, _read(disk, file.name)) if file.name.endswith(LIST_SUFFIX) else [file]:
-            if is_segment_file(one.name):
-                files.setdefault(number_in(one.name), []).append(one)
-    found = list[KnownSegment]()
+        for listed in decode_list(file.name, _read(disk, file.name)) if file.name.endswith(LIST_SUFFIX) else [file]:
+            if is_segment_file(listed.name):
+                files.setdefault(number_in(listed.name), []).append(listed)
+    segments = list[KnownSegment]()
     previous = genesis
     for name in (file.name for file in named if file.name.endswith(SUMMARY_SUFFIX)):
         try:
@@ -93,16 +100,16 @@ def known_segments(disk: Disk, named: Sequence[StateFile], genesis: bytes) -> li
             raise DamagedFileError(name, error.found, advice=error.advice) from error
         for encoded in summaries:
             summary = decode_summary(encoded)
-            own = files.pop(len(found), [])
+            own_files = files.pop(len(segments), [])
             manifest = summary.manifest
-            is_next = (manifest.number, manifest.previous) == (len(found), previous)
-            if not is_next or manifest.file_names != sorted(file.name for file in own):
-                raise DamagedFileError(name, f"{name}: does not continue the history at segment {len(found)}")
-            found.append(KnownSegment(summary, encoded, own))
+            is_next = (manifest.number, manifest.previous) == (len(segments), previous)
+            if not is_next or manifest.file_names != sorted(file.name for file in own_files):
+                raise DamagedFileError(name, f"{name}: does not continue the history at segment {len(segments)}")
+            segments.append(KnownSegment(summary, encoded, own_files))
             previous = manifest.digest
     if files:
         raise CorruptionError(f"no summary describes segment {min(files)} of the history")
-    return found
+    return segments
 
 
 def _read(disk: Disk, name: str) -> bytes:
@@ -113,7 +120,7 @@ def _read(disk: Disk, name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Block:
-    """The ranges of ids of some segments, the newest first, and the union of these ranges."""
+    """Some segments, the newest first, each as (number, ranges of its ids), and the union of all these ranges."""
 
     segments: list[tuple[int, list[IdRange]]]
     union: RangeUnion
@@ -128,7 +135,8 @@ class MissingSegments:
     def __init__(self, summaries: Mapping[int, SegmentSummary]) -> None:
         numbers = sorted(summaries, reverse=True)
         self._count = len(numbers)
-        # By segment number: 1 if it is missing, and the range of rows that its rows refer to.
+        # Both are indexed by segment number. `_flags` has 1 for a missing segment. `_targets` has two lines, with the
+        # start and the end of the range of rows that the segment posts, voids, expires or reverses.
         self._flags = bytearray(numbers[0] + 1 if numbers else 0)
         self._targets = np.zeros((2, len(self._flags)), np.int64)
         for number, summary in summaries.items():
@@ -136,9 +144,10 @@ class MissingSegments:
             self._targets[:, number] = summary.target_first, summary.target_end
         self._blocks: list[_Block] = []
         for first in range(0, len(numbers), _BLOCK_SEGMENTS):
-            some = [(number, summaries[number].ids) for number in numbers[first : first + _BLOCK_SEGMENTS]]
-            self._blocks.append(_Block(some, RangeUnion(one for _, ranges in some for one in ranges)))
-        self._union = RangeUnion(one for block in self._blocks for one in block.union.ranges)
+            members = [(number, summaries[number].ids) for number in numbers[first : first + _BLOCK_SEGMENTS]]
+            self._blocks.append(_Block(members, RangeUnion(id_range for _, ranges in members for id_range in ranges)))
+        # Two filters for the ids of all segments: `_union` has all their ranges, and `_bounds` is coarser but faster.
+        self._union = RangeUnion(id_range for block in self._blocks for id_range in block.union.ranges)
         self._bounds: Bounds = widest({family: (least, greatest)} for family, least, greatest in self._union.ranges)
 
     def __len__(self) -> int:
@@ -168,12 +177,16 @@ class MissingSegments:
             return []
         part = slice(numbers.start, numbers.stop)
         wanted = np.sort(np.asarray(rows, np.int64))
+        # For each segment, `wanted[first:end]` are the rows that lie within its range of targets.
         firsts, ends = wanted.searchsorted(self._targets[:, part])
         places = np.flatnonzero((firsts < ends) & np.frombuffer(self._flags[part], np.bool_))
         return [numbers.start + int(place) for place in places[::-1][:ASKED_MAX]]
 
     def suspects(self, ids: Sequence[str]) -> list[str]:
-        """Return those `ids` that may be in a missing segment. For ids that rise, this is as fast as the index."""
+        """Return those `ids` that may be in a missing segment.
+
+        Ids that rise over time lie above `_bounds`, and are ruled out as quickly as the index rules them out.
+        """
         places = places_within(PackedKeys.of(ids), None, self._bounds) if self._count else ()
         return [id_ for place in places if sortable(id_ := ids[place]) in self._union]
 

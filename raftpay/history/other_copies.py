@@ -3,6 +3,8 @@
 Another release, or another version of Zstandard, may encode the same rows differently. Only the segment's digest can
 tell such a copy from a damaged one, and that digest covers all files of the segment. So `SnapshotStore.receive_file`
 sets each such copy aside, and `adopt_other_copies` judges them together.
+
+It is called when a node fetches a snapshot from its leader, and when a starting node repairs itself from its peers.
 """
 
 import logging
@@ -26,6 +28,7 @@ def adopt_other_copies(disk: Disk, store: TableStore, lacking: Iterable[str], ad
     The names of the accepted files are added to `adopted`. A segment is judged only once each of its lacking files has
     a copy. Until then, the copies stay aside.
     """
+    # By segment number, this maps the name of each lacking file to the name under which its copy is set aside.
     by_segment: dict[int, dict[str, str]] = {}
     for name in filter(is_segment_file, lacking):
         by_segment.setdefault(number_in(name), {})[name] = other_copy_name(name)
@@ -33,7 +36,8 @@ def adopt_other_copies(disk: Disk, store: TableStore, lacking: Iterable[str], ad
         if not all(map(disk.exists, copies.values())):
             continue
         if _have_right_rows(disk, store, copies):
-            # These derived files have the size and the digest of the old bytes.
+            # The lookup file and the catalogs record the size and digest of the replaced bytes, so they must be
+            # rebuilt. Any file of the segment gives the name of its lookup file.
             for outdated in (*catalogs_from(disk, number), lookup_of(min(copies))):
                 if disk.exists(outdated):
                     disk.remove(outdated)
@@ -51,9 +55,9 @@ def adopt_other_copies(disk: Disk, store: TableStore, lacking: Iterable[str], ad
 
 def _have_right_rows(disk: Disk, store: TableStore, copies: Mapping[str, str]) -> bool:
     """Return whether the copies, with the segment's other files on this disk, give the digest in their names."""
-    first, copy = min(copies.items())
+    first_name, copy = min(copies.items())
     try:
-        manifest = manifest_from_metadata(first, store.about(first, read_whole(disk, copy)))
+        manifest = manifest_from_metadata(first_name, store.about(first_name, read_whole(disk, copy)))
         paths = {name: copies.get(name, name) for name in manifest.file_names}
         if not (copies.keys() <= paths.keys() and all(map(disk.exists, paths.values()))):
             return False
@@ -64,6 +68,6 @@ def _have_right_rows(disk: Disk, store: TableStore, copies: Mapping[str, str]) -
 
 
 def catalogs_from(disk: Disk, number: int) -> list[str]:
-    """Return the catalogs of this segment's group and of the later groups."""
+    """Return the names of the catalog files (index/catalog.py) that describe segment `number` or a later one."""
     derived = (f"{DERIVED_FOLDER}/{name}" for name in disk.list(DERIVED_FOLDER))
     return [name for name in filter(is_catalog, derived) if number_in(name) >= number]

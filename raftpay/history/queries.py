@@ -4,7 +4,12 @@ Reading one row costs about ten microseconds and one to three pages. A query is 
 and never waits for the disk on the event loop (index/read_cache.py). If it finds a corrupt lookup file, it rebuilds the
 file and tries once more. If a missing segment could change its answer, it waits for that segment (missing.py).
 
-A row *targets* another row if it posts, voids, expires or reverses it.
+`SealedFiles` implements the interface `SealedHistory`, whose methods are specified in ledger/sealed_history.py.
+
+- A row *targets* another row if it posts, voids, expires or reverses it. Its column `link` has the target's row number.
+- `number` is a segment's number, and `place` a position in that segment: first its rows, and then its refused ids.
+- An *ordinal* is such a position counted through all segments. The key index (index/key_index.py) returns ordinals.
+- A range of rows given as `first` and `last` does not include `last`.
 """
 
 from array import array
@@ -42,7 +47,8 @@ from raftpay.ledger.sealed_history import (
 from raftpay.ledger.slices import HistoryWait, Slices, side_by_side
 
 # The total of a transfer's refunds is cached once there are at least this many of them.
-_MANY: Final = 4
+_MANY_REFUNDS: Final = 4
+# For at most this many transfers, `TargetSums` first tries a single quick search of the index.
 _FEW_ROWS: Final = 32
 # The most refund totals in the cache, which then takes about 15 MB. The least recently used one is evicted first.
 _SUMS_MAX: Final = 65_536
@@ -50,8 +56,9 @@ _SUMS_MAX: Final = 65_536
 _SINGLE_ROWS: Final = 128
 _SCANNED_ROWS: Final = 16_384
 _COLUMNS: Final = ("link", "flags", "amount")
-_NONE: Final = TargetTotals()
+_NO_TOTALS: Final = TargetTotals()
 
+# The values of `_COLUMNS` for each of some rows.
 _Cells = list[tuple[int, ...]]
 
 
@@ -87,12 +94,12 @@ class TargetSums:
         The result has no key for a row that nothing refers to.
         """
         sealed = self._archive.sealed
-        found = dict[int, TargetTotals]()
+        totals = dict[int, TargetTotals]()
         if not rows:
-            return found
+            return totals
         end = min(end, sealed.end)
         if min(rows) >= end:
-            return found
+            return totals
         if sealed.missing:
             numbers = sealed.segments_of_rows(min(rows), end)
             yield from wait_for_segments(self._archive, lambda missing: missing.targeting(rows, numbers))
@@ -103,61 +110,72 @@ class TargetSums:
         if len(uncached) == len(rows) <= _FEW_ROWS:
             ordinals = yield from self._archive.read_cache.do(partial(self._try_few, rows, among.start))
             if ordinals is not None:
-                yield from self._add(found, rows, sorted({ordinal for ordinal in ordinals if ordinal in among}))
-                return found
+                yield from self._add(totals, rows, sorted({ordinal for ordinal in ordinals if ordinal in among}))
+                return totals
 
-        done = yield from self._add_where_few(found, uncached, among)
+        totalled = yield from self._add_where_few(totals, uncached, among)
         # The other rows have many refunds, and are totalled one by one with the cache.
         for row in dict.fromkeys(rows):
-            if row in done:
+            if row in totalled:
                 continue
             total = yield from self._sum_of(row, among)
-            if total != _NONE:
-                found[row] = total
-        return found
+            if total != _NO_TOTALS:
+                totals[row] = total
+        return totals
 
-    def _add_where_few(self, found: dict[int, TargetTotals], rows: Sequence[int], among: range) -> Slices[set[int]]:
-        """Add to `found` the totals of those `rows` to which fewer than _MANY rows refer, and return those rows."""
-        hits = yield from self._archive.index.find(KeyKind.TARGET, PackedKeys.of_rows(rows), among, _MANY)
-        counts = Counter(at for at, _ in hits)
-        few = {row for at, row in enumerate(rows) if counts[at] < _MANY}
-        yield from self._add(found, few, sorted({ordinal for at, ordinal in hits if counts[at] < _MANY}))
+    def _add_where_few(self, totals: dict[int, TargetTotals], rows: Sequence[int], among: range) -> Slices[set[int]]:
+        """Add to `totals` those `rows` that fewer than _MANY_REFUNDS rows target, and return those rows."""
+        hits = yield from self._archive.index.find(KeyKind.TARGET, PackedKeys.of_rows(rows), among, _MANY_REFUNDS)
+        counts = Counter(row_index for row_index, _ in hits)
+        few = {row for row_index, row in enumerate(rows) if counts[row_index] < _MANY_REFUNDS}
+        yield from self._add(
+            totals, few, sorted({ordinal for row_index, ordinal in hits if counts[row_index] < _MANY_REFUNDS})
+        )
         return few
 
     def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
-        """Return the positions of the rows that may refer to `rows`. None means too many, or a corrupt index."""
+        """Return the ordinals of the rows that may target `rows`. Those below `first` may be left out.
+
+        Return None if the index is corrupt, or if there are too many matches. The limit is _MANY_REFUNDS - 1 for a
+        single row, and one more for each further row.
+        """
         try:
-            return self._archive.index.try_few(KeyKind.TARGET, PackedKeys.of_rows(rows), first, len(rows) + _MANY - 2)
+            return self._archive.index.try_few(
+                KeyKind.TARGET, PackedKeys.of_rows(rows), first, len(rows) + _MANY_REFUNDS - 2
+            )
         except CorruptionError:
             return None
 
     def _sum_of(self, row: int, among: range) -> Slices[TargetTotals]:
-        first, total = self._sums.get(row, (among.start, _NONE))
+        """Return the total of the rows at the ordinals `among` that target `row`, using and updating the cache."""
+        first, total = self._sums.get(row, (among.start, _NO_TOTALS))
+        # A cached total that reaches beyond `among` may include later rows, and cannot be used.
         if first > among.stop:
             first = among.start
-            total = _NONE
-        found = {row: total}
+            total = _NO_TOTALS
+        totals = {row: total}
         key = PackedKeys.of_rows((row,))
         while first < among.stop:
             yield
             hits = yield from self._archive.index.find(KeyKind.TARGET, key, range(first, among.stop), _SINGLE_ROWS)
             ordinals = sorted(ordinal for _, ordinal in hits)[:_SINGLE_ROWS]
             is_last = len(ordinals) < _SINGLE_ROWS
+            # If the matches lie close together, scan that stretch of rows instead of reading each match.
             if not is_last and ordinals[-1] - ordinals[0] < _SCANNED_ROWS:
-                first = yield from self._scan(found, row, range(ordinals[0], among.stop)[:_SCANNED_ROWS])
+                first = yield from self._scan(totals, row, range(ordinals[0], among.stop)[:_SCANNED_ROWS])
             else:
-                yield from self._add(found, (row,), list(dict.fromkeys(ordinals)))
+                yield from self._add(totals, (row,), list(dict.fromkeys(ordinals)))
                 first = among.stop if is_last else ordinals[-1] + 1
-        self._sums[row] = among.stop, found[row]
+        self._sums[row] = among.stop, totals[row]
         self._sums.move_to_end(row)
         if len(self._sums) > _SUMS_MAX:
             self._sums.popitem(last=False)
-        return found[row]
+        return totals[row]
 
-    def _add(self, found: dict[int, TargetTotals], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
-        """Read the rows at the positions `ordinals`, and add each that settles or reverses one of `rows` to `found`.
+    def _add(self, totals: dict[int, TargetTotals], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
+        """Read the rows at `ordinals`, and add each that targets one of `rows` to `totals`.
 
-        The index matches by hash, so some of the positions may be false matches.
+        The index matches by hash, so some of the ordinals may be false matches.
         """
         for first in range(0, len(ordinals), _SINGLE_ROWS):
             if first:
@@ -165,9 +183,11 @@ class TargetSums:
             cells = yield from self._read(partial(self._cells_at, ordinals[first : first + _SINGLE_ROWS]))
             for link, flags, amount in cells:
                 if flags & TARGETED and link in rows:
-                    found[link] = found.get(link, _NONE).plus(flags, amount)
+                    totals[link] = totals.get(link, _NO_TOTALS).plus(flags, amount)
 
     def _cells_at(self, ordinals: Sequence[int]) -> _Cells:
+        """Return (link, flags, amount) for the row at each ordinal. Ordinals of refused ids are skipped."""
+
         def read(part: tuple[int, Iterator[tuple[int, int]]]) -> _Cells:
             number, group = part
             lookup = self._archive.lookup(number)
@@ -178,8 +198,8 @@ class TargetSums:
         by_segment = groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0))
         return [*chain.from_iterable(self._archive.read_cache.each(read, by_segment))]
 
-    def _scan(self, found: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
-        """Scan a range of positions for rows that settle or reverse `row`, and add them to its total in `found`.
+    def _scan(self, totals: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
+        """Scan a range of positions for rows that settle or reverse `row`, and add them to its total in `totals`.
 
         The scan stops at the end of a segment. Return the position at which to continue.
         """
@@ -189,19 +209,22 @@ class TargetSums:
             lookup = self._archive.lookup(number)
             places = range(place, len(lookup))[: len(ordinals)]
             links, flags, amounts = lookup.columns(places, _COLUMNS).values()
-            are_its = (links == row) & (flags & TARGETED != 0)
+            targets_row = (links == row) & (flags & TARGETED != 0)
             # The sum cannot overflow, because reversals return at most the amount of the original transfer.
-            return [(len(places), int(np.bitwise_or.reduce(flags[are_its])), int(amounts[are_its].sum()))]
+            return [(len(places), int(np.bitwise_or.reduce(flags[targets_row])), int(amounts[targets_row].sum()))]
 
         ((count, flags, amount),) = yield from self._read(scan)
-        found[row] = found[row].plus(flags, amount)
+        totals[row] = totals[row].plus(flags, amount)
+        # The count is 0 if the scan began at a refused id. Step over that id.
         return ordinals.start + max(count, 1)
 
 
 _NUMBERS: Final = [name for name in TRANSFERS.numbers if name not in BALANCES]
 _OTHER_TEXTS: Final = [name for name in TRANSFERS.texts if name != "id"]
-_in_order: Final = itemgetter(*LedgerRow.__struct_fields__)
-_FILTERED: Final = ("flags", "timestamp", "code")
+# Takes a dict by column name, and returns its values in the order of the arguments of LedgerRow.
+_in_field_order: Final = itemgetter(*LedgerRow.__struct_fields__)
+_FILTER_COLUMNS: Final = ("flags", "timestamp", "code")
+# Up to this many rows are read one by one. More are read in batches, as numpy columns.
 _FEW: Final = 16
 # A query yields to the event loop after reading this many rows, which takes a few milliseconds.
 _ROWS_PER_SLICE: Final = 64
@@ -211,12 +234,13 @@ _SEGMENTS_AT_ONCE: Final = 16
 Answer = TypeVar("Answer")
 
 
-def _searched(query: RowQuery, numbers: range, missing: MissingSegments) -> list[int]:
+def _missing_for_search(query: RowQuery, numbers: range, missing: MissingSegments) -> list[int]:
     """Return some of the missing segments among `numbers` that a search through the index could have matches in."""
     return missing.among(numbers) if query.target is None else missing.targeting((query.target,), numbers)
 
 
 def _while_all_missing(numbers: list[int], missing: MissingSegments) -> list[int]:
+    """Return `numbers` until one of these segments has arrived, and then [], which ends `wait_for_segments`."""
     return numbers if all(number in missing for number in numbers) else []
 
 
@@ -227,9 +251,10 @@ class SealedFiles:
         self._archive = archive
         self._targets = TargetSums(archive, self._read)
         self._floors = TimeFloors(archive.sealed)
-        pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._movements)
+        pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._ledger_rows)
         self._accounts = AccountHistory(archive, self._read, pager)
-        # A search with a limit of 0 only prefetches rows for the next search. Its key and those rows are kept here.
+        # A search with a limit of 0 only prefetches rows for the next search. This has what identifies that search
+        # (None if nothing is prefetched), and its rows (None if there were too many, or they were unreadable).
         self._prefetched: tuple[object, list[LedgerRow] | None] = None, None
 
     @property
@@ -243,12 +268,13 @@ class SealedFiles:
         """
         while True:
             try:
-                return (yield from self._archive.read_cache.do(partial(self._repairing, answer)))
+                return (yield from self._archive.read_cache.do(partial(self._call_with_repairs, answer)))
             except HistoryMissingError as error:
                 numbers = range(error.segment, error.segment + 1)
             yield from wait_for_segments(self._archive, partial(MissingSegments.among, numbers=numbers))
 
-    def _repairing(self, answer: Callable[[], Answer]) -> Answer:
+    def _call_with_repairs(self, answer: Callable[[], Answer]) -> Answer:
+        """Call `answer`. Rebuild each lookup file that it finds corrupt, at most once, and call it again."""
         repaired: set[str] = set()
         while True:
             try:
@@ -267,9 +293,10 @@ class SealedFiles:
         return self._archive.index.suspects(ids, segments=segments)
 
     def _may_contain_if_partial(self, ids: Sequence[str], segments: int) -> Slices[list[str]]:
-        # Ask about the missing segments first. One that arrives meanwhile is in the index before it leaves them.
-        unknown = self._archive.sealed.missing.suspects(ids)
-        return [*dict.fromkeys(unknown + (yield from self._archive.index.suspects(ids, segments=segments)))]
+        # Ask about the missing segments first. An arriving segment is added to the index before it stops counting as
+        # missing, so in this order no segment is overlooked.
+        in_missing = self._archive.sealed.missing.suspects(ids)
+        return [*dict.fromkeys(in_missing + (yield from self._archive.index.suspects(ids, segments=segments)))]
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         sealed = self._archive.sealed
@@ -281,6 +308,7 @@ class SealedFiles:
             found |= yield from self._find_indexed(ids)
             ids = [id_ for id_ in ids if id_ not in found]
             numbers = missing.with_ids(ids)
+            # If the missing segments have changed meanwhile, the search may have overlooked one, and is repeated.
             if missing is sealed.missing and len(missing) == count:
                 if not numbers:
                     return found
@@ -288,21 +316,22 @@ class SealedFiles:
         return found | (yield from self._find_indexed(ids))
 
     def _find_indexed(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
+        """Return the row or the refusal of each id that is in a segment on this disk."""
         archive = self._archive
         hits = yield from archive.index.find(KeyKind.ID, PackedKeys.of(ids), archive.sealed.ordinals)
         # Maps each position that the index returned to the ids that may be at that position.
         suspects: dict[int, list[str]] = {}
-        for at, ordinal in hits:
-            suspects.setdefault(ordinal, []).append(ids[at])
+        for id_index, ordinal in hits:
+            suspects.setdefault(ordinal, []).append(ids[id_index])
         if len(suspects) <= _FEW:
             return (yield from self._read(partial(self._find_few, suspects))) if suspects else {}
 
         def read(number: int, places: list[int]) -> Slices[dict[str, LedgerRow | FailedId]]:
             base = archive.sealed.bases[number]
-            named = [(place, id_) for place in places for id_ in suspects[base + place]]
-            return self._read(partial(self._find_at, number, named))
+            candidates = [(place, id_) for place in places for id_ in suspects[base + place]]
+            return self._read(partial(self._find_at, number, candidates))
 
-        parts = yield from side_by_side(starmap(read, self._in_parts(sorted(suspects))), _SEGMENTS_AT_ONCE)
+        parts = yield from side_by_side(starmap(read, self._group_by_segment(sorted(suspects))), _SEGMENTS_AT_ONCE)
         return {id_: found for part in parts for id_, found in part.items()}
 
     def _find_few(self, suspects: dict[int, list[str]]) -> dict[str, LedgerRow | FailedId]:
@@ -320,7 +349,7 @@ class SealedFiles:
         self._archive.read_cache.each(read, suspects)
         return found
 
-    def _in_parts(self, ordinals: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
+    def _group_by_segment(self, ordinals: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
         """Group sorted positions in the history as (segment number, positions in it), with a limited size per group."""
         for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
             places = [place for _, place in group]
@@ -332,15 +361,20 @@ class SealedFiles:
 
         `places` has the index's possible matches as (position, id), in ascending order.
         """
-        end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
-        self._archive.lookup(number).hint_reads([place for place, _ in places[:end]])
-        there = self._archive.lookup(number).ids([place for place, _ in places[:end]])
-        confirmed = {place: id_ for (place, id_), known in zip(places[:end], there, strict=True) if known == id_}
+        # The places before `rows_end` are those of rows, and the others those of refused ids.
+        rows_end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
+        self._archive.lookup(number).hint_reads([place for place, _ in places[:rows_end]])
+        stored_ids = self._archive.lookup(number).ids([place for place, _ in places[:rows_end]])
+        confirmed = {
+            place: id_
+            for (place, id_), stored_id in zip(places[:rows_end], stored_ids, strict=True)
+            if stored_id == id_
+        }
         found: dict[str, LedgerRow | FailedId] = {
             ledger_row.id: ledger_row
-            for ledger_row in self._movements(number, list(confirmed), list(confirmed.values()))
+            for ledger_row in self._ledger_rows(number, list(confirmed), list(confirmed.values()))
         }
-        found.update(self._failed(number, places[end:]))
+        found.update(self._failed(number, places[rows_end:]))
         return found
 
     def _failed(self, number: int, places: Sequence[tuple[int, str]]) -> Iterator[tuple[str, FailedId]]:
@@ -348,8 +382,8 @@ class SealedFiles:
         lookup = self._archive.lookup(number)
         manifest = lookup.header.manifest
         for place, id_ in places:
-            if lookup.failed_id(at := place - manifest.rows.count) == id_:
-                yield id_, FailedId(manifest.failed.first + at, lookup.refusal(at))
+            if lookup.failed_id(failed_place := place - manifest.rows.count) == id_:
+                yield id_, FailedId(manifest.failed.first + failed_place, lookup.refusal(failed_place))
 
     def _id_of_row(self, row: int) -> str:
         number = self._archive.sealed.segment_of_row(row)
@@ -361,7 +395,8 @@ class SealedFiles:
         sealed = self._archive.sealed
         # Read this before the search, so that it stays consistent if another thread adds a segment meanwhile.
         count = len(sealed)
-        if (number := sealed.first_until(max(time, 1))) >= count:
+        # Leading segments without rows have the time 0. Searching from 1 on skips them.
+        if (number := sealed.first_segment_from(max(time, 1))) >= count:
             return None
         if time <= sealed.time_mins[number]:
             return sealed.firsts[number]
@@ -397,15 +432,15 @@ class SealedFiles:
         lookup = self._archive.lookup(number)
         places = [place for place in places if place < len(lookup)]
         lookup.hint_reads(places)
-        return self._movements(number, places)
+        return self._ledger_rows(number, places)
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:
         if query.is_keyed:
             return (yield from self._search(query, currencies))
         found: list[LedgerRow] = []
         for number, places in self._parts(query):
-            rest = structs.replace(query, limit=query.limit - len(found))
-            found += yield from self._read(partial(self._rows_in, number, places, rest, currencies))
+            remaining_query = structs.replace(query, limit=query.limit - len(found))
+            found += yield from self._read(partial(self._rows_in, number, places, remaining_query, currencies))
             if len(found) == query.limit:
                 break
             yield
@@ -419,18 +454,20 @@ class SealedFiles:
         if first >= last:
             return []
         if sealed.missing and query.limit:
-            yield from wait_for_segments(self._archive, partial(_searched, query, sealed.segments_of_rows(first, last)))
+            yield from wait_for_segments(
+                self._archive, partial(_missing_for_search, query, sealed.segments_of_rows(first, last))
+            )
 
         # Most keys have few rows, which one quick look finds. The preceding query may have prefetched them.
         kind, key = key_of(query)
-        asked = (kind, key, len(sealed), len(sealed.missing))
-        prefetched, few = self._prefetched
-        if asked != prefetched:
-            few = yield from self._archive.read_cache.do(partial(self._try_few, kind, key, 0))
-        self._prefetched = (None if query.limit else asked), few
+        search_key = (kind, key, len(sealed), len(sealed.missing))
+        prefetched_key, few_rows = self._prefetched
+        if search_key != prefetched_key:
+            few_rows = yield from self._archive.read_cache.do(partial(self._try_few, kind, key, 0))
+        self._prefetched = (None if query.limit else search_key), few_rows
         direction = -1 if query.newest_first else 1
-        if few is not None:
-            found = [row for row in few if first <= row.row < last and query.is_met_by(row, currencies)]
+        if few_rows is not None:
+            found = [row for row in few_rows if first <= row.row < last and query.is_met_by(row, currencies)]
             return found[::direction][: query.limit]
         among = range(sealed.ordinal_of(first), sealed.ordinal_of(last - 1) + 1)[::direction]
         return (yield from self._walk_index(query, currencies, among))
@@ -442,7 +479,7 @@ class SealedFiles:
         while among and len(found) < query.limit:
             count = min(max(query.limit - len(found), _FEW), _ROWS_PER_SLICE)
             ordinals = yield from self._archive.index.walk(kind, key, among, count)
-            for number, places in self._in_parts(list(dict.fromkeys(ordinals))):
+            for number, places in self._group_by_segment(list(dict.fromkeys(ordinals))):
                 rows = yield from self._read(partial(self._rows_among, number, places))
                 found += [row for row in rows if query.is_met_by(row, currencies)]
             if len(ordinals) < count:
@@ -460,7 +497,9 @@ class SealedFiles:
         try:
             if (ordinals := self._archive.index.try_few(kind, keys, first, _FEW)) is None:
                 return None
-            rows = self._archive.read_cache.each(lambda at: self._row_at(*sealed.place_of(at)), sorted(set(ordinals)))
+            rows = self._archive.read_cache.each(
+                lambda ordinal: self._row_at(*sealed.place_of(ordinal)), sorted(set(ordinals))
+            )
         except (CorruptionError, HistoryMissingError):
             return None
         return [row for row in rows if row is not None]
@@ -473,14 +512,15 @@ class SealedFiles:
         cells = lookup.row(place)
         cells["row"] = self._archive.sealed.firsts[number] + place
         cells["target_id"] = self._id_of_row(cells["link"]) if cells["flags"] & TARGETED else ""
-        return LedgerRow(*_in_order(cells))
+        return LedgerRow(*_in_field_order(cells))
 
     def _rows_in(self, number: int, places: range, query: RowQuery, currencies: Sequence[str]) -> list[LedgerRow]:
+        """Return the rows at `places` of segment `number` that match the query, up to its limit."""
         are_wanted = self._are_wanted(number, places, query)
         if query.currency is not None:
             debits = self._archive.lookup(number).columns(places, ("debit",))["debit"].tolist()
             are_wanted &= np.array([currencies[debit] == query.currency for debit in debits], np.bool_)
-        return self._movements(number, np.asarray(places)[are_wanted].tolist()[: query.limit])
+        return self._ledger_rows(number, np.asarray(places)[are_wanted].tolist()[: query.limit])
 
     def moves(self, first: int, last: int) -> Slices[list[Moves]]:
         types = {column.name: column.type for column in COLUMNS}
@@ -498,7 +538,7 @@ class SealedFiles:
         found = BalancedColumns()
         for part in self._parts(RowQuery(first, last, last - first)):
             cells = yield from self._read(partial(self._cells, *part, [*TRANSFERS.numbers]))
-            found.extend(BalancedColumns([*_in_order(cells), *(cells[name] for name in BALANCES)]))
+            found.extend(BalancedColumns([*_in_field_order(cells), *(cells[name] for name in BALANCES)]))
         return found
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[int, range]]:
@@ -516,25 +556,29 @@ class SealedFiles:
                 yield number, places[::-1] if query.newest_first else places
 
     def _are_wanted(self, number: int, places: Sequence[int], query: RowQuery) -> NDArray[np.bool_]:
+        """Return for each place whether its row is a transfer that passes the filters of time, code and reference."""
         lookup = self._archive.lookup(number)
         if len(places) <= _FEW:
-            rows = lookup.tuples(places, _FILTERED)
-            columns = {name: np.array([row[at] for row in rows], np.int64) for at, name in enumerate(_FILTERED)}
+            rows = lookup.tuples(places, _FILTER_COLUMNS)
+            columns = {
+                name: np.array([row[column] for row in rows], np.int64) for column, name in enumerate(_FILTER_COLUMNS)
+            }
         else:
-            columns = lookup.columns(places, _FILTERED)
+            columns = lookup.columns(places, _FILTER_COLUMNS)
         timestamps = columns["timestamp"]
         wanted: NDArray[np.bool_] = (columns["flags"] & (EXPIRY | NOTE)) == 0
         wanted &= (timestamps >= query.time_from) & (timestamps <= query.time_to)
         if query.code is not None:
             wanted &= columns["code"] == query.code
         if query.reference is not None:
+            # A search for any other reference uses the index, so this query asks for the empty reference.
             assert not query.is_keyed
             wanted &= lookup.lack_reference(places)
         return wanted
 
-    def _movements(self, number: int, places: Sequence[int], ids: Sequence[str] | None = None) -> list[LedgerRow]:
+    def _ledger_rows(self, number: int, places: Sequence[int], ids: Sequence[str] | None = None) -> list[LedgerRow]:
         """Read the rows at `places` in the segment `number`. If their ids are known, passing `ids` saves a read."""
-        return list(map(LedgerRow, *_in_order(self._cells(number, places, _NUMBERS, ids)))) if places else []
+        return list(map(LedgerRow, *_in_field_order(self._cells(number, places, _NUMBERS, ids)))) if places else []
 
     def _cells(
         self, number: int, places: Sequence[int], numbers: Sequence[str], ids: Sequence[str] | None = None

@@ -1,6 +1,8 @@
 """Answers the most common queries in compiled code, from the ledger's tables and the files straight to a reply's bytes.
 
-A query that misses pages in the kernel's cache waits for all of them in one `PageWait`, and is then tried again.
+The server (server/queries/ledger_queries.py) tries this path first for lookups by id, past balances and pages of an
+account's history. It runs on the event loop, and so reads only what the kernel has in its page cache. A read of any
+other page is a *miss*. The query then waits for all its misses in one `PageWait`, and is *attempted* again.
 
 The result is None if compiled code cannot answer. The query then takes the general path (ledger/query/queries.py),
 which is the specification. That path also waits for missing segments, opens and repairs files, deals with reads that
@@ -31,10 +33,11 @@ from raftpay.ledger.slices import Answer, PageWait, ReadWait, Slices, as_disk_jo
 from raftpay.ledger.types import TIME_MAX
 
 _LIMITS: Final = ACCOUNT_ITEMS_PER_PAGE_MAX, ACCOUNT_ROWS_PER_PAGE_MAX
-# Each attempt gets one step further, as from an index to a row, unless the kernel has evicted the pages again.
+# A query falls back to the general path after this many attempts. Each attempt gets one read further, for example from
+# an index to a row, unless the kernel has evicted the pages again.
 ATTEMPTS_MAX: Final = 16
-# Once the disk has this many reads of queries, each further query adds only one. A miss submits its read from the event
-# loop, and that could block if the disk's queue were full.
+# Once queries have this many disk reads pending, each further query may add only one. A miss submits its read from the
+# event loop, and that could block if the disk's queue were full.
 DISK_READS_MAX: Final = 128
 
 # A page of an account, or an account's id and the time of a past balance.
@@ -47,7 +50,7 @@ class CompiledReplies:
     def __init__(self, ledger: Ledger, archive: Archive) -> None:
         self._ledger = ledger
         self._archive = archive
-        self._declined = (native.paging.NotAtOnce, CorruptionError)
+        self._cannot_answer_errors = (native.paging.NotAtOnce, CorruptionError)
         end_until = TimeFloors(archive.sealed).end_until
         directory_bytes = archive.read_cache.directory_bytes_max
         self._replier = native.paging.Replier(reply_encoding(), archive, end_until, directory_bytes)
@@ -61,6 +64,7 @@ class CompiledReplies:
         return self._replier.cache.reads
 
     def accounts(self, ids: list[str]) -> Raw | None:
+        """Return the encoded accounts with these ids, or None if they are too many or would need a disk read."""
         if len(ids) > ROWS_PER_SLICE:
             return None
         tables = self._ledger.tables
@@ -69,17 +73,21 @@ class CompiledReplies:
             return None
         try:
             return Raw(self._replier.accounts(tables, ids, rows, iter(details)))
-        except self._declined:
+        except self._cannot_answer_errors:
             return None
 
     def transfers(self, ids: list[str], prefix: str) -> Slices[Raw | None]:
+        """Return the encoded transfers with these ids. `prefix` limits the caller to some accounts, unless it is ""."""
         return self._fetching(partial(self._transfers, ids, prefix))
 
     def balance_at(self, account_id: str, time: int) -> Slices[Raw | BalanceRecord | None]:
         return self._fetching(partial(self._balance_at, account_id, time))
 
     def account_page(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[Raw] | None]:
-        """Raises ValueError for an invalid query. The page's `items` are the msgpack of the whole list."""
+        """Return a page of an account's history. Its `items` are the msgpack of the whole list.
+
+        Raises ValueError for an invalid query.
+        """
         return self._fetching(partial(self._account_page, query, with_balances=with_balances))
 
     def _fetching(self, attempt: Callable[[], Answer | None]) -> Slices[Answer | None]:
@@ -90,25 +98,27 @@ class CompiledReplies:
         cache = self._replier.cache
         has_waited_for_lock = False
         for _ in range(ATTEMPTS_MAX):
+            # The compiled code collects the attempt's misses here. If this stays None, there were none.
             cache.misses = None
             cache.misses_max = DISK_READS_MAX - self._disk_reads
             try:
-                found = attempt()
+                reply = attempt()
             except native.paging.FilesLocked:
                 if has_waited_for_lock:
                     return None
                 has_waited_for_lock = True
                 yield from as_disk_job(self._wait_for_lock, ReadWait)
                 continue
-            except self._declined:
-                found = None
+            except self._cannot_answer_errors:
+                reply = None
             if (misses := cache.misses) is None:
-                return found
+                return reply
             if not (yield from self._wait_for(misses)):
                 return None
         return None
 
     def _wait_for(self, misses: "native.paging.Misses") -> Slices[bool]:
+        """Wait in a thread until the missed pages are read. Return False if a read has failed."""
         self._disk_reads += misses.count
         try:
             return (yield from as_disk_job(misses.wait, partial(PageWait, add=self._add_misses)))
@@ -116,7 +126,11 @@ class CompiledReplies:
             self._disk_reads -= misses.count
 
     def _add_misses(self, query: AccountRead) -> bool:
-        """Implement `PageWait.add`, by an attempt whose result is thrown away."""
+        """Ask the disk for the pages that a later `query` needs, as part of the current wait (`PageWait.add`).
+
+        The query is attempted only for its misses, and its result is thrown away. Return whether it may need more
+        pages.
+        """
         cache = self._replier.cache
         misses = cache.misses
         assert misses is not None, "no other query has run since the wait was yielded"
@@ -133,11 +147,14 @@ class CompiledReplies:
         return misses.count > before
 
     def _wait_for_lock(self) -> None:
-        """Wait for the thread that reads the files. On the general path, this query would keep the next one out."""
+        """Wait until the thread that is reading the files has released their lock.
+
+        If the query took the general path instead, it would hold the lock in a thread, and lock out the next query too.
+        """
         with self._lock:
             return
 
-    # The result of these attempts is wrong if they have had a miss.
+    # ---- Single attempts. The result of an attempt that had a miss is wrong, and must be thrown away.
 
     def _transfers(self, ids: list[str], prefix: str) -> Raw | None:
         return None if len(ids) > ROWS_PER_SLICE else Raw(self._replier.transfers(self._ledger.tables, ids, prefix))
@@ -147,14 +164,16 @@ class CompiledReplies:
         account = tables.accounts.rows.get(account_id)
         if account is None or time < (created_at := tables.accounts.created_at[account]):
             return None
-        found = self._replier.balance_at(tables, account, min(time, TIME_MAX))
-        return BalanceRecord(created_at, 0, 0, 0, 0) if found is None else Raw(found)
+        encoded = self._replier.balance_at(tables, account, min(time, TIME_MAX))
+        # None means that the account had no row yet, so all its balances were 0.
+        return BalanceRecord(created_at, 0, 0, 0, 0) if encoded is None else Raw(encoded)
 
     def _account_page(self, query: AccountQuery, *, with_balances: bool) -> Page[Raw] | None:
         tables = self._ledger.tables
         cursor = check_account_query(query)
         if (account := tables.accounts.rows.get(query.account_id)) is None:
             return None
+        # For the compiled code, -1 means that the query has no cursor.
         row = -1 if cursor is None else min(cursor, TIME_MAX)
         items, next_row = self._replier.page(tables, account, query, row, with_balances, _LIMITS)
         if cursor is not None and next_row is not None:

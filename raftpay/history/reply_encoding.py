@@ -1,6 +1,11 @@
-"""Tells the compiled code in native/paging.pyx how records are encoded in replies.
+"""Builds the templates with which the compiled code in native/paging.pyx encodes records as msgpack for replies.
 
-The templates are cut from what msgspec makes of sample records, so the two cannot disagree about a key or its place.
+The compiled code creates no record objects. It writes a template's constant bytes (*literals*) in turn with the values
+of a row (*cells*). For a record {"id": …, "amount": …}, the first literal is the map's header and the key "id", and the
+second is the key "amount". The row's id and amount follow them.
+
+The templates are cut from what msgspec makes of sample records, so the compiled code and msgspec cannot disagree about
+a key or its position. quick_replies.py and account_history.py pass the templates on.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,10 +23,11 @@ from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.tables.holds import STATUS_NAMES
 from raftpay.ledger.types import AUDIT_ACCOUNT
 
-# `_CELLS` lists the values that compiled code can put into the record of a row, and to which it refers by index.
-# `_BALANCES` are the four balances of the queried account.
+# The four balances of the queried account.
 _BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
+# The values in a record that are not columns of its row. In `_CELLS` they come after the columns.
 _AFTER_COLUMNS: Final = (*_BALANCES, "currency", "pending_status", "captured", "remaining", "refunded")
+# All values that compiled code can put into the record of a row. It refers to them by their index in this list.
 _CELLS: Final = [*(column.name for column in COLUMNS), *_AFTER_COLUMNS]
 # Maps the name of a field in a reply to its name in `_CELLS`, where the two differ.
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
@@ -39,12 +45,12 @@ class ReplyEncoding(Struct, frozen=True):
 
     # For each column of a row, whether it is a text.
     are_texts: list[bool]
-    # The forms of a transfer in a page, of a payment that was looked up, and of a hold that was. Each comes four times:
-    # plain, with a value date, with a hold's total, and with both.
+    # Twelve templates: for a transfer in a page, for a payment that was looked up by id, and for a hold that was looked
+    # up by id. Each comes four times: plain, with a value date, with a hold's total, and with both.
     transfer_forms: list[RecordForm]
     balance_form: RecordForm
     account_form: RecordForm
-    # The names of a hold's statuses, and then the one that other transfers have.
+    # The names of a hold's statuses, followed by "" for a transfer that is not a hold.
     status_names: list[str]
     # These return the msgpack of a value date and of stored metadata.
     encode_date: Callable[[int], bytes]
@@ -56,6 +62,7 @@ class ReplyEncoding(Struct, frozen=True):
 
 @cache
 def reply_encoding() -> ReplyEncoding:
+    # The sample values only decide which fields are encoded, because msgspec omits those that have their default.
     plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
     kinds = plain, structs.replace(plain, refunded=0), structs.replace(plain, captured=0, remaining=0, expires_at=0)
     transfers = [
@@ -84,13 +91,13 @@ def _encode_date(day: int) -> bytes:
 
 def _form_of(record: Struct, cells: Sequence[str]) -> RecordForm:
     """Return the template for records like this one. A field that is not among `cells` keeps its value."""
-    rest = msgpack.encode(record)
+    remaining = msgpack.encode(record)
     form = RecordForm([], [])
-    for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
+    for name, value in msgpack.decode(remaining, type=dict[str, Raw]).items():
         if (cell := _RENAMED.get(name, name)) in cells:
-            before, key, rest = rest.partition(msgpack.encode(name))
+            before, key, remaining = remaining.partition(msgpack.encode(name))
             form.literals.append(before + key)
             form.cells.append(cells.index(cell))
-            rest = rest[len(value) :]
-    form.literals.append(rest)
+            remaining = remaining[len(value) :]
+    form.literals.append(remaining)
     return form

@@ -1,8 +1,12 @@
 """Writes and reads *summary files*, which tell a node enough about segments to run before it has their rows.
 
-Each segment has one summary file. It also covers earlier segments of the same group, as in a Fenwick tree: the file of
-the sixth segment covers two, that of the eighth covers eight, and that of the last the whole group. So one file for
-each full group and at most eight more describe all history, and a snapshot names only those.
+A segment's *summary* has its manifest and the ranges of its times, ids and targets. With these, a node can tell which
+requests need a segment that it has not fetched yet (missing.py).
+
+Each segment has one summary file, which also covers earlier segments of the same *group* of 256, as in a Fenwick tree.
+The file of a group's n-th segment covers as many segments as the lowest set bit of n says: the sixth covers two, the
+eighth covers eight, and the last covers the whole group. So one file for each full group and at most eight more
+describe all history, and a snapshot names only those.
 
 A summary follows from the segment's rows alone. So its file has the same bytes on every node, and never changes. The
 segments that an earlier release sealed have none at first, and get theirs in the background.
@@ -27,7 +31,7 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.snapshots import SUMMARY_SUFFIX, StateFile
 
-_START: Final = b"raftpayO\1\0\0\0"
+_MAGIC_AND_VERSION: Final = b"raftpayO\1\0\0\0"
 _CRC_BYTES: Final = 4
 
 
@@ -56,6 +60,7 @@ def summary_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
     targets = numbers["link"][numbers["flags"] & TARGETED != 0]
     summary = SegmentSummary(
         manifest,
+        # Without any times or targets, the range is empty: (1, 0) for the inclusive one, (0, 0) for the half-open one.
         *((int(times.min()), int(times.max())) if len(times) else (1, 0)),
         ranges_of(PackedKeys.of(segment.ids)),
         *((int(targets.min()), int(targets.max()) + 1) if len(targets) else (0, 0)),
@@ -66,14 +71,14 @@ def summary_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
 
 def encode_summary_file(summaries: list[bytes]) -> bytes:
     body = msgspec.msgpack.encode(summaries)
-    return _START + crc32c(body).to_bytes(_CRC_BYTES, "little") + body
+    return _MAGIC_AND_VERSION + crc32c(body).to_bytes(_CRC_BYTES, "little") + body
 
 
 def decode_summary_file(name: str, data: bytes) -> list[bytes]:
     """Return the encoded summaries in a summary file. Raises CorruptionError if it is damaged or has another name."""
-    crc = data[len(_START) : len(_START) + _CRC_BYTES]
-    body = data[len(_START) + _CRC_BYTES :]
-    if not data.startswith(_START) or crc32c(body).to_bytes(_CRC_BYTES, "little") != crc:
+    crc = data[len(_MAGIC_AND_VERSION) : len(_MAGIC_AND_VERSION) + _CRC_BYTES]
+    body = data[len(_MAGIC_AND_VERSION) + _CRC_BYTES :]
+    if not data.startswith(_MAGIC_AND_VERSION) or crc32c(body).to_bytes(_CRC_BYTES, "little") != crc:
         raise CorruptionError(f"{name}: not a summary of segments, or its crc is wrong", files=[name])
     with suppress(msgspec.DecodeError):
         if (summaries := _decode_summaries(body)) and summary_name(decode_summary(summaries[-1]).manifest) == name:
@@ -110,10 +115,12 @@ class SummaryFiles:
     def _span(self, number: int) -> range:
         """Return the segments that the summary file of segment `number` covers."""
         place = number % self._group_segments + 1
+        # `place` counts from 1 within the group, and `place & -place` is its lowest set bit.
         return range(number + 1 - (place if place == self._group_segments else place & -place), number + 1)
 
     def _content(self, number: int) -> bytes:
-        return encode_summary_file([self.encoded[one] for one in self._span(number)])
+        """Return the bytes of the summary file of segment `number`."""
+        return encode_summary_file([self.encoded[member] for member in self._span(number)])
 
     def load(self, names: Iterable[str], segments: int, is_missing: Callable[[int], bool]) -> None:
         """Read the summaries of the first `segments` segments from the files among `names`. Skip damaged files.
@@ -122,6 +129,7 @@ class SummaryFiles:
         """
         numbers = {number_in(name) for name in names if name.endswith(SUMMARY_SUFFIX)}
         unwritten = {number for number in set(range(segments)) - numbers if not is_missing(number)}
+        # Go backwards from the newest segment. Each file that loads lets us skip all the segments that it covers.
         number = segments - 1
         while number >= 0:
             span = self._span(number)
@@ -131,6 +139,7 @@ class SummaryFiles:
         self._unwritten = unwritten
 
     def _try_load(self, span: range) -> bool:
+        """Load the summaries of the segments `span` from the file of the last one. Return whether that succeeded."""
         name = summary_name(self._manifest_of(span[-1]))
         try:
             summaries = decode_summary_file(name, read_whole(self._disk, name)) if self._disk.exists(name) else []
@@ -141,7 +150,7 @@ class SummaryFiles:
         return len(summaries) == len(span)
 
     def take(self, summaries: list[bytes]) -> None:
-        """Learn the summaries of all segments, from fetched files that cover them."""
+        """Adopt the encoded `summaries` of all segments from 0 on. The fetched files that cover them are on disk."""
         self.encoded.update(enumerate(summaries))
         self._unwritten.difference_update(self._ends(len(summaries)))
 
@@ -152,12 +161,15 @@ class SummaryFiles:
     def add(self, number: int, summary: bytes) -> Steps:
         """Write the summary file of a segment. If it covers others whose summaries are unknown, leave it to `work`."""
         self.encoded[number] = summary
-        if number in self._unwritten and all(one in self.encoded for one in self._span(number)):
+        if number in self._unwritten and all(member in self.encoded for member in self._span(number)):
             yield from publish(self._disk, summary_name(decode_summary(summary).manifest), [self._content(number)])
             self._unwritten.discard(number)
 
     def is_written(self, manifest: Manifest, *, is_missing: bool) -> bool:
-        """Return whether a segment's summary file should be on disk. Of the missing segments, only a few have one."""
+        """Return whether a segment's summary file should be on disk.
+
+        A missing segment has such a file only if it was fetched with a snapshot, so for these the disk is asked.
+        """
         return self._disk.exists(summary_name(manifest)) if is_missing else manifest.number not in self._unwritten
 
     def rewrite(self, number: int) -> Steps:
@@ -173,6 +185,7 @@ class SummaryFiles:
         return [*self._described.values()]
 
     def _ends(self, segments: int) -> Iterator[int]:
+        """Yield, newest first, the segments whose summary files together cover the first `segments` segments."""
         while segments:
             yield segments - 1
             segments = self._span(segments - 1).start
@@ -195,6 +208,7 @@ class SummaryFiles:
 
         Raises DiskFullError, and CorruptionError for a corrupt segment. Then `has_work` is false for the time being.
         """
+        # This stays set unless the end is reached, so that a failure is not retried at once.
         self._is_deferred = True
         oldest = min(self._unwritten, default=segments)
         if oldest >= segments:

@@ -71,9 +71,10 @@ def check_derived(name: str, open_file: OpenFile) -> Steps:
             yield from check_pages(file)
 
 
-# What a later row may have to match. `captured` is the amount captured so far if the row continues a hold, or else 0.
+# The record that the audit keeps of each row, because a later row may settle or reverse that row (its *target*).
+# `captured` is the amount captured so far if the row continues a hold, or else 0.
 _TARGET: Final = np.dtype([("debit", np.int32), ("credit", np.int32), ("amount", np.int64), ("captured", np.int64)])
-_KINDS: Final = ("debits pending", "debits posted", "credits pending", "credits posted")
+_BALANCE_NAMES: Final = ("debits pending", "debits posted", "credits pending", "credits posted")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +91,7 @@ class SegmentFinding:
 class _EarlierRows:
     """What the audit has to remember about the rows before the current segment, in order to check that segment."""
 
+    # One `_TARGET` record for each row.
     rows: RecordFile
     ids: IdFile
     # The four balances and the number of the currency of each account, by account number.
@@ -128,11 +130,11 @@ class BalanceDifference:
 
 def balance_differences(found: BalanceColumns, closing: Sequence[Ints]) -> Iterator[BalanceDifference]:
     """Compare the balances `found` with those computed for a segment's end, `closing`, and yield the differences."""
-    for kind, column, right in zip(_KINDS, found, closing, strict=True):
-        wrong = np.flatnonzero(np.frombuffer(column, np.int64) != right)
+    for kind, column, expected in zip(_BALANCE_NAMES, found, closing, strict=True):
+        wrong = np.flatnonzero(np.frombuffer(column, np.int64) != expected)
         if len(wrong):
             first = int(wrong[0])
-            yield BalanceDifference(kind, len(wrong), first, column[first], int(right[first]))
+            yield BalanceDifference(kind, len(wrong), first, column[first], int(expected[first]))
 
 
 def check_archive(
@@ -176,7 +178,7 @@ def _check_segments(
     history: _EarlierRows,
 ) -> Iterator[SegmentFinding]:
     chain_reader = ChainReader(disk, store)
-    is_whole = True
+    is_all_readable = True
     number = 0
     digest = genesis(cluster_id)
     for manifest in chain_reader.manifests(cluster_id):
@@ -185,16 +187,16 @@ def _check_segments(
             segment = chain_reader.segment(manifest)
         except CorruptionError as error:
             problems.append(str(error))
-            is_whole = False
+            is_all_readable = False
         else:
             problems += _summary_problems(disk, segment, manifest)
-            if is_whole:
+            if is_all_readable:
                 problems += _problems(history, segment)
                 problems += cross_check(manifest, [column[: history.account_count] for column in history.balances])
         number = manifest.number + 1
         digest = manifest.digest
         yield SegmentFinding(manifest, problems)
-    for segment in unsealed(number) if is_whole else ():
+    for segment in unsealed(number) if is_all_readable else ():
         manifest = manifest_of(segment, digest)
         digest = manifest.digest
         yield SegmentFinding(manifest, list(_problems(history, segment)), is_sealed=False)
@@ -219,6 +221,7 @@ def _summary_problems(disk: Disk, segment: SegmentColumns, manifest: Manifest) -
 
 
 def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
+    """Yield a message for each rule that the segment breaks, and add its rows and accounts to `history`."""
     transfers = segment.transfers
     accounts = segment.tables[ACCOUNTS.name]
     if accounts.first != history.account_count:
@@ -252,13 +255,14 @@ def _add_rows(history: _EarlierRows, transfers: TableColumns) -> None:
 
 
 def _add_accounts(history: _EarlierRows, currencies: Sequence[str]) -> None:
+    """Add new accounts with these currencies to `history`. Its arrays grow with a quarter to spare."""
     first = history.account_count
     numbers = history.currency_numbers
     history.account_count = count = first + len(currencies)
     if count > len(history.currencies):
-        more = np.zeros(count + count // 4 - len(history.currencies), np.int64)
+        padding = np.zeros(count + count // 4 - len(history.currencies), np.int64)
         history.currencies, *history.balances = (
-            np.append(one, more) for one in (history.currencies, *history.balances)
+            np.append(column, padding) for column in (history.currencies, *history.balances)
         )
     history.currencies[first:count] = [numbers.setdefault(currency, len(numbers)) for currency in currencies]
 
@@ -283,30 +287,37 @@ def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator
     debits = earlier["debit"]
     credits = earlier["credit"]
     wrong = earlier["amount"] != transfers.numbers["target_amount"][rows]
+    # A reversal has its target's two accounts swapped.
     wrong |= np.where(is_reversal, credits, debits) != transfers.numbers["debit"][rows]
     wrong |= np.where(is_reversal, debits, credits) != transfers.numbers["credit"][rows]
     if wrong.any():
         yield f"{int(wrong.sum())} rows do not match the transfer that they settle or reverse"
+    # Segments of older format versions lack this column, and have no changed holds.
     if "hold_total" in transfers.numbers:
         yield from _successor_problems(history, transfers.numbers)
 
 
 def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
-    """Check that each adjustment or partial capture of a hold is directly followed by a new hold of the remainder."""
+    """Check that each adjustment or partial capture of a hold is directly followed by a new hold of the remainder.
+
+    That new row is the hold's *successor*. For example, capturing 30 of a hold of 100 must be followed by a successor
+    with the amount 70 and the `hold_total` 100.
+    """
     flags = numbers["flags"]
     amounts = numbers["amount"]
     totals = numbers["hold_total"]
-    is_part = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
-    ends = np.flatnonzero(is_part | (flags & (ADJUST | VOID) == ADJUST | VOID))
-    if not np.array_equal(ends + 1, np.flatnonzero(flags & SUCCESSOR == SUCCESSOR)):
+    is_partial_capture = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
+    # The positions of the rows that need a successor.
+    changes = np.flatnonzero(is_partial_capture | (flags & (ADJUST | VOID) == ADJUST | VOID))
+    if not np.array_equal(changes + 1, np.flatnonzero(flags & SUCCESSOR == SUCCESSOR)):
         yield "some successors of holds are missing, or follow no adjustment or partial capture"
         return
-    before = history.rows.pick(numbers["link"][ends].astype(np.int64) - history.first_row)["captured"]
-    total = np.where(is_part[ends], before + numbers["target_amount"][ends], totals[ends])
-    rest = total - before - np.where(is_part[ends], amounts[ends], 0)
-    wrong = (totals[ends + 1] != total) | (amounts[ends + 1] != rest)
+    captured_before = history.rows.pick(numbers["link"][changes].astype(np.int64) - history.first_row)["captured"]
+    total = np.where(is_partial_capture[changes], captured_before + numbers["target_amount"][changes], totals[changes])
+    rest = total - captured_before - np.where(is_partial_capture[changes], amounts[changes], 0)
+    wrong = (totals[changes + 1] != total) | (amounts[changes + 1] != rest)
     for side in (numbers["debit"], numbers["credit"]):
-        wrong |= side[ends] != side[ends + 1]
+        wrong |= side[changes] != side[changes + 1]
     if wrong.any():
         yield f"{int(wrong.sum())} successors do not reserve the rest of their holds"
 
@@ -317,15 +328,16 @@ def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
     A transaction never spans two segments.
     """
     ids = transfers.texts["id"]
-    named = list(transfers.texts.get("transaction_id", ()))
-    expected = [""] * len(named)
+    transaction_ids = list(transfers.texts.get("transaction_id", ()))
+    expected = [""] * len(transaction_ids)
+    # A NOTE row with an id is a transaction, and its `link` is the row of its first leg. Other notes have no id.
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
         first = int(transfers.numbers["link"][place]) - transfers.first
         if ids[place] and not 0 <= first < place:
             yield f"the transaction {ids[place]} has no legs before it"
         elif ids[place]:
             expected[first:place] = [ids[place]] * (place - first)
-    if named != expected:
+    if transaction_ids != expected:
         yield "some rows name another transaction than the one that they are legs of"
 
 
@@ -343,16 +355,17 @@ def _metadata_problems(segment: SegmentColumns) -> Iterator[str]:
 
 
 def _balance_problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
+    """Recompute the balances after each row and compare them with the stored ones. Updates `history.balances`."""
     numbers = segment.transfers.numbers
     moves = segment.moves
     balances = balances_of(moves.accounts, history.balances)
-    right = replay(numbers, moves, balances)
+    expected = replay(numbers, moves, balances)
     for column, closing in zip(history.balances, balances, strict=True):
         column[moves.accounts] = closing
     wrong: NDArray[np.bool_] = np.zeros(len(segment.transfers), np.bool_)
     for name in BALANCES:
-        wrong |= right[name] != numbers[name]
-        if (right[name] < 0).any():
+        wrong |= expected[name] != numbers[name]
+        if (expected[name] < 0).any():
             yield f"the balance {name} falls below zero"
     if wrong.any():
         row = segment.transfers.first + int(np.argmax(wrong))

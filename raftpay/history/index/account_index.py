@@ -2,6 +2,9 @@
 
 Its files have the format of runs.py, with a different meaning for the entries. There is one entry for each account and
 group of 16 segments. The key is the account number and the group's first segment. The value has one bit per segment.
+For example, if account 7 has rows in the segments 16 and 18, it has an entry with the key (7, 16) and the value 0b101.
+
+account_history.py asks this index which segments to read for a statement.
 
 The index only saves time. Segments that it does not cover are searched directly: the newest few, and any whose index
 file is damaged or still being built.
@@ -22,6 +25,7 @@ from raftpay.history.index.runs import IndexRun, RunHeader, check_space, publish
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 
+# A key is the account's number, followed by this many bits with the number of the group's first segment.
 _SEGMENT_BITS: Final = 32
 
 
@@ -49,7 +53,8 @@ class AccountSegmentIndex(RunSet):
         """
         for run in self.runs[:: numbers.step]:
             span = run.segments[:: numbers.step]
-            # `numbers[start:stop]` are the segments that this file covers. The step is 1 or -1.
+            # `numbers[start:stop]` are the segments that this file covers. The step is 1 or -1. No file covers the
+            # segments before those, so they are all yielded.
             start = max(0, (span.start - numbers.start) * numbers.step)
             stop = max(0, (span.stop - numbers.start) * numbers.step)
             yield from numbers[:start]
@@ -59,6 +64,10 @@ class AccountSegmentIndex(RunSet):
         yield from numbers
 
     def _in_run(self, run: IndexRun, account: int, numbers: range) -> Iterator[int]:
+        """Yield the segments among `numbers` that have rows of the account, according to one index file.
+
+        If the file turns out to be damaged, mark it for a rebuild, and yield all the remaining segments.
+        """
         (low, high) = sorted((numbers[0], numbers[-1]))
         step = numbers.step
         base = account << _SEGMENT_BITS
@@ -68,6 +77,7 @@ class AccountSegmentIndex(RunSet):
                 for number in range(max(first, low), min(first + bits.bit_length(), high + 1))[::step]:
                     if (bits >> (number - first)) & 1:
                         yield number
+                        # Remember what remains, in case a later page is damaged.
                         numbers = range(number + step, numbers.stop, step)
         except PageDamagedError:
             self.damaged.add(run.name)
@@ -75,6 +85,7 @@ class AccountSegmentIndex(RunSet):
             yield from numbers
 
     def _accepts(self, head: RunHeader) -> bool:
+        # In this index, the header's `seed` is the number of segments for each entry.
         return head.seed == self.width
 
     def _content(self, span: range) -> Content:
@@ -104,6 +115,7 @@ class AccountSegmentIndex(RunSet):
         return RunTask(span, self._add(span))
 
     def _add(self, span: range) -> Steps:
+        """Write the index file for the next group of segments, and start using it."""
         head, entries = yield from self._content(span)
         check_space(self._disk, head)
         yield from publish_run(self._disk, self._name(span), head, entries)

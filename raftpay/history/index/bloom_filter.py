@@ -3,7 +3,9 @@
 A key sets eight bits in one block of 64 bytes. The last 32-bit word of a block is a checksum of its content and
 position, so a block can be read and verified alone. A checksum is never 0, so 0 marks a cached block as not yet read.
 
-The blocks are ordered by key hash. Those for transfer ids come first, and only those are cached.
+A key is given by its *fingerprint*, a 64-bit hash whose highest bit is 0 for a transfer's id and 1 for any other key
+(keys.py). The blocks are ordered by fingerprint. So those for ids come first, and only those are cached. runs.py calls
+`fill` when it writes an index file, and `sift` when it searches one.
 
 native/indexes/keys_and_filters.pxi has compiled versions of `fill` and `sift`, which are used if they were built.
 """
@@ -28,6 +30,7 @@ _IDS_PER_BLOCK_OF_SMALL: Final = 20
 _IDS_PER_BLOCK: Final = 32
 # Keys other than ids are seldom searched for, so a false positive rate of 1 in 25 is acceptable.
 _OTHER_KEYS_PER_BLOCK: Final = 64
+# The 32-bit words of a block that hold the filter's bits. The sixteenth is the checksum.
 WORDS: Final = 15
 _BITS_PER_KEY: Final = 8
 # The multiplier that spreads a key's bits, and that the checksums of blocks and of lookup records use.
@@ -47,30 +50,42 @@ class FilterShape(NamedTuple):
     salt: int
 
     def block_of(self, fingerprint: int) -> int:
-        share = fingerprint >> 31 & 0xFFFFFFFF
-        return self.id_blocks + (share * self.other_blocks >> 32) if fingerprint >> 63 else share * self.id_blocks >> 32
+        # The highest bit chooses the blocks of ids or those of other keys. The next 32 bits, read as a fraction of
+        # 2**32, choose one of these blocks.
+        fraction = fingerprint >> 31 & 0xFFFFFFFF
+        return (
+            self.id_blocks + (fraction * self.other_blocks >> 32)
+            if fingerprint >> 63
+            else fraction * self.id_blocks >> 32
+        )
 
 
 def blocks_for(id_keys: int, other_keys: int) -> tuple[int, int]:
+    """Return the numbers of blocks for this many ids, and for this many other keys."""
     per_block = _IDS_PER_BLOCK_OF_SMALL if id_keys <= _SMALL_IDS_MAX else _IDS_PER_BLOCK
     return id_keys // per_block + 1, other_keys // _OTHER_KEYS_PER_BLOCK + 1
 
 
 def _bits_of(fingerprint: int) -> int:
+    """Return a mask of the bits that a key sets in its block."""
     bits = 0
     for _ in range(_BITS_PER_KEY):
         fingerprint = fingerprint * ODD & MASK
+        # Scale the product's upper 32 bits to a position among the block's 32 * WORDS bits.
         bits |= 1 << ((fingerprint >> 32) * 32 * WORDS >> 32)
     return bits
 
 
 def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int, int, int]) -> None:
-    """Set the Bloom filter bits for `hashes` in `blocks`, a part of the filter that begins at block number `first`."""
+    """Set the Bloom filter bits for `hashes` in `blocks`, a part of the filter that begins at block number `first`.
+
+    `shape` is a FilterShape as a plain tuple. This computes `block_of` and `_bits_of` for all keys at once.
+    """
     id_blocks = np.uint64(shape[0])
     other_blocks = np.uint64(shape[1])
-    shares = hashes >> 31 & 0xFFFFFFFF
+    fractions = hashes >> 31 & 0xFFFFFFFF
     state = hashes.copy()
-    numbers = np.where(hashes >> 63, id_blocks + (shares * other_blocks >> 32), shares * id_blocks >> 32)
+    numbers = np.where(hashes >> 63, id_blocks + (fractions * other_blocks >> 32), fractions * id_blocks >> 32)
     starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
     bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
     for _ in range(_BITS_PER_KEY):
@@ -80,9 +95,10 @@ def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int
 
 
 def checksums(blocks: Blocks, numbers: NDArray[np.uint64], salt: int) -> NDArray[np.uint32]:
+    """Return the checksum of each block, given the blocks' `numbers` within the filter."""
     totals = blocks[:, :WORDS].astype(np.uint64) @ _FACTORS + (numbers + np.uint64(salt)) * np.uint64(ODD)
-    found: NDArray[np.uint32] = np.maximum(totals >> 32, 1).astype(np.uint32)
-    return found
+    result: NDArray[np.uint32] = np.maximum(totals >> 32, 1).astype(np.uint32)
+    return result
 
 
 def sift(
@@ -94,21 +110,33 @@ def sift(
 ) -> "array[int] | None":
     """Return those `places` (indexes into `hashes`) that pass the Bloom filter, in any order; None if it is corrupt.
 
-    `memory` caches as many of the filter's first blocks as fit. `read` returns the blocks at given offsets of the file.
+    `described` is a FilterShape as a plain tuple. `memory` caches as many of the filter's first blocks as fit. `read`
+    returns the blocks at given offsets of the file.
     """
     shape = FilterShape(*described)
-    held = bytearray() if memory is None else memory
+    cache = bytearray() if memory is None else memory
     numbers = [shape.block_of(hashes[place]) for place in places]
-    blocks = {number: held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] for number in numbers}
-    if unknown := [number for number, block in blocks.items() if not any(block[4 * WORDS :])]:
-        spots = (divmod(number, BLOCKS_PER_PAGE) for number in unknown)
-        data = read(array("q", ((shape.first_page + page) * PAGE_BYTES + at * BLOCK_BYTES for page, at in spots)))
-        words = np.frombuffer(data, "<u4").reshape(len(unknown), WORDS + 1)
-        if (checksums(words, np.array(unknown, np.uint64), shape.salt) != words[:, WORDS]).any():
+    blocks = {number: cache[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] for number in numbers}
+    # A block whose checksum is 0 or absent is not cached, and must be read.
+    if unread := [number for number, block in blocks.items() if not any(block[4 * WORDS :])]:
+        locations = (divmod(number, BLOCKS_PER_PAGE) for number in unread)
+        data = read(
+            array("q", ((shape.first_page + page) * PAGE_BYTES + index * BLOCK_BYTES for page, index in locations))
+        )
+        words = np.frombuffer(data, "<u4").reshape(len(unread), WORDS + 1)
+        if (checksums(words, np.array(unread, np.uint64), shape.salt) != words[:, WORDS]).any():
             return None
-        for at, number in enumerate(unknown):
-            blocks[number] = data[at * BLOCK_BYTES : (at + 1) * BLOCK_BYTES]
-            if number * BLOCK_BYTES < len(held):
-                held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] = blocks[number]
-    asked = zip(places, numbers, strict=True)
-    return array("q", (at for at, of in asked if not _bits_of(hashes[at]) & ~int.from_bytes(blocks[of], "little")))
+        for index, number in enumerate(unread):
+            blocks[number] = data[index * BLOCK_BYTES : (index + 1) * BLOCK_BYTES]
+            if number * BLOCK_BYTES < len(cache):
+                cache[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] = blocks[number]
+    # A key passes if its block has all of the key's bits set.
+    candidates = zip(places, numbers, strict=True)
+    return array(
+        "q",
+        (
+            index
+            for index, block_number in candidates
+            if not _bits_of(hashes[index]) & ~int.from_bytes(blocks[block_number], "little")
+        ),
+    )

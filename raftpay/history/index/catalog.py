@@ -1,5 +1,8 @@
 """Keeps an entry for each segment in memory (about 400 bytes), and stores these entries in *catalog* files.
 
+An entry has a segment's manifest (chain.py) and its files. `SealedSegments` holds the entries, together with the arrays
+through which queries find the segment of a row, a time or an account.
+
 A catalog covers a group of 256 segments, so that startup need not open a file for each segment. If a catalog is
 missing, startup reads the lookup files of its segments instead.
 """
@@ -21,7 +24,7 @@ from raftpay.history.summaries import SegmentSummary
 from raftpay.storage.disk import Disk
 from raftpay.storage.snapshots import StateFile
 
-_START: Final = b"raftpayC\1\0\0\0"
+_MAGIC_AND_VERSION: Final = b"raftpayC\1\0\0\0"
 _LENGTH_BYTES: Final = 4
 
 
@@ -57,12 +60,14 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
 
     # The file that lists the Parquet files of these segments.
     listed: StateFile
+    # The encoded CatalogEntry of each segment.
     entries: list[bytes]
+    # The group's part of each array of `SealedSegments`, as raw bytes.
     columns: list[bytes]
 
     def encode(self) -> PagedContent:
         body = msgspec.msgpack.encode(self)
-        return PagedContent(_START + len(body).to_bytes(_LENGTH_BYTES, "little") + body)
+        return PagedContent(_MAGIC_AND_VERSION + len(body).to_bytes(_LENGTH_BYTES, "little") + body)
 
     def manifest(self, place: int) -> Manifest:
         return _decode(self.entries[place]).manifest
@@ -78,9 +83,9 @@ def read_catalog(disk: Disk, name: str) -> Catalog | None:
         return None
     finally:
         file.close()
-    start = len(_START) + _LENGTH_BYTES
-    end = start + int.from_bytes(data[len(_START) : start], "little")
-    is_whole = data.startswith(_START) and end <= len(data)
+    start = len(_MAGIC_AND_VERSION) + _LENGTH_BYTES
+    end = start + int.from_bytes(data[len(_MAGIC_AND_VERSION) : start], "little")
+    is_whole = data.startswith(_MAGIC_AND_VERSION) and end <= len(data)
     return msgspec.msgpack.decode(data[start:end], type=Catalog) if is_whole else None
 
 
@@ -110,16 +115,16 @@ class SealedSegments:
         return len(self.headers)
 
     def append(self, header: LookupHeader) -> None:
-        self._append_cells(header)
+        self._append_to_columns(header)
         self.headers.encoded.append(_encoded(header.manifest, header.files))
 
     def append_known(self, segments: Sequence[KnownSegment]) -> None:
         """Add segments that are known from summaries. They all become visible at the same moment."""
         for segment in segments:
-            self._append_cells(segment.summary)
+            self._append_to_columns(segment.summary)
         self.headers.encoded += [_encoded(segment.summary.manifest, segment.files) for segment in segments]
 
-    def _append_cells(self, header: LookupHeader | SegmentSummary) -> None:
+    def _append_to_columns(self, header: LookupHeader | SegmentSummary) -> None:
         manifest = header.manifest
         rows = manifest.rows
         time_end = max(header.time_max, self.time_ends[-1] if self.time_ends else 0)
@@ -133,9 +138,11 @@ class SealedSegments:
         return self.headers[number].manifest
 
     def replace_files(self, manifest: Manifest, files: list[StateFile]) -> None:
+        """Record other sizes and digests for a segment's files. The same rows may be encoded in other bytes."""
         self.headers.encoded[manifest.number] = _encoded(manifest, files)
 
     def catalog(self, part: slice, listed: StateFile) -> Catalog:
+        """Return the catalog of the segments `part`, whose Parquet files are named in the list file `listed`."""
         return Catalog(listed, self.headers.encoded[part], [column[part].tobytes() for column in self._columns])
 
     def extend(self, catalog: Catalog) -> None:
@@ -156,7 +163,7 @@ class SealedSegments:
         """Return the numbers of the segments that contain the rows [first, end)."""
         return range(self.segment_of_row(first), self.segment_of_row(end - 1) + 1)
 
-    def first_until(self, time: int) -> int:
+    def first_segment_from(self, time: int) -> int:
         """Return the first segment with a row at or after `time`, or the number of segments if there is none."""
         return bisect_left(self.time_ends, time, hi=len(self))
 

@@ -6,6 +6,10 @@ number at about a dozen. Only the runs' headers and a cache are in memory.
 A search for an id skips a run if the id is outside the run's range of ids, or fails its Bloom filter. The cache prefers
 the newest runs' filters: they are the smallest, and every cached filter saves one disk read per search.
 
+The index stores only hashes of keys, so a search returns possible matches, which the caller (queries.py) checks against
+the rows. A match is an *ordinal*: a position in the whole history, which counts rows and refused ids. In this file,
+`places` are indexes into the list of the wanted keys, and to *sift* keys is to test them against a Bloom filter.
+
 `work` rebuilds a corrupt run from its segments. Until then, a search that hits the damage reads those segments
 directly. One thread adds and merges runs, while any other thread may read.
 """
@@ -48,9 +52,11 @@ from raftpay.storage.overlay import file_in_memory
 # looking up this many in the B-trees.
 _SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
+# At least this many ids are sorted by hash before they are sifted.
 _SORTED_MIN: Final = 512
+# This many ids are tested against a run's range of ids, to see whether testing all of them is worthwhile.
 _SAMPLED: Final = 32
-# Each new segment pays for enough merge work to merge its index entries this many times, so that merges keep up.
+# Adding a segment also does as much merge work as merging its own entries this many times, so that merges keep up.
 _LEVELS: Final = 8
 
 Found = TypeVar("Found")
@@ -73,6 +79,7 @@ class KeyIndex(RunSet):
         super().__init__(disk, read_cache)
         self._source = source
         self.hasher = KeyHasher(disk.random_u32() << 32 | disk.random_u32())
+        # The smallest and the largest id of each family of ids (keys.py), over all runs.
         self._bounds: Bounds = {}
 
     # ---- Searching the index
@@ -89,18 +96,18 @@ class KeyIndex(RunSet):
             unsorted = np.asarray(places)
             places = array("q", unsorted[np.asarray(hashes)[unsorted].argsort()].tobytes())
 
-        def sift(some: "array[int]", run: IndexRun) -> "array[int]":
+        def sift(batch: "array[int]", run: IndexRun) -> "array[int]":
             # If a sample of the ids lies wholly within this file's id range, as random ids do, skip the range check.
-            if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
-                return run.sift(hashes, some)
-            return run.sift(hashes, places_within(packed, some, run.head.bounds))
+            if len(batch) > _SAMPLED and len(places_within(packed, batch[:_SAMPLED], run.head.bounds)) == _SAMPLED:
+                return run.sift(hashes, batch)
+            return run.sift(hashes, places_within(packed, batch, run.head.bounds))
 
-        found: set[int] = set()
+        passed: set[int] = set()
         for first in range(0, len(places), _SIFTED_PER_SLICE):
             if first:
                 yield
-            found.update((yield from self._ask(partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments)))
-        return [ids[place] for place in sorted(found)]
+            passed.update((yield from self._ask(partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments)))
+        return [ids[place] for place in sorted(passed)]
 
     def find(
         self, kind: KeyKind, keys: PackedKeys, among: range, count: int | None = None
@@ -131,10 +138,10 @@ class KeyIndex(RunSet):
         """Return the positions (ordinals) of the first `count` rows that may have the key, in the order of `among`."""
         hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
         (low, high) = sorted((among[0], among[-1]))
-        only = array("q", (0,))
+        first_place = array("q", (0,))
 
         def walk(run: IndexRun) -> list[int]:
-            if run.head.end <= low or run.head.base > high or not run.sift(hashes, only):
+            if run.head.end <= low or run.head.base > high or not run.sift(hashes, first_place):
                 return []
             return list(islice(run.ordinals(hashes[0], among), count))
 
@@ -167,28 +174,29 @@ class KeyIndex(RunSet):
         A damaged file is replaced by a temporary index of its segments, which is built in memory.
         """
 
+        # This returns the results, the runs that could not be read, and the runs that were not known to be damaged.
         def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
-            unread: list[IndexRun] = []
+            unreadable: list[IndexRun] = []
 
             def ask_one(run: IndexRun) -> "Iterable[Found]":
                 try:
                     return ask(run) if run.head.first < segments else ()
                 except PageDamagedError:
-                    unread.append(run)
+                    unreadable.append(run)
                     return ()
 
             found = [*chain.from_iterable(self._read_cache.each(ask_one, self.runs))]
-            damaged = [run for run in self.runs if run.has_bad_filter or run in unread]
+            damaged = [run for run in self.runs if run.has_bad_filter or run in unreadable]
             newly_damaged = [run for run in damaged if run.name not in self.damaged]
             for run in newly_damaged:
                 self.damaged.add(run.name)
                 self._found_in_use.add(run.name)
-            return found, unread, newly_damaged
+            return found, unreadable, newly_damaged
 
-        found, unread, newly_damaged = yield from self._read_cache.do(ask_all)
-        if newly_damaged or unread:
-            self.report_damaged(sum(len(run.segments) for run in unread))
-        for run in unread:
+        found, unreadable, newly_damaged = yield from self._read_cache.do(ask_all)
+        if newly_damaged or unreadable:
+            self.report_damaged(sum(len(run.segments) for run in unreadable))
+        for run in unreadable:
             for number in run.segments:
                 found += yield from as_disk_job(partial(self._ask_segment, ask, number))
         return found
@@ -209,10 +217,12 @@ class KeyIndex(RunSet):
         return head.seed == self.hasher.seed
 
     def _content(self, span: range) -> Content:
+        # This makes the method a generator, as the base class expects. A span here is a single segment.
         yield from ()
         return segment_run(self.hasher, *self._source(span[0]))
 
     def _activate_waiting(self) -> None:
+        """Start using all loaded index files. Unlike the base class, this index allows gaps between them."""
         runs = [*self.runs, *map(self._reader_of, self._waiting.values())]
         self._waiting.clear()
         self._switch_to(sorted(runs, key=lambda run: run.head.first))
@@ -229,17 +239,17 @@ class KeyIndex(RunSet):
     def add(self, segment: SegmentColumns, manifest: Manifest, *, is_fetched: bool = False) -> Steps:
         """Index a segment, and advance the pending merges. After a DiskFullError, call it again.
 
-        With `is_fetched`, many more segments are about to follow, so files are merged as in `take`.
+        With `is_fetched`, many more segments are about to follow, so 16 files are merged at once instead of 4.
         """
         assert not self.covers(manifest.number)
         head, entries = segment_run(self.hasher, segment, manifest)
         yield
         yield from publish_run(self._disk, run_name(range(head.first, head.last + 1)), head, entries)
         del entries
-        yield from self._added(head, self.fan_in**2 if is_fetched else self.fan_in)
+        yield from self._activate_and_merge(head, self.fan_in**2 if is_fetched else self.fan_in)
 
     def take(self, manifest: Manifest) -> Generator[None, None, bool]:
-        """Add the next segment's index file if a background thread has already written it. Return whether it had.
+        """Add the next segment's index file if a background thread has already written it, and return True if so.
 
         This happens while catching up, so it saves work by merging 16 files at once instead of 4. Later calls of `work`
         merge what is left.
@@ -248,27 +258,30 @@ class KeyIndex(RunSet):
         head = self._try_read_header(span)
         if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
             return False
-        yield from self._added(head, self.fan_in**2)
+        yield from self._activate_and_merge(head, self.fan_in**2)
         return True
 
-    def _added(self, head: RunHeader, fan_in: int) -> Steps:
+    def _activate_and_merge(self, head: RunHeader, fan_in: int) -> Steps:
+        """Start using a new segment's index file, and do that segment's share of the pending merges."""
         self._waiting[head.first] = head
         self._activate_waiting()
         self.retry_deferred()
-        # Steps that were done since the last segment count, so a large merge hurries only if it falls behind.
-        owed = 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES) - self._step_count
+        # A merge writes each page and then verifies it, hence the 2. Steps that were done since the last segment are
+        # subtracted, so a large merge is hurried only if it falls behind.
+        steps_owed = 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES) - self._step_count
         with suppress(DiskFullError, CorruptionError):
-            yield from self.work(STEPS_PER_CALL + max(0, owed), fan_in=fan_in)
+            yield from self.work(STEPS_PER_CALL + max(0, steps_owed), fan_in=fan_in)
         self._step_count = 0
 
     def _switch_to(self, runs: Sequence[IndexRun]) -> None:
+        """Switch readers to `runs`, and share out the cache for Bloom filters among them, the newest first."""
         self._bounds = widest(run.head.bounds for run in runs)
-        room = self._read_cache.filter_bytes_max
+        free_bytes = self._read_cache.filter_bytes_max
         for run in reversed(runs):
-            if run.filter_bytes > room:
+            if run.filter_bytes > free_bytes:
                 run.memory = None
                 continue
-            room -= run.filter_bytes
+            free_bytes -= run.filter_bytes
             # An anonymous mapping uses memory only where it is written to, and releases all of it when freed.
             run.memory = run.memory or mmap.mmap(-1, run.filter_bytes, mmap.MAP_PRIVATE)
         super()._switch_to(runs)

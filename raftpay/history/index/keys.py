@@ -37,12 +37,16 @@ from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, RowQuery
 
 MASK: Final = 2**64 - 1
-OTHER_KEYS: Final = 1 << 63
+# This bit is set in the fingerprint of every key that is not an id.
+NON_ID_BIT: Final = 1 << 63
 UUID_LENGTH: Final = 36
+# The position of the version digit in a UUID's text.
 UUID_VERSION_PLACE: Final = 14
+# Matches one "key":"value" of JSON metadata.
 _PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
 
 Fingerprints = NDArray[np.uint64]
+# The smallest and the largest id, by family (see `family_of`).
 Bounds = dict[int, tuple[bytes, bytes]]
 
 
@@ -73,10 +77,12 @@ class PackedKeys(Struct, frozen=True, gc=False):
 
     @classmethod
     def of_rows(cls, rows: "Sequence[int] | Ints") -> Self:
+        """Pack integers, such as row numbers, as keys of 8 bytes each."""
         return cls(np.asarray(rows, np.int64).tobytes(), array("q", np.arange(8, 8 * len(rows) + 1, 8).tobytes()))
 
     @property
-    def are_filled(self) -> NDArray[np.bool_]:
+    def are_nonempty(self) -> NDArray[np.bool_]:
+        """For each key, whether it has any bytes. Some rows, such as expiries, have the empty id."""
         return np.diff(np.frombuffer(self.ends, np.int64), prepend=0) > 0
 
 
@@ -86,87 +92,92 @@ class KeyHasher:
     def __init__(self, seed: int) -> None:
         self.seed = seed
         digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in KeyKind]
-        # For each KeyKind, the seed, the factor and the mark that `fingerprints` takes.
+        # For each KeyKind, the `key` argument of `fingerprints`: a seed, an odd factor, and the highest bit to set.
         self.keys = [
-            (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, OTHER_KEYS if kind else 0)
+            (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, NON_ID_BIT if kind else 0)
             for kind, digest in enumerate(digests)
         ]
 
     def of(self, kind: KeyKind, texts: PackedKeys) -> "array[int]":
-        made = native.sealing.fingerprints if native.IS_COMPILED else fingerprints
-        return made(texts.data, texts.starts, texts.ends, self.keys[kind])
+        """Return the fingerprint of each key."""
+        hash_all = native.sealing.fingerprints if native.IS_COMPILED else fingerprints
+        return hash_all(texts.data, texts.starts, texts.ends, self.keys[kind])
 
 
 def fingerprints(
     data: bytes, starts: "array[int] | None", ends: "array[int]", key: tuple[int, int, int]
 ) -> "array[int]":
     """Hash each string in `data` by mixing in its 8-byte words, then its length, with a folded multiplication."""
-    seed, factor, mark = key
-    found = array("Q")
+    seed, factor, high_bit = key
+    hashes = array("Q")
     for start, end in zip((0, *ends) if starts is None else starts, ends, strict=False):
         state = seed
         text = data[start:end]
         for word in (*array("Q", text + bytes(-len(text) % 8)), len(text)):
             product = (state ^ word) * factor
             state = product & MASK ^ product >> 64
-        found.append(state >> 1 | mark)
-    return found
+        hashes.append(state >> 1 | high_bit)
+    return hashes
 
 
 def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", "array[int]"]:
     """Find the key-value pairs in a column of JSON metadata, and return their starts, ends and row indexes."""
     starts = array("q")
     stops = array("q")
-    owners = array("q")
+    rows = array("q")
     for place, (start, end) in enumerate(pairwise((0, *ends))):
         for match in _PAIR.finditer(data, start, end):
             starts.append(match.start())
             stops.append(match.end())
-            owners.append(place)
-    return starts, stops, owners
+            rows.append(place)
+    return starts, stops, rows
 
 
 # ---- Bounds: the smallest and the largest id in an index file
 
 
 def family_of(id_: bytes) -> int:
+    """Return the family of an id: 0 for a UUID of version 7, and otherwise its length."""
     return 0 if len(id_) == UUID_LENGTH and id_[UUID_VERSION_PLACE] == ord("7") else len(id_)
 
 
 def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
+    """Return the bounds of the packed ids, ignoring empty ones."""
     ids = (data[start:end] for start, end in pairwise((0, *ends)) if start < end)
     return widest({family_of(id_): (id_, id_)} for id_ in ids)
 
 
 def id_bounds(ids: PackedKeys) -> Bounds:
-    found = native.sealing.bounds_of(ids.data, ids.ends) if native.IS_COMPILED else None
-    return bounds_of(ids.data, ids.ends) if found is None else found
+    """Return the bounds of the ids. Python computes them if there is no compiled code, or if that returns None."""
+    bounds = native.sealing.bounds_of(ids.data, ids.ends) if native.IS_COMPILED else None
+    return bounds_of(ids.data, ids.ends) if bounds is None else bounds
 
 
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
-    """Merge several sets of id ranges into one that covers them all, with one range for each kind of id."""
-    found: Bounds = {}
+    """Merge several sets of id ranges into one that covers them all, with one range for each family."""
+    merged: Bounds = {}
     for bounds in all_bounds:
         for family, (least, greatest) in bounds.items():
-            low, high = found.get(family, (least, greatest))
-            found[family] = min(low, least), max(high, greatest)
-    return dict(sorted(found.items()))
+            low, high = merged.get(family, (least, greatest))
+            merged[family] = min(low, least), max(high, greatest)
+    return dict(sorted(merged.items()))
 
 
 def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds: Bounds) -> "array[int]":
     """Return the indexes of the packed ids that lie within `bounds`. Only `places` are tested, or all if it is None."""
-    found = array("q")
+    inside = array("q")
     for place in range(len(ends)) if places is None else places:
         id_ = data[ends[place - 1] if place else 0 : ends[place]]
-        known = bounds.get(family_of(id_))
-        if known is not None and known[0] <= id_ <= known[1]:
-            found.append(place)
-    return found
+        family_bounds = bounds.get(family_of(id_))
+        if family_bounds is not None and family_bounds[0] <= id_ <= family_bounds[1]:
+            inside.append(place)
+    return inside
 
 
 def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) -> "array[int]":
-    found = native.sealing.within(ids.data, ids.ends, places, bounds) if native.IS_COMPILED else None
-    return within(ids.data, ids.ends, places, bounds) if found is None else found
+    """Return the indexes of the `ids` within `bounds`. Only `places` are tested, or all if it is None."""
+    inside = native.sealing.within(ids.data, ids.ends, places, bounds) if native.IS_COMPILED else None
+    return within(ids.data, ids.ends, places, bounds) if inside is None else inside
 
 
 # ---- Extracting the keys of a segment
@@ -192,36 +203,40 @@ def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries
     An entry's offset is its row's position in the segment. The ids of refused transfers are numbered after the rows.
     """
     ids = PackedKeys.of(segment.ids)
-    named = np.flatnonzero(ids.are_filled)
-    parts = [(_array(hasher.of(KeyKind.ID, ids))[named], named), *_other_keys(hasher, segment)]
+    with_id = np.flatnonzero(ids.are_nonempty)
+    parts = [(_as_numpy(hasher.of(KeyKind.ID, ids))[with_id], with_id), *_other_keys(hasher, segment)]
     hashes = np.concatenate([part[0] for part in parts])
     offsets = np.concatenate([part[1] for part in parts]).astype(np.uint32)
-    return _sorted(hashes, offsets), id_bounds(ids)
+    return _sort_entries(hashes, offsets), id_bounds(ids)
 
 
 def _other_keys(hasher: KeyHasher, segment: SegmentColumns) -> Iterable[tuple[Fingerprints, Ints]]:
+    """Yield the keys other than ids in batches, each as (fingerprints, positions of their rows in the segment)."""
     texts = segment.transfers.texts
     numbers = segment.transfers.numbers
     is_transfer = (numbers["flags"] & NOTE) == 0
     if (references := PackedKeys.of(texts["reference"])).data:
-        places = np.flatnonzero(references.are_filled & is_transfer)
-        yield _array(hasher.of(KeyKind.REFERENCE, references))[places], places
-    if (cells := PackedKeys.of(texts.get("metadata", ()))).data:
-        starts, ends, owners = (native.sealing.pairs if native.IS_COMPILED else pairs)(cells.data, cells.ends)
-        hashes = _array(hasher.of(KeyKind.PAIR, PackedKeys(cells.data, ends, starts)))
-        places = np.asarray(owners)
+        places = np.flatnonzero(references.are_nonempty & is_transfer)
+        yield _as_numpy(hasher.of(KeyKind.REFERENCE, references))[places], places
+    if (metadata := PackedKeys.of(texts.get("metadata", ()))).data:
+        starts, ends, pair_rows = (native.sealing.pairs if native.IS_COMPILED else pairs)(metadata.data, metadata.ends)
+        hashes = _as_numpy(hasher.of(KeyKind.PAIR, PackedKeys(metadata.data, ends, starts)))
+        places = np.asarray(pair_rows)
         yield hashes[is_transfer[places]], places[is_transfer[places]]
     if len(places := np.flatnonzero(numbers["flags"] & TARGETED)):
-        yield _array(hasher.of(KeyKind.TARGET, PackedKeys.of_rows(numbers["link"][places]))), places
+        yield _as_numpy(hasher.of(KeyKind.TARGET, PackedKeys.of_rows(numbers["link"][places]))), places
     if "value_date" in numbers:
         places = np.flatnonzero((numbers["value_date"] != 0) & ((numbers["flags"] & MOVES_NOTHING) == 0))
         debits, credits_, days = (numbers[name][places].astype(np.int64) for name in ("debit", "credit", "value_date"))
+        # A row is indexed by its day under each of its two accounts. Under ANY_ACCOUNT, it is indexed by its day and by
+        # each longer span of days that contains that day.
         keys = [_value_keys(accounts, days, 1) for accounts in (debits, credits_)]
         keys += [_value_keys(ANY_ACCOUNT, days - days % span, span) for span in (1, *DAY_SPANS)]
-        yield from ((_array(hasher.of(KeyKind.VALUE, some)), places) for some in keys if len(places))
+        yield from ((_as_numpy(hasher.of(KeyKind.VALUE, batch)), places) for batch in keys if len(places))
 
 
 def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> PackedKeys:
+    """Pack each `ValueKey` into one integer: 16 bits for the first day, 12 for `days`, and then the account."""
     return PackedKeys.of_rows(first_days | (accounts << 28 | days << 16))
 
 
@@ -234,25 +249,25 @@ def key_of(query: RowQuery) -> tuple[KeyKind, PackedKeys]:
     return KeyKind.REFERENCE if query.reference else KeyKind.PAIR, PackedKeys.of((query.reference or query.pair_text,))
 
 
-def _array(hashes: "array[int]") -> Fingerprints:
+def _as_numpy(hashes: "array[int]") -> Fingerprints:
     return np.frombuffer(hashes, np.uint64)
 
 
-def _sorted(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
+def _sort_entries(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
     """Sort entries by fingerprint and offset.
 
     For speed, the lowest bits of each fingerprint are replaced by the entry's index, and those numbers are sorted
     instead of calling argsort. If dropping the bits has spoiled the order, which is rare, an exact sort follows.
     """
-    low = np.uint64((1 << len(hashes).bit_length()) - 1)
-    keys = hashes & ~low
+    index_mask = np.uint64((1 << len(hashes).bit_length()) - 1)
+    keys = hashes & ~index_mask
     keys |= np.arange(len(keys), dtype=np.uint64)
     keys.sort()
-    order = (keys & low).view(np.int64)
-    found = IndexEntries(hashes[order], offsets[order])
-    before = found[:-1]
-    after = found[1:]
+    order = (keys & index_mask).view(np.int64)
+    entries = IndexEntries(hashes[order], offsets[order])
+    before = entries[:-1]
+    after = entries[1:]
     if ((before.hashes > after.hashes) | ((before.hashes == after.hashes) & (before.offsets > after.offsets))).any():
         order = np.lexsort((offsets, hashes))
         return IndexEntries(hashes[order], offsets[order])
-    return found
+    return entries

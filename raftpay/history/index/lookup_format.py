@@ -10,6 +10,9 @@ as numbers instead of names. lookup_reader.py reads the file, which has one of t
 - The *row-major* layout keeps a row's texts with its numbers, so that one read gets the whole row (lookup_records.py).
 - The *columnar* layout has sections for each text column. Releases before 0.5.0 know only this one, and would rebuild
   every row-major file. So a node writes it for as long as the cluster may go back to such a release.
+
+A file is a `LookupHeader` followed by named *sections*, in checksummed pages (pages.py). Besides the rows, the sections
+have the segment's refused ids, and an index from each account to its rows. A *place* is a row's position in a segment.
 """
 
 import binascii
@@ -56,8 +59,10 @@ MARKS: Final = 128
 _SHORT_ENTRIES_ROWS: Final = 1 << 23
 _COLUMNAR_MAGIC: Final = b"raftpayL"
 _ROW_MAJOR_MAGIC: Final = b"raftpayR"
+# A file begins with its magic, the segment's format version, and the length of the encoded header.
 _HEAD: Final = struct.Struct("<8sII")
 _UUID_CHARACTERS: Final = 36
+# The positions of the dashes in a UUID's text.
 _DASHES: Final = [8, 13, 18, 23]
 
 
@@ -172,6 +177,7 @@ def encode_lookup(
 
 
 def _columnar_body(segment: SegmentColumns, uuids: bytes | None) -> _Body:
+    """Return the sections of a columnar file: the numbers row by row, and each text column on its own."""
     transfers = segment.transfers
     numbers = {name: transfers.numbers[name] for name in transfers.table.numbers}
     fields, row_bytes = _fields_of(numbers)
@@ -183,7 +189,8 @@ def _columnar_body(segment: SegmentColumns, uuids: bytes | None) -> _Body:
         if column.name == "id" and uuids is not None:
             parts["ids"] = uuids
         elif column.name == "caller":
-            names, callers = _numbered(transfers.texts["caller"])
+            names, callers = _dictionary_encode(transfers.texts["caller"])
+            # If all rows have the same caller, no numbers are stored.
             parts["caller_numbers"] = callers.tobytes() if len(names) > 1 else b""
             parts["callers"], parts["caller_ends"] = _pack_texts(names)
         elif column.type == TEXT:
@@ -194,48 +201,54 @@ def _columnar_body(segment: SegmentColumns, uuids: bytes | None) -> _Body:
     parts |= _pack_failed(segment)
     parts |= _pack_moves(without_notes(segment.moves, transfers.numbers["flags"]))
     if segment.version >= CALLERS_VERSION and len(transfers) < _SHORT_ENTRIES_ROWS:
+        # Drop the highest byte of each entry, which is 0.
         parts["short_entries"] = np.frombuffer(parts.pop("entries"), np.uint8).reshape(-1, 4)[:, :3].tobytes()
     return _Body(parts, row_bytes, [*fields.values()], marks)
 
 
 def _row_major_body(segment: SegmentColumns, uuids: bytes | None, digest: bytes) -> _Body:
+    """Return the sections of a row-major file. `digest` is the segment's, and seeds the records' checksums."""
     transfers = segment.transfers
     parts = dict[str, bytes | memoryview]()
     numbers = {name: transfers.numbers[name] for name in transfers.table.numbers}
+    # For each text column that is not all empty, `texts` gets its bytes and each row's size, and the size also becomes
+    # a number column. `text_totals` has the bytes of all texts of each row.
     texts = list[tuple[bytes, Numbers]]()
-    totals = np.zeros(len(transfers), np.int64)
+    text_totals = np.zeros(len(transfers), np.int64)
     for name in transfers.table.texts:
         if name == "caller":
-            names, numbers[name] = _numbered(transfers.texts[name])
+            names, numbers[name] = _dictionary_encode(transfers.texts[name])
             parts["callers"], parts["caller_ends"] = _pack_texts(names)
             continue
         if name == "id" and uuids is not None:
-            is_named = _are_named(transfers.numbers)
-            data = uuids if is_named.all() else np.frombuffer(uuids, f"V{UUID_BYTES}")[is_named].tobytes()
-            sizes = is_named * np.int64(UUID_BYTES)
+            has_id = _have_ids(transfers.numbers)
+            data = uuids if has_id.all() else np.frombuffer(uuids, f"V{UUID_BYTES}")[has_id].tobytes()
+            sizes = has_id * np.int64(UUID_BYTES)
         elif data := utf8_of(transfers.texts[name]):
             sizes = np.diff(ends_of(transfers.texts[name]), prepend=0)
         else:
             continue
         numbers[name] = sizes
-        totals += sizes
+        text_totals += sizes
         texts.append((data, sizes))
-    texts_bytes = lookup_records.choose_texts_bytes(totals)
-    if (is_long := totals > texts_bytes).any():
-        numbers[lookup_records.LONG_TEXTS] = np.cumsum(totals * is_long) - totals * is_long
+    texts_bytes = lookup_records.choose_texts_bytes(text_totals)
+    if (is_long := text_totals > texts_bytes).any():
+        # One more number column has the offset of each row's texts in the section of long texts.
+        numbers[lookup_records.LONG_TEXTS] = np.cumsum(text_totals * is_long) - text_totals * is_long
     fields, texts_offset = _fields_of(numbers)
     rows = lookup_records.new_records(len(transfers), texts_offset + texts_bytes)
     _put_numbers(rows, numbers, fields)
-    parts[lookup_records.LONG_TEXTS] = lookup_records.put_texts(rows, texts_offset, texts_bytes, texts, totals)
+    parts[lookup_records.LONG_TEXTS] = lookup_records.put_texts(rows, texts_offset, texts_bytes, texts, text_totals)
     row_salt, directory_salt = lookup_records.salts_of(digest)
     parts["rows"] = lookup_records.with_checksums(rows, row_salt)
     moves = without_notes(segment.moves, transfers.numbers["flags"])
     place_bits = len(transfers).bit_length()
     blocks, parts["heads"], entry_bytes = lookup_records.pack_directory(moves, place_bits)
     parts["directory"] = lookup_records.with_checksums(blocks, directory_salt)
-    stored = [fields.pop(name) for name in transfers.table.numbers]
+    # The header lists the table's own number columns by position. The added ones stay in `fields`, by name.
+    number_fields = [fields.pop(name) for name in transfers.table.numbers]
     layout = RecordLayout(fields, texts_offset, texts_bytes, len(moves.entries), entry_bytes, place_bits)
-    return _Body({**parts, **_pack_failed(segment)}, rows.shape[1], stored, records=layout)
+    return _Body({**parts, **_pack_failed(segment)}, rows.shape[1], number_fields, records=layout)
 
 
 def _pack_failed(segment: SegmentColumns) -> dict[str, bytes]:
@@ -272,6 +285,7 @@ def _fields_of(columns: Mapping[str, Numbers]) -> tuple[dict[str, LookupField], 
         least = width = 0
         if len(values):
             least = int(values.min())
+            # The first column takes at least one byte, so that a row is never empty.
             width = max(((int(values.max()) - least).bit_length() + 7) // 8, 0 if fields else 1)
         fields[name] = LookupField(offset, width, least)
         offset += width
@@ -297,17 +311,18 @@ def _pack_texts(texts: Sequence[str]) -> tuple[bytes, bytes]:
     return (data, ends_of(texts).astype("<u4").tobytes()) if data else (b"", b"")
 
 
-def _numbered(texts: Sequence[str]) -> tuple[list[str], Numbers]:
-    """Dictionary-encode a column: return its distinct strings, and each row's index into that list, a narrow number."""
+def _dictionary_encode(texts: Sequence[str]) -> tuple[list[str], Numbers]:
+    """Return a column's distinct strings, and each row's index into that list, in the narrowest integer type."""
+    # If the smallest string equals the largest, all rows have the same one.
     if not len(texts) or len({*extremes_of(texts, slice(0, len(texts)))}) == 1:
         return list(texts[:1]), np.zeros(len(texts), np.uint8)
-    known: dict[str, int] = {}
+    number_of: dict[str, int] = {}
     numbers: list[int] = []
     for piece in pieces_of(texts):
         for text in dict.fromkeys(piece):
-            known.setdefault(text, len(known))
-        numbers += map(known.__getitem__, piece)
-    return list(known), np.array(numbers, np.min_scalar_type(len(known) - 1).newbyteorder("<"))
+            number_of.setdefault(text, len(number_of))
+        numbers += map(number_of.__getitem__, piece)
+    return list(number_of), np.array(numbers, np.min_scalar_type(len(number_of) - 1).newbyteorder("<"))
 
 
 def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
@@ -315,22 +330,23 @@ def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
     is_note = flags == NOTE
     if not is_note.any():
         return moves
+    # An entry is 2 * the row's position, plus 1 on the credit side.
     is_kept = ~is_note[moves.entries >> 1]
     return AccountMoves(moves.accounts, moves.entries[is_kept], np.append(0, np.cumsum(is_kept))[moves.starts])
 
 
-def _are_named(numbers: dict[str, Numbers]) -> Numbers:
+def _have_ids(numbers: dict[str, Numbers]) -> Numbers:
     """Return for each row whether it has an id. Expiries and the notes of changes to accounts have none."""
-    named: Numbers = (numbers["flags"] != EXPIRY) & ((numbers["flags"] != NOTE) | (numbers["link"] != NO_LINK))
-    return named
+    has_id: Numbers = (numbers["flags"] != EXPIRY) & ((numbers["flags"] != NOTE) | (numbers["link"] != NO_LINK))
+    return has_id
 
 
 def _pack_uuids(ids: Sequence[str], numbers: dict[str, Numbers]) -> bytes | None:
     """Pack the ids into 16 bytes each, with zeros for rows without an id. Return None unless all ids are UUIDs."""
-    named = _are_named(numbers)
-    if not named.any() or (lengths_of(ids) != np.where(named, _UUID_CHARACTERS, 0)).any():
+    has_id = _have_ids(numbers)
+    if not has_id.any() or (lengths_of(ids) != np.where(has_id, _UUID_CHARACTERS, 0)).any():
         return None
-    return (native.sealing.unhex_uuids if native.IS_COMPILED else unhex_uuids)(utf8_of(ids), named.view(np.uint8))
+    return (native.sealing.unhex_uuids if native.IS_COMPILED else unhex_uuids)(utf8_of(ids), has_id.view(np.uint8))
 
 
 def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
@@ -339,10 +355,11 @@ def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
     Return None unless `data` has exactly one lower-case UUID for each of the other rows.
     """
     count = int(np.count_nonzero(is_named))
+    # Upper-case digits are deleted with the dashes, so that an id with any of them fails the test of length.
     digits = data.translate(None, b"-ABCDEF")
     if (len(data), len(digits)) != (_UUID_CHARACTERS * count, 2 * UUID_BYTES * count):
         return None
-    if any(data[at::_UUID_CHARACTERS].strip(b"-") for at in _DASHES):
+    if any(data[dash::_UUID_CHARACTERS].strip(b"-") for dash in _DASHES):
         return None
     packed = np.zeros(len(is_named), f"V{UUID_BYTES}")
     try:

@@ -1,6 +1,12 @@
 """Reads a segment's rows from its lookup file (lookup_format.py), by position or by account.
 
-Every page that is read is verified by its checksum. A `place` is a row's position in the segment, counted from 0.
+A lookup file is a copy of the segment's rows that is laid out for fast reads. `open_lookup` returns the subclass of
+`LookupFile` for the file's layout. Every page that is read is verified by its checksum.
+
+- A *place* is a row's position in the segment, counted from 0.
+- A *section* is a named part of the file, such as "rows". The header says where each one is.
+- A number is stored minus its column's minimum (`least`), in a field of the fixed-width row.
+- The file lists the places of each account's rows, sorted by account. An *entry* is a position in that list.
 """
 
 import struct
@@ -45,9 +51,11 @@ _BY_ROW: Final = {
 # A section with at least this many bytes per row is assumed to be evenly filled, so a row's offset can be estimated.
 _DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
+# A template for formatting many UUIDs at once, and the positions of its digits. The space separates the results.
 _UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
 _UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
 _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
+# A field of width 0, which reads as 0 in every row.
 _NO_FIELD: Final = LookupField(0, 0, 0)
 _NO_FIELDS: Final = dict.fromkeys((*TRANSFERS.numbers, *TRANSFERS.texts, LONG_TEXTS), _NO_FIELD)
 _COLUMNS: Final = {column.name: column for column in COLUMNS}
@@ -84,7 +92,10 @@ class LookupFile(ABC):
         stored = dict(zip(tables_of(header.manifest.version)[0].numbers, header.fields, strict=True))
         # A column that was introduced after the segment was written reads as 0 in every row.
         self._fields = _NO_FIELDS | stored | (header.records.fields if header.records else {})
-        self._bits = {name: (8 * f.offset, (1 << 8 * f.width) - 1, f.least) for name, f in self._fields.items()}
+        # For each field, (shift, mask, minimum) with which to extract it from a row that is read as one integer.
+        self._bits = {
+            name: (8 * field.offset, (1 << 8 * field.width) - 1, field.least) for name, field in self._fields.items()
+        }
 
     def __len__(self) -> int:
         return self.header.manifest.rows.count
@@ -92,10 +103,11 @@ class LookupFile(ABC):
     @cached_property
     def compiled(self) -> "native.paging.File":
         """This file as an object for the compiled code in native/paging.pyx, which reads its rows into replies."""
-        sections = {name: (self._start + one.start, one.size) for name, one in self.header.sections.items()}
+        sections = {name: (self._start + item.start, item.size) for name, item in self.header.sections.items()}
+        # Each column is (its field, whether it is a text, the section of its strings, the section of their ends).
         columns = [
-            (astuple(self._fields.get(one.name, _NO_FIELD)), one.type == TEXT, one.plural, f"{one.name}_ends")
-            for one in COLUMNS
+            (astuple(self._fields.get(item.name, _NO_FIELD)), item.type == TEXT, item.plural, f"{item.name}_ends")
+            for item in COLUMNS
         ]
         columns += [(astuple(self._fields[name]), False, "", "") for name in BALANCES]
         salts = salts_of(self.header.manifest.digest)
@@ -115,15 +127,17 @@ class LookupFile(ABC):
             is_evenly_filled = section.size > 0 and section.size >= _DENSE_BYTES * rows
             if name in self.header.marks or (name in _BY_ROW and is_evenly_filled):
                 names.append(name)
-        self._pages.hint_reads(self._guess(name, place) for name in names for place in places)
+        self._pages.hint_reads(self._estimate_offset(name, place) for name in names for place in places)
 
     def read_ahead(self, place: int, step: int) -> None:
         """Ask the disk for some hundred rows from `place` on, in the direction `step`. This needs no lock."""
         self._pages.read_ahead(self._start + self.header.sections["rows"].start + place * self.header.row_bytes, step)
 
-    def _guess(self, name: str, place: int) -> int:
+    def _estimate_offset(self, name: str, place: int) -> int:
         """Estimate the file offset of the row's value in the section `name`, assuming that values are evenly spread."""
         section = self.header.sections[name]
+        # The marks cut the section into equal parts, and give the first row of each. Without marks there is one part.
+        # The offset is interpolated within the row's part.
         marks = memoryview(self.header.marks.get(name, bytes(4))).cast("I")
         part = max(0, bisect_right(marks, place) - 1)
         first = marks[part]
@@ -138,16 +152,17 @@ class LookupFile(ABC):
         return self._columns_in(self._rows(places), names)
 
     def _columns_in(self, rows: NDArray[np.uint8], names: Sequence[str]) -> dict[str, Ints]:
-        found: dict[str, Ints] = {}
+        """Decode the named number columns from a matrix with the bytes of one row in each line."""
+        columns: dict[str, Ints] = {}
         for name in names:
             field = self._fields[name]
             if not field.width:
-                found[name] = np.full(len(rows), field.least, np.int64)
+                columns[name] = np.full(len(rows), field.least, np.int64)
                 continue
-            wide = np.zeros((len(rows), 8), np.uint8)
-            wide[:, : field.width] = rows[:, field.offset : field.offset + field.width]
-            found[name] = wide.view("<i8").reshape(-1) + np.int64(field.least)
-        return found
+            padded = np.zeros((len(rows), 8), np.uint8)
+            padded[:, : field.width] = rows[:, field.offset : field.offset + field.width]
+            columns[name] = padded.view("<i8").reshape(-1) + np.int64(field.least)
+        return columns
 
     def tuples(self, places: Sequence[int], names: Sequence[str]) -> list[tuple[int, ...]]:
         """Return the named number columns for the rows at `places`, as one tuple per row."""
@@ -156,35 +171,37 @@ class LookupFile(ABC):
             return list(zip(*(columns[name].tolist() for name in names), strict=True))
         bits = [self._bits[name] for name in names]
         width = self.header.row_bytes
-        found: list[tuple[int, ...]] = []
+        tuples: list[tuple[int, ...]] = []
         for place in places:
             row = int.from_bytes(self._read("rows", place * width, width), "little")
-            found.append(tuple([(row >> shift & mask) + least for shift, mask, least in bits]))
-        return found
+            tuples.append(tuple([(row >> shift & mask) + least for shift, mask, least in bits]))
+        return tuples
 
     def number(self, name: str, place: int) -> int:
+        """Return the value of the number column `name` in the row at `place`."""
         field: LookupField = self._fields[name]
         data = self._read("rows", place * self.header.row_bytes + field.offset, field.width)
         return int.from_bytes(data, "little") + field.least
 
     def _rows(self, places: Sequence[int]) -> NDArray[np.uint8]:
+        """Return a matrix with the bytes of the row at each place. Rows that lie close together share a read."""
         width = self.header.row_bytes
         if isinstance(places, range) and abs(places.step) == 1:
             whole = np.frombuffer(self._span(places[0], places[-1]) if places else b"", np.uint8)
             whole = whole.reshape(len(places), width)
             return whole[:: places.step]
         parts = [
-            np.frombuffer(self._span(run[0], run[-1]), np.uint8).reshape(-1, width)[
-                np.asarray(run) - min(run[0], run[-1])
+            np.frombuffer(self._span(cluster[0], cluster[-1]), np.uint8).reshape(-1, width)[
+                np.asarray(cluster) - min(cluster[0], cluster[-1])
             ]
-            for run in _clusters(places, min(_GAP_ROWS, _GAP_BYTES // max(1, width)))
+            for cluster in _clusters(places, min(_GAP_ROWS, _GAP_BYTES // max(1, width)))
         ]
         return np.concatenate(parts) if parts else np.empty((0, width), np.uint8)
 
-    def _span(self, one: int, other: int) -> bytes:
+    def _span(self, place: int, other_place: int) -> bytes:
         """Return the bytes of all rows between the two positions, inclusive."""
-        first = min(one, other)
-        last = max(one, other)
+        first = min(place, other_place)
+        last = max(place, other_place)
         width = self.header.row_bytes
         return self._read("rows", first * width, (last + 1 - first) * width)
 
@@ -207,6 +224,7 @@ class LookupFile(ABC):
         """Return, for each row at `places` (ascending or descending), whether its reference is empty."""
 
     def _callers_numbered(self, numbers: Sequence[int]) -> list[str]:
+        """Return the names of the callers with these numbers, reading those that are not cached yet."""
         names = self._caller_names
         if unread := sorted(set(numbers) - names.keys()):
             names.update(zip(unread, self._texts("callers", "caller_ends", unread), strict=True))
@@ -224,27 +242,31 @@ class LookupFile(ABC):
         return Refusal(result, leg, self._texts("failed_callers", "failed_caller_ends", (place,))[0])
 
     def _texts(self, section: str, ends: str, places: Sequence[int]) -> list[str]:
+        """Return the strings at `places` of a text column.
+
+        The section `section` has the concatenated strings, and the section `ends` the 4-byte offset at which each ends.
+        """
         if not self.header.sections[section].size:
             return [""] * len(places)
         if len(places) == 1 and places[0]:
             start, end = _TWO_ENDS.unpack(self._read(ends, 4 * places[0] - 4, 8))
             return [self._read(section, start, end - start).decode()]
-        found: list[str] = []
-        for run in _clusters(places):
-            first = min(run[0], run[-1])
-            last = max(run[0], run[-1])
+        texts: list[str] = []
+        for cluster in _clusters(places):
+            first = min(cluster[0], cluster[-1])
+            last = max(cluster[0], cluster[-1])
             # A string starts where the previous one ends, so one more end offset is read, except at the first row.
             data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
             borders = struct.unpack(f"<{len(data) // 4}I", data)
             borders = borders if first else (0, *borders)
-            spans = [(borders[place - first], borders[place - first + 1]) for place in run]
+            spans = [(borders[place - first], borders[place - first + 1]) for place in cluster]
             base = borders[0]
-            if borders[-1] - base > len(run) * _GAP_BYTES:
-                found += [self._read(section, start, end - start).decode() for start, end in spans]
+            if borders[-1] - base > len(cluster) * _GAP_BYTES:
+                texts += [self._read(section, start, end - start).decode() for start, end in spans]
             else:
                 whole = self._read(section, base, borders[-1] - base)
-                found += [whole[start - base : end - base].decode() for start, end in spans]
-        return found
+                texts += [whole[start - base : end - base].decode() for start, end in spans]
+        return texts
 
     # ---- Rows by account
 
@@ -275,13 +297,14 @@ class LookupFile(ABC):
 
     def close(self) -> None:
         if "compiled" in vars(self):
+            # The cached property has been built. Keep the compiled code from reading through the closed descriptor.
             self.compiled.descriptor = -1
         self._pages.close()
 
     def _read(self, section: str, offset: int, size: int) -> bytes:
-        found = self.header.sections[section]
-        assert offset + size <= found.size, (section, offset, size, found)
-        return self._pages.read(size, self._start + found.start + offset) if size else b""
+        bounds = self.header.sections[section]
+        assert offset + size <= bounds.size, (section, offset, size, bounds)
+        return self._pages.read(size, self._start + bounds.start + offset) if size else b""
 
 
 class ColumnarLookup(LookupFile):
@@ -314,7 +337,7 @@ class ColumnarLookup(LookupFile):
         if needs_sole_caller:
             spans.append((sections["callers"].size, start + sections["callers"].start))
         # Also touch the pages that probably have the strings, so that the second read needs no disk.
-        spans += [(1, self._guess(name, place)) for name in header.marks]
+        spans += [(1, self._estimate_offset(name, place)) for name in header.marks]
         pieces = iter(self._pages.pieces(spans))
 
         row = int.from_bytes(next(pieces), "little")
@@ -333,8 +356,8 @@ class ColumnarLookup(LookupFile):
             self._caller_names[0] = next(pieces).decode()
 
         # Then read the strings, whose offsets are known now.
-        for at, text in enumerate(self._pages.pieces(text_spans)):
-            cells[self._varying[at][0]] = text.decode()
+        for index, text in enumerate(self._pages.pieces(text_spans)):
+            cells[self._varying[index][0]] = text.decode()
         if has_callers:
             cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
         return cells
@@ -342,23 +365,24 @@ class ColumnarLookup(LookupFile):
     def _ids(self, places: Sequence[int]) -> list[str]:
         if not self.header.has_uuids:
             return self._texts("ids", "id_ends", places)
-        found: list[str] = []
-        for run in _clusters(places):
-            first = min(run[0], run[-1])
-            last = max(run[0], run[-1])
+        ids: list[str] = []
+        for cluster in _clusters(places):
+            first = min(cluster[0], cluster[-1])
+            last = max(cluster[0], cluster[-1])
             digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
-            if len(run) > _FEW and _NO_UUID not in digits:
-                found += _uuids_of(digits, np.asarray(run) - first)
+            if len(cluster) > _FEW and _NO_UUID not in digits:
+                ids += _uuids_of(digits, np.asarray(cluster) - first)
                 continue
-            for place in run:
+            for place in cluster:
                 text = digits[32 * (place - first) : 32 * (place - first) + 32]
                 if text == _NO_UUID and self._has_no_id(place):
-                    found.append("")
+                    ids.append("")
                 else:
-                    found.append(_uuid_of(text))
-        return found
+                    ids.append(_uuid_of(text))
+        return ids
 
     def _has_no_id(self, place: int) -> bool:
+        """Return whether the row is an expiry or a change to an account. Its zeros are then not the all-zero UUID."""
         flags = self.number("flags", place)
         return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
 
@@ -376,14 +400,15 @@ class ColumnarLookup(LookupFile):
         return self._texts(column.plural, f"{name}_ends", places)
 
     def _callers(self, places: Sequence[int]) -> list[str]:
+        # If all rows have the same caller, the section of numbers is empty, and each row has caller 0.
         numbers: list[int] = [0] * len(places)
         if width := self.header.sections["caller_numbers"].size // len(self):
             numbers = []
-            for run in _clusters(places):
-                first = min(run[0], run[-1])
-                last = max(run[0], run[-1])
+            for cluster in _clusters(places):
+                first = min(cluster[0], cluster[-1])
+                last = max(cluster[0], cluster[-1])
                 cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
-                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
+                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(cluster) - first].tolist()
         return self._callers_numbered(numbers)
 
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
@@ -393,27 +418,29 @@ class ColumnarLookup(LookupFile):
         last = max(places[0], places[-1])
         ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
         start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
-        found: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
-        return found
+        is_empty: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
+        return is_empty
 
     def moved(self) -> Numbers:
         accounts, starts = (
             np.frombuffer(self._read(name, 0, self.header.sections[name].size), "<u4")
             for name in ("accounts", "entry_starts")
         )
+        # An account that occurs only in notes is listed, but has no entries.
         return accounts.compress(starts[:-1] < starts[1:])
 
     def entries(self, account: int) -> range:
         if self._heads is None:
             self._heads = self._read_heads("account_heads")
+        # The heads tell which block of the sorted accounts to read.
         block = bisect_right(self._heads, account) - 1
         if block < 0:
             return range(0)
         count = self.header.sections["accounts"].size // 4
         first = block * HEAD_STRIDE
-        known = np.frombuffer(self._read("accounts", first * 4, 4 * min(HEAD_STRIDE, count - first)), "<u4")
-        place = int(np.searchsorted(known, account))
-        if place == len(known) or known[place] != account:
+        accounts = np.frombuffer(self._read("accounts", first * 4, 4 * min(HEAD_STRIDE, count - first)), "<u4")
+        place = int(np.searchsorted(accounts, account))
+        if place == len(accounts) or accounts[place] != account:
             return range(0)
         start, end = _TWO_ENDS.unpack(self._read("entry_starts", (first + place) * 4, 8))
         return range(start, end)
@@ -423,7 +450,8 @@ class ColumnarLookup(LookupFile):
         last = max(entries[0], entries[-1]) + 1
         section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
         data = self._read(section, first * width, (last - first) * width)
-        return [int.from_bytes(data[at : at + width], "little") >> 1 for at in range(0, len(data), width)][
+        # A stored entry is 2 * the row's place, plus 1 on the credit side.
+        return [int.from_bytes(data[offset : offset + width], "little") >> 1 for offset in range(0, len(data), width)][
             :: entries.step
         ]
 
@@ -431,7 +459,9 @@ class ColumnarLookup(LookupFile):
 class RowMajorLookup(LookupFile):
     """Reads a lookup file whose rows include their texts (lookup_records.py).
 
-    It relies on the checksums of the pages. Those of the single rows are for compiled code, which reads no whole page.
+    Its index from accounts to rows is the *directory*, in which each entry is `account << place_bits | place`.
+
+    This class verifies whole pages. The checksums of the single rows are for compiled code, which reads no whole page.
     """
 
     def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
@@ -469,20 +499,20 @@ class RowMajorLookup(LookupFile):
             rows = [self.row(place) for place in places]
             return {name: [row[name] for row in rows] for name in names}
         packed = self._rows(places)
-        found = {name: [""] * len(places) for name in names}
+        texts = {name: [""] * len(places) for name in names}
         numbers = {name: cells.tolist() for name, cells in self._columns_in(packed, [*self._layout.fields]).items()}
         data, starts = self._with_long_texts(packed, numbers)
         # A row's strings follow one another in the order of `_stored`, and `numbers` has their lengths.
         for name in self._stored:
             ends = [*map(add, starts, numbers[name])]
-            if name == "id" and name in found and self.header.has_uuids:
-                found[name] = _uuids_between(data, starts, ends)
-            elif name in found:
-                found[name] = [data[start:end].decode() for start, end in zip(starts, ends, strict=True)]
+            if name == "id" and name in texts and self.header.has_uuids:
+                texts[name] = _uuids_between(data, starts, ends)
+            elif name in texts:
+                texts[name] = [data[start:end].decode() for start, end in zip(starts, ends, strict=True)]
             starts = ends
-        if "caller" in found and "caller" in numbers:
-            found["caller"] = self._callers_numbered(numbers["caller"])
-        return found
+        if "caller" in texts and "caller" in numbers:
+            texts["caller"] = self._callers_numbered(numbers["caller"])
+        return texts
 
     def _with_long_texts(self, rows: NDArray[np.uint8], numbers: dict[str, list[int]]) -> tuple[bytes, list[int]]:
         """Return the bytes of the rows followed by their long texts, and the offset of each row's first text."""
@@ -490,24 +520,25 @@ class RowMajorLookup(LookupFile):
         end = rows.size
         starts = [*range(self._layout.texts_offset, end, self.header.row_bytes)]
         if LONG_TEXTS in numbers:
-            for at, size in enumerate(map(sum, zip(*map(numbers.__getitem__, self._stored), strict=True))):
+            for index, size in enumerate(map(sum, zip(*map(numbers.__getitem__, self._stored), strict=True))):
                 if size > self._layout.texts_bytes:
-                    parts.append(self._read(LONG_TEXTS, numbers[LONG_TEXTS][at], size))
-                    starts[at] = end
+                    parts.append(self._read(LONG_TEXTS, numbers[LONG_TEXTS][index], size))
+                    starts[index] = end
                     end = end + size
         return b"".join(parts), starts
 
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
-        found: NDArray[np.bool_] = self.columns(places, ("reference",))["reference"] == 0
-        return found
+        # In this layout, the field of a text column has the size of the row's text.
+        is_empty: NDArray[np.bool_] = self.columns(places, ("reference",))["reference"] == 0
+        return is_empty
 
     def moved(self) -> Numbers:
         data = self._read("directory", 0, self.header.sections["directory"].size)
         width = self._layout.entry_bytes
         blocks = np.frombuffer(data, np.uint8).reshape(-1, BLOCK_BYTES)[:, : self._block_entries * width]
-        wide = np.zeros((self._layout.entries, 8), np.uint8)
-        wide[:, :width] = blocks.reshape(-1, width)[: len(wide)]
-        accounts = wide.view("<i8").reshape(-1) >> self._layout.place_bits
+        padded = np.zeros((self._layout.entries, 8), np.uint8)
+        padded[:, :width] = blocks.reshape(-1, width)[: len(padded)]
+        accounts = padded.view("<i8").reshape(-1) >> self._layout.place_bits
         return accounts.compress(np.diff(accounts, prepend=-1) != 0)
 
     def entries(self, account: int) -> range:
@@ -524,7 +555,9 @@ class RowMajorLookup(LookupFile):
         data = self._read("directory", block * BLOCK_BYTES, BLOCK_BYTES)
         starts = range(0, width * min(self._block_entries, self._layout.entries - first), width)
         least = account << self._layout.place_bits
-        return first + bisect_left(starts, least, key=lambda at: int.from_bytes(data[at : at + width], "little"))
+        return first + bisect_left(
+            starts, least, key=lambda offset: int.from_bytes(data[offset : offset + width], "little")
+        )
 
     def entry_places(self, entries: range) -> list[int]:
         count = self._block_entries
@@ -533,7 +566,7 @@ class RowMajorLookup(LookupFile):
         first, last = sorted((entries[0] // count, entries[-1] // count))
         data = self._read("directory", first * BLOCK_BYTES, (last + 1 - first) * BLOCK_BYTES)
         starts = ((entry // count - first) * BLOCK_BYTES + entry % count * width for entry in entries)
-        return [int.from_bytes(data[at : at + width], "little") & mask for at in starts]
+        return [int.from_bytes(data[offset : offset + width], "little") & mask for offset in starts]
 
 
 def _uuids_between(data: bytes, starts: list[int], ends: list[int]) -> list[str]:
@@ -541,7 +574,7 @@ def _uuids_between(data: bytes, starts: list[int], ends: list[int]) -> list[str]
     packed = [data[start:end] for start, end in zip(starts, ends, strict=True)]
     if all(packed):
         return _uuids_of(b"".join(packed).hex(), np.arange(len(packed)))
-    return [_uuid_of(one.hex()) if one else "" for one in packed]
+    return [_uuid_of(uuid.hex()) if uuid else "" for uuid in packed]
 
 
 def _uuid_of(digits: str) -> str:
@@ -561,7 +594,7 @@ def _clusters(places: Sequence[int], gap: int = _GAP_ROWS) -> Iterator[Sequence[
         yield places
         return
     start = 0
-    for at in range(1, len(places) + 1):
-        if at == len(places) or abs(places[at] - places[at - 1]) > gap:
-            yield places[start:at]
-            start = at
+    for end in range(1, len(places) + 1):
+        if end == len(places) or abs(places[end] - places[end - 1]) > gap:
+            yield places[start:end]
+            start = end

@@ -1,7 +1,10 @@
 """Packs the rows and the directory of a row-major lookup file (lookup_format.py).
 
-Both are arrays of *records* of one width. A record ends with its own checksum, so it can be read and verified without
-the rest of its page.
+A lookup file is a copy of a segment's rows for fast reads. In the row-major layout, each row's texts lie next to its
+numbers. lookup_format.py calls this module to write such a file.
+
+Rows and directory are arrays of *records* of one width. A record ends with its own checksum, so it can be read and
+verified without the rest of its page.
 
 - A row has its numbers, the sizes of its texts, and then the texts themselves. Every row of a file has the same room
   for texts. The texts of a row that needs more are in the section `long_texts`, and cost a second read.
@@ -40,7 +43,12 @@ def block_entries(entry_bytes: int) -> int:
 
 
 def choose_texts_bytes(totals: Ints) -> int:
-    """Return the room for texts in each row: the most that is worth its space. `totals` has what each row needs."""
+    """Return how many bytes each row reserves for its texts. `totals` has the number that each row needs.
+
+    The result is the largest size that some row needs, within the limits TEXTS_BYTES_MAX and _UNUSED_BYTES_MAX.
+    """
+    # For each possible room, `counts` has the number of rows that need exactly that much. `unused` has the bytes that
+    # all rows together would leave empty. A row whose texts do not fit leaves all of its room empty.
     counts = np.bincount(np.minimum(totals, TEXTS_BYTES_MAX + 1), minlength=TEXTS_BYTES_MAX + 1)[: TEXTS_BYTES_MAX + 1]
     rooms = np.arange(TEXTS_BYTES_MAX + 1)
     unused = rooms * len(totals) - np.cumsum(rooms * counts)
@@ -60,7 +68,8 @@ def put_texts(rows: Numbers, offset: int, room: int, columns: Sequence[tuple[byt
     is_long = totals > room
     long_sizes = totals * is_long
     long_texts = np.empty(int(long_sizes.sum()), np.uint8)
-    # A row's next text goes to this offset of `rows`, or to the complement of this offset in `long_texts`.
+    # For each row, where its next text goes. A value n >= 0 is an offset in `rows`. A negative value ~n stands for the
+    # offset n in `long_texts`.
     targets = np.where(is_long, ~(np.cumsum(long_sizes) - long_sizes), np.arange(len(rows)) * rows.shape[1] + offset)
     for data, sizes in columns:
         copy = native.paging.copy_texts if native.IS_COMPILED else copy_texts
@@ -69,7 +78,10 @@ def put_texts(rows: Numbers, offset: int, room: int, columns: Sequence[tuple[byt
 
 
 def copy_texts(data: bytes, sizes: Ints, targets: Ints, rows: Numbers, long_texts: Numbers) -> None:
-    """Copy each of the concatenated texts in `data` to its target (see `put_texts`), and move the target past it."""
+    """Copy each of the concatenated texts in `data` to its target, and move the target past it.
+
+    A target n >= 0 is an offset in `rows`, and a negative target ~n is the offset n in `long_texts`.
+    """
     start = 0
     short = rows.data
     long = long_texts.data
@@ -83,12 +95,17 @@ def copy_texts(data: bytes, sizes: Ints, targets: Ints, rows: Numbers, long_text
 
 
 def pack_directory(moves: AccountMoves, place_bits: int) -> tuple[Numbers, bytes, int]:
-    """Return the blocks of the directory without their checksums, their heads, and the size of an entry in bytes."""
+    """Return the blocks of the directory without their checksums, their heads, and the size of an entry in bytes.
+
+    An entry is an account's number, followed by `place_bits` bits with the row's position in the segment. The *heads*
+    are the first account of each block.
+    """
     accounts = np.repeat(moves.accounts.astype("<i8"), np.diff(moves.starts))
     entry_bytes = max(1, (int(accounts.max(initial=0)).bit_length() + place_bits + 7) // 8)
     count = block_entries(entry_bytes)
     blocks = new_records(-(-len(accounts) // count), BLOCK_BYTES - _CHECKSUM_BYTES)
     keys = np.zeros(len(blocks) * count, "<i8")
+    # The lowest bit of `moves.entries` tells debit from credit, and is dropped.
     keys[: len(accounts)] = accounts << place_bits | moves.entries >> 1
     # This view of the keys' low bytes lets numpy copy an entry as one item.
     entries = np.ndarray((len(blocks), count), f"V{entry_bytes}", keys, 0, (8 * count, 8))
@@ -106,6 +123,6 @@ def put_checksums(records: Numbers, salt: int) -> None:
     """Set the last word of each record to a weighted sum of its other words and of its number plus `salt`."""
     factors = np.array([pow(ODD, power + 2, 2**64) for power in range(records.shape[1] - 1)], np.uint64)
     for first in range(0, len(records), PIECE_ROWS):
-        some = records[first : first + PIECE_ROWS]
-        seeds = (np.arange(first, first + len(some), dtype=np.uint64) + np.uint64(salt)) * np.uint64(ODD)
-        some[:, -1] = (some[:, :-1].astype(np.uint64) @ factors + seeds) >> 32
+        piece = records[first : first + PIECE_ROWS]
+        seeds = (np.arange(first, first + len(piece), dtype=np.uint64) + np.uint64(salt)) * np.uint64(ODD)
+        piece[:, -1] = (piece[:, :-1].astype(np.uint64) @ factors + seeds) >> 32

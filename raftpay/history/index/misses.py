@@ -1,7 +1,11 @@
-"""What a read found missing in the kernel's page cache, and how a thread waits for that without holding a lock.
+"""Describes what a read did not find in the kernel's page cache (a *miss*), and waits for that data in a thread.
 
-A file may be closed during a wait, which may then read any bytes. That does no harm, because they are kept for that
-file object alone, and nobody reads a closed one. A wait reports no error either: the read meets it again.
+`ReadCache.do` (read_cache.py) aborts a read that would wait for the disk, has a thread call `fetch` with its misses,
+and then repeats the read. That thread holds no lock, so other reads go on meanwhile.
+
+Without the lock, a file may be closed during the wait, and `fetch` may then read any bytes. That does no harm: the
+bytes are kept only for that file object, and nobody reads from a closed one. `fetch` reports no read errors either,
+because the repeated read meets the same error.
 """
 
 from array import array
@@ -13,15 +17,15 @@ from raftpay import native
 from raftpay.storage.disk import RealFile
 from raftpay.storage.syscalls import ADVISED_BYTES_MAX, advise_needed
 
-# If the pieces of a file are closer than this on average, it is faster to read all that lies between them too. A
-# cloud's volume transfers about 40 kB in the time that it charges for one operation.
+# If the pieces of a file are closer than this on average, it is faster to read all that lies between them too. A cloud
+# volume transfers about 40 kB in the time that one more read operation would cost.
 _DENSE_GAP_BYTES: Final = 32 << 10
-# More pieces than this keep the disk busy by themselves.
+# Up to this many pieces are requested singly in advance. More than that keep the disk busy without such requests.
 _FEW_PIECES: Final = 32
 
 
 class Uncached(NamedTuple):
-    """Pieces of an open file, of which at least one is not in the page cache."""
+    """Pieces of an open file, each of `size_bytes`, of which at least one is not in the page cache."""
 
     file: RealFile
     offsets: tuple[int, ...]
@@ -30,7 +34,7 @@ class Uncached(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Unopened:
-    """A file that is not open. `open_and_close` brings all that opening it reads into the kernel's caches."""
+    """A file that is not open. Calling `open_and_close` fills the kernel's caches, so that opening it is then fast."""
 
     name: str
     open_and_close: Callable[[], None] = field(compare=False)
@@ -40,7 +44,7 @@ Miss = Uncached | Unopened
 
 
 def fetch(misses: Sequence[Uncached]) -> list[bytes | None]:
-    """Ask the disk for all that was missed, and then wait for the bytes of each miss."""
+    """Ask the disk for all that was missed, and wait. Return each miss's bytes, or None where waiting did not help."""
     for miss in misses:
         for offset, size_bytes in _requests_for(miss):
             advise_needed(miss.file.fileno(), size_bytes, offset)
@@ -48,7 +52,11 @@ def fetch(misses: Sequence[Uncached]) -> list[bytes | None]:
 
 
 def _try_read(miss: Uncached) -> bytes | None:
-    """Return None if the read fails, or if the file system would report every other page as a miss too."""
+    """Read the pieces of a miss and return them joined, or None if the read fails.
+
+    Also return None if the last piece does not count as cached right after it was read. The file system then cannot
+    tell what it has cached, and would report every further page as a miss too.
+    """
     descriptor = miss.file.fileno()
     offsets = array("q", miss.offsets)
     data = native.sealing.gather(descriptor, offsets, miss.size_bytes, may_wait=True)
@@ -57,7 +65,10 @@ def _try_read(miss: Uncached) -> bytes | None:
 
 
 def _requests_for(miss: Uncached) -> list[tuple[int, int]]:
-    """Return the offsets and sizes to ask for in advance. The read that missed has asked for its first piece."""
+    """Return the (offset, size) ranges to request in advance: each piece, their whole span, or nothing.
+
+    The first piece needs no request of its own, because the read that missed has already asked for it.
+    """
     if len(miss.offsets) <= _FEW_PIECES:
         return [(offset, miss.size_bytes) for offset in miss.offsets[1:]]
     first = min(miss.offsets)

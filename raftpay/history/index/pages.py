@@ -1,5 +1,7 @@
 """Stores bytes in pages with a checksum each, so that a small part of a large file can be read and verified.
 
+Lookup files, index files and catalogs all have this format. `PagedContent` writes it, and `PagedFile` reads it.
+
 Each page of 4096 bytes ends with a crc32c of its content. The crc is seeded with the page number and with the first
 page's crc, which identifies the file. So a read also detects a page that is in the wrong position or the wrong file.
 The offsets that callers pass refer to the content alone, without the crcs.
@@ -26,6 +28,7 @@ from raftpay.storage.syscalls import ADVISED_BYTES_MAX, advise_needed
 PAGE_BYTES: Final = 4096
 _CRC: Final = struct.Struct("<I")
 CONTENT_BYTES: Final = PAGE_BYTES - _CRC.size
+# A file is produced in parts of _PART_PAGES pages, and verified in steps of _STEP_PAGES pages.
 _PART_PAGES: Final = 256
 _STEP_PAGES: Final = 64
 # Only files with a lower descriptor are mapped. Each takes two of the 65,530 mappings that Linux allows a process.
@@ -59,7 +62,7 @@ def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
         return native.sealing.paged(content, first, first_crc)
     starts = range(0, len(content), CONTENT_BYTES)
     padded = (bytes(content[start : start + CONTENT_BYTES]).ljust(CONTENT_BYTES, b"\0") for start in starts)
-    return b"".join([one + _CRC.pack(_crc_of(one, number, first_crc)) for number, one in enumerate(padded, first)])
+    return b"".join([page + _CRC.pack(_crc_of(page, number, first_crc)) for number, page in enumerate(padded, first)])
 
 
 def _crc_of(content: bytes | memoryview, number: int, first_crc: int) -> int:
@@ -110,8 +113,8 @@ def _cache_maps(descriptor: int, size_bytes: int) -> tuple[object, ...]:
     """Return a CacheMap of the file for `native.sealing` and one for `native.paging`, or nothing if that is unsafe.
 
     On overlayfs, these two compiled modules need a map to tell which pages they can read without waiting for the disk.
-    A map counts against a limit on address space. It also makes them call mincore, for which the usual
-    `SystemCallFilter=@system-service` of a systemd unit kills the process.
+    A map is unsafe under a limit on address space, against which it counts. It is also unsafe in a systemd unit: with a
+    map the modules call mincore, and the usual `SystemCallFilter=@system-service` kills the process for that.
     """
     # systemd sets this variable for each unit that it starts.
     is_systemd_unit = "INVOCATION_ID" in os.environ
@@ -131,7 +134,7 @@ class PagedFile:
     def __init__(self, file: DiskFile, read_cache: ReadCache | None = None, *, start: bytes | None = None) -> None:
         self._file = file
         self._read_cache = read_cache or ReadCache(0)
-        # This object tells this file's pages from those of other files in the shared cache.
+        # A token that identifies this file in the keys of the shared cache.
         self._owner = object()
         # The file descriptor if compiled code can read the file, or else None.
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
@@ -157,25 +160,26 @@ class PagedFile:
         if self.first_crc is None:
             self.pages(0)  # Reading page 0 sets `first_crc`, without which no other page can be verified.
         if self.descriptor is not None:
-            found = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
-            if found is not None:
-                return found
+            pieces = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
+            if pieces is not None:
+                return pieces
         # Without compiled code, or if that gave no result, read the pages here. This also reports any damage.
+        # `numbers` collects the pages to read, and `slices` where each span lies within their joined content.
         numbers: list[int] = []
-        cuts: list[slice] = []
+        slices: list[slice] = []
         file_bytes = self._file.size()
         for size, offset in spans:
             # Sizes and offsets may themselves have been read from the file.
             if size < 0 or offset < 0 or (size and offset + size > file_bytes):
                 raise PageDamagedError(self._file.name, max(0, offset) // CONTENT_BYTES)
             start = len(numbers) * CONTENT_BYTES + offset % CONTENT_BYTES
-            cuts.append(slice(start, start + size))
+            slices.append(slice(start, start + size))
             if size:
                 numbers += range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1)
         offsets = array("q", [number * PAGE_BYTES for number in numbers])
         data = memoryview(self._read_cache.gather(self._file, offsets, PAGE_BYTES))
         content = b"".join([self._content(data, place, number) for place, number in enumerate(numbers)])
-        return [content[cut] for cut in cuts]
+        return [content[cut] for cut in slices]
 
     def _content(self, data: memoryview, place: int, number: int) -> memoryview:
         """Verify page `number` of the file, which is page `place` of the buffer `data`, and return its content."""
@@ -187,6 +191,7 @@ class PagedFile:
         return content
 
     def hint_reads(self, offsets: Iterable[int]) -> None:
+        """Announce that the content at these offsets is about to be read, so that the disk can fetch it together."""
         self._read_cache.hint_reads(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
     def read_ahead(self, offset: int, step: int) -> None:
@@ -204,6 +209,7 @@ class PagedFile:
             data = self._read_cache.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:
             raise PageDamagedError(self._file.name, first) from error
+        # Page 0 is verified in Python below, because it sets `first_crc`. So is any page that compiled code rejects.
         if native.IS_COMPILED and first and len(data) == count * PAGE_BYTES:
             content = native.sealing.content_of(data, first, self.first_crc or 0)
             if content is not None:

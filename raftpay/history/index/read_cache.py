@@ -1,8 +1,9 @@
-"""Caches pages of lookup and index files, and runs reads of them so that nobody waits for another's disk reads.
+"""Caches pages of lookup and index files, and runs their reads so that one query's disk wait delays no other query.
 
-`ReadCache.do` *attempts* a function with only the data in this cache or the kernel's page cache. If data is missing,
-the attempt is aborted, a thread waits for that data (misses.py), and the function is attempted again from the start.
-So it must have no side effects before its last read. A lock lets one attempt run at a time, and is free during a wait.
+`ReadCache.do` *attempts* a function with only the data in this cache or the kernel's page cache. If data is missing
+(a *miss*), the attempt is aborted, a thread waits for that data (misses.py), and the function is attempted again from
+the start. So the function must have no side effects before its last read. A lock lets one attempt run at a time, and is
+free during a wait.
 
 Where waiting does not help, the function runs in a thread and keeps the lock while it reads. That is so for a repair,
 without compiled code, and on a file system that cannot tell what it has cached.
@@ -24,8 +25,9 @@ from raftpay.ledger.slices import Answer, DiskJob, ReadWait, Slices, as_disk_job
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealDisk, RealFile
 
 CACHE_BYTES: Final = 48 << 20
-# The directories of the newest lookup files get this much of the cache, or what it has beyond _OTHER_BYTES_MIN. They
-# come last, because they save only reads from the kernel's cache.
+# Compiled code caches the *directories* of the newest lookup files, which list each account's rows. They get what the
+# cache has beyond _OTHER_BYTES_MIN, up to _DIRECTORY_BYTES_MAX. They have the lowest priority, because they save only
+# reads from the kernel's cache.
 _DIRECTORY_BYTES_MAX: Final = 16 << 20
 _OTHER_BYTES_MIN: Final = 32 << 20
 # The share of the remainder for file pages. The rest is for Bloom filters, which save more disk reads per byte.
@@ -36,11 +38,12 @@ _MISSES_MAX: Final = 32
 Place = TypeVar("Place")
 Item = TypeVar("Item")
 # Each miss of a function, with the bytes that were read for it. They are kept, because the kernel may evict them again.
+# The value is None for a file that had to be opened, and for a read that waiting did not help.
 _Missed = dict[Miss, bytes | None]
 
 
 class _WouldWaitError(Exception):
-    """Aborts an attempt. Without `misses`, no wait can help the next one."""
+    """Aborts an attempt. If `misses` is empty, waiting would not help, and the function must run in a thread."""
 
     def __init__(self, misses: Sequence[Miss] = ()) -> None:
         self.misses = misses
@@ -57,13 +60,15 @@ class ReadCache:
         cache_bytes -= self.directory_bytes_max
         self._pages_max = max(1, int(cache_bytes * _SHARE_OF_PAGES) // PAGE_BYTES)
         self.filter_bytes_max = max(0, cache_bytes - self._pages_max * PAGE_BYTES)
+        # The cached pages by (owner, place), the least recently used first.
         self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()
         # Every read holds this lock. Take it before closing a file that reads use, but never on the event loop.
         self.lock = threading.Lock()
         # False during an attempt, which must not wait for the disk.
         self.may_wait = True
-        # What the earlier attempts of the running function have missed, and whether this one runs in a thread.
+        # What the earlier attempts of the running function have missed.
         self._missed: _Missed = {}
+        # Whether the current attempt runs in a thread, where it may open files.
         self._may_open = False
 
     def do(self, work: Callable[[], Answer]) -> Slices[Answer]:
@@ -71,6 +76,7 @@ class ReadCache:
         missed: _Missed = {}
         unopened: Sequence[Unopened] = ()
         while True:
+            # The event loop must neither open a file nor wait for the lock. In these cases a thread makes the attempt.
             if not unopened and self.lock.acquire(blocking=False):
                 try:
                     outcome = self._attempt(work, missed, may_open=False)
@@ -81,6 +87,7 @@ class ReadCache:
                 outcome = yield from as_disk_job(attempt, DiskJob if unopened else ReadWait)
             if not isinstance(outcome, _WouldWaitError):
                 return outcome
+            # If there is nothing to wait for, or the same data is missed twice, run `work` in a thread that may block.
             if not outcome.misses or any(miss in missed for miss in outcome.misses):
                 return (yield from as_disk_job(partial(self._run_waiting, work)))
             unopened = [miss for miss in outcome.misses if isinstance(miss, Unopened)]
@@ -90,6 +97,7 @@ class ReadCache:
                 missed.update(zip(uncached, fetched, strict=True))
 
     def _attempt(self, work: Callable[[], Answer], missed: _Missed, *, may_open: bool) -> Answer | _WouldWaitError:
+        """Call `work` without letting it wait for the disk. Return its result, or the error that lists its misses."""
         self.may_wait = False
         self._missed = missed
         self._may_open = may_open
@@ -104,6 +112,7 @@ class ReadCache:
     def _attempt_in_thread(
         self, work: Callable[[], Answer], missed: _Missed, unopened: Sequence[Unopened]
     ) -> Answer | _WouldWaitError:
+        """Bring the `unopened` files into the kernel's caches without the lock, and then attempt `work` with it."""
         for file in unopened:
             with suppress(StorageError):
                 file.open_and_close()
@@ -144,7 +153,11 @@ class ReadCache:
             raise _WouldWaitError
 
     def before_opening(self, disk: Disk, file: Unopened) -> None:
-        """Call this before opening a file. It aborts an attempt, unless that is in a thread and the file is cached."""
+        """Call this before opening a file.
+
+        It aborts an attempt, unless the attempt runs in a thread and the file has been brought into the kernel's
+        caches.
+        """
         if not (native.IS_COMPILED and isinstance(disk, RealDisk)):
             self.before_waiting()
         elif not self.may_wait and not (self._may_open and file in self._missed):
@@ -175,21 +188,24 @@ class ReadCache:
         return b"".join([file.pread(size, offset) for offset in offsets])
 
     def hint_reads(self, file: DiskFile, offsets: Iterable[int]) -> None:
-        """If this function has had a miss, wait for the pages at all these offsets at once."""
+        """Announce reads at these offsets, so that all their pages are missed, and then waited for, together.
+
+        This does nothing in a function's first attempt, whose data may all be cached.
+        """
         if self.is_repeating:
             self.gather(file, array("q", offsets), 1)
 
     def page(self, owner: object, place: Place, read: Callable[[Place], Answer]) -> Answer:
         """Return a page from the cache, calling `read` on a miss. `owner` identifies the open file."""
         key = owner, place
-        found: Answer | None = self._pages.get(key)
-        if found is not None:
+        page: Answer | None = self._pages.get(key)
+        if page is not None:
             self._pages.move_to_end(key)
-            return found
-        found = self._pages[key] = read(place)
+            return page
+        page = self._pages[key] = read(place)
         if len(self._pages) > self._pages_max:
             self._pages.popitem(last=False)
-        return found
+        return page
 
 
 def _try_open(disk: Disk, name: str) -> DiskFile | None:

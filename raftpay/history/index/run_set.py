@@ -3,8 +3,11 @@
 Each run covers some consecutive segments, and only runs that cover equally many are merged. For example, the runs of
 the segments 0, 1, 2 and 3 become one run of 0 to 3, and four such runs become one of 0 to 15.
 
-A subclass defines what the entries mean. One thread merges and rebuilds. Any other thread may read `runs` within
-`ReadCache.do`.
+The subclasses in key_index.py and account_index.py define what the entries mean, and runs.py has the file format. A
+*span* is a range of segment numbers, and `head` is a run's header.
+
+One thread merges and rebuilds, by calling `work` for as long as `has_work` is true. Any other thread may read `runs`
+within `ReadCache.do`, which holds the readers' lock (read_cache.py).
 """
 
 import math
@@ -53,13 +56,14 @@ class RunTask(NamedTuple):
 class RunSet(ABC):
     """The base class of the key index and the account index. It loads, merges and repairs their files (runs)."""
 
+    # The names of this index's files begin with this.
     prefix: str
     # A new index file (run) covers `width` segments, and a merge combines `fan_in` files into one. The files of the
     # newest `unmerged` segments are never merged.
     width = 1
     fan_in = 4
     unmerged = 0
-    # A merge of this many segments would keep a disk busy for seconds.
+    # A merge of at least this many segments is *large*: at full speed, it would keep a disk busy for seconds.
     large_segments = 64
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
@@ -75,7 +79,7 @@ class RunSet(ABC):
         self.on_repaired: list[Callable[[str], None]] = []
         # Loaded index files that cannot be used until an earlier, missing one is rebuilt, keyed by their first segment.
         self._waiting: dict[int, RunHeader] = {}
-        # Only the last task advances. It has interrupted the others, because it is more urgent.
+        # The unfinished tasks, as a stack. Only the last advances: it has interrupted the others, being more urgent.
         self._tasks: list[RunTask] = []
         # The spans of the tasks that have failed, and wait for `retry_deferred`.
         self._deferred: set[range] = set()
@@ -86,6 +90,7 @@ class RunSet(ABC):
 
     @property
     def segments(self) -> int:
+        """The number of the last indexed segment plus 1, or 0 if the index is empty."""
         runs = self.runs
         return runs[-1].segments.stop if runs else 0
 
@@ -263,6 +268,7 @@ class RunSet(ABC):
         except PageDamagedError as error:
             if error.name not in heads:
                 raise
+            # An input file is damaged. Give up the merge, so that this file is rebuilt first.
             self._found_in_use.add(error.name)
             self.distrust(error.name)
             return

@@ -9,6 +9,8 @@ history: each segment's rows, then its refused ids. A run stores them as offsets
 | filter | a Bloom filter (bloom_filter.py) |
 | levels | a B-tree: all entries in order; then the first entry of each of those pages; and so on, up to one page |
 
+key_index.py and account_index.py both store their entries in runs, and run_set.py decides which runs to merge.
+
 Runs are local to this node and not part of the replicated state: a missing or corrupt one is rebuilt from the segments.
 Writing and merging use a constant amount of memory. The same segments and hash seed always give the same bytes.
 """
@@ -34,7 +36,7 @@ from raftpay.history.chain import DERIVED_FOLDER, Manifest
 from raftpay.history.columns import SegmentColumns
 from raftpay.history.index import bloom_filter
 from raftpay.history.index.bloom_filter import BLOCK_BYTES, BLOCKS_PER_PAGE, WORDS, FilterShape
-from raftpay.history.index.keys import OTHER_KEYS, Bounds, Fingerprints, IndexEntries, KeyHasher, entries_of, widest
+from raftpay.history.index.keys import NON_ID_BIT, Bounds, Fingerprints, IndexEntries, KeyHasher, entries_of, widest
 from raftpay.history.index.pages import (
     CONTENT_BYTES,
     PAGE_BYTES,
@@ -55,9 +57,11 @@ PAGE_ENTRIES: Final = CONTENT_BYTES // 12
 OFFSETS_START: Final = 8 * PAGE_ENTRIES
 # One index file can span at most this many rows and refused ids, because it stores positions in 32 bits.
 ORDINALS_MAX: Final = 2**32 - 1
+# The prefix in the file names of the key index.
 IDS: Final = "ids"
 _NAME: Final = re.compile(rf"{DERIVED_FOLDER}/([a-z]+)-([0-9]{{8,}})-([0-9]{{8,}})\.run")
 _MAGIC: Final = b"raftpayI"
+# A file begins with the magic, the format version, and the length of the encoded header.
 _START: Final = struct.Struct("<8sII")
 # Testing at least this many keys at once suggests that the whole Bloom filter will be needed. Each such test therefore
 # loads the next `_LOADED_PAGES` pages of the filter into memory.
@@ -78,6 +82,7 @@ def segments_of(name: str, prefix: str = IDS) -> range | None:
 class RunHeader(msgspec.Struct, frozen=True, array_like=True):
     """The header of an index file (run)."""
 
+    # The seed of the hash that made the fingerprints. The account index stores its group width here instead.
     seed: int
     # The numbers of the first and the last segment that the run covers.
     first: int
@@ -87,6 +92,7 @@ class RunHeader(msgspec.Struct, frozen=True, array_like=True):
     # The file indexes the positions [base, end) of the history. Positions count both rows and refused ids.
     base: int
     end: int
+    # The number of entries.
     count: int
     # Upper bounds for the numbers of distinct ids and of other distinct keys, which set the Bloom filter's size.
     id_keys: int
@@ -113,6 +119,7 @@ class RunLayout:
 
     def __init__(self, head: RunHeader) -> None:
         encoded = head.encode()
+        # `page` is the next free page. -(-a // b) divides and rounds up.
         page = -(-len(encoded) // CONTENT_BYTES)
         id_blocks, other_blocks = bloom_filter.blocks_for(head.id_keys, head.other_keys)
         self.filter = FilterShape(id_blocks, other_blocks, page, crc32c(encoded))
@@ -125,6 +132,7 @@ class RunLayout:
             pages = -(-count // PAGE_ENTRIES)
             page = page + pages
             count = pages if pages > 1 else 0
+        # The size of the whole file, in pages.
         self.pages = page
 
 
@@ -148,6 +156,7 @@ class IndexRun:
         self.name = run_name(self.segments, prefix)
         # Caches the Bloom filter's blocks that have been read, or is None if the cache has no space for them.
         self.memory: mmap | None = None
+        # How many of the filter's first pages `_load_more` has copied into `memory`, and whether it should run again.
         self._loaded_pages = 0
         self._is_load_due = False
         # Whether the Bloom filter was found corrupt. Searches stay correct, because they then let every key pass.
@@ -187,17 +196,19 @@ class IndexRun:
     def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
         """Return the `places` (indexes into `hashes`) that pass this file's Bloom filter, in any order."""
         if len(places) >= _MANY_KEYS and not self.has_bad_filter:
-            # Load one part for all attempts of a read, or each of them would miss the next part.
+            # `ReadCache.do` repeats a read whose data was not cached. Only the first attempt makes a load due.
+            # Otherwise each repetition would load a further part, miss the cache again, and be repeated again.
             self._is_load_due |= not self._read_cache.is_repeating
             if self._is_load_due:
                 self._load_more()
                 self._is_load_due = False
         sift = native.sealing.sift if native.IS_COMPILED else bloom_filter.sift
-        found = sift(hashes, places, self._shape, self.memory, self._blocks)
-        self.has_bad_filter |= found is None
-        return places if found is None else found
+        passed = sift(hashes, places, self._shape, self.memory, self._blocks)
+        self.has_bad_filter |= passed is None
+        return places if passed is None else passed
 
     def _load_more(self) -> None:
+        """Copy the next _LOADED_PAGES pages of the Bloom filter into `memory`, if it has room for more."""
         memory = self.memory
         size = BLOCKS_PER_PAGE * BLOCK_BYTES
         start = self._loaded_pages * size
@@ -214,6 +225,7 @@ class IndexRun:
         self._loaded_pages += count
 
     def _blocks(self, offsets: "array[int]") -> bytes:
+        """Read the Bloom filter's blocks at these offsets of the file."""
         try:
             data = self._read_cache.gather(self._open().file, offsets, BLOCK_BYTES)
         except CorruptionError:
@@ -224,7 +236,8 @@ class IndexRun:
     def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int]:
         """Return the row positions (ordinals) stored under `hashes`, at most `count_max` + 1 of them.
 
-        With `is_sifted`, the Bloom filter is tested first.
+        A result of that length tells the caller that there are too many. With `is_sifted`, the Bloom filter is tested
+        first.
         """
         pages = self._open().paged
         base = self.head.base
@@ -236,37 +249,43 @@ class IndexRun:
             )
             if offsets is not None:
                 return [base + offset for offset in offsets]
+        # Without compiled code, or if that gave no result, search in Python.
         places = array("q", range(len(hashes)))
         among = range(base, self.head.end)
         passed = sorted(self.sift(hashes, places)) if is_sifted else places
-        found = self._read_cache.each(lambda at: [*islice(self.ordinals(hashes[at], among), count_max + 1)], passed)
-        return [*islice(chain.from_iterable(found), count_max + 1)]
+        matches = self._read_cache.each(
+            lambda place: [*islice(self.ordinals(hashes[place], among), count_max + 1)], passed
+        )
+        return [*islice(chain.from_iterable(matches), count_max + 1)]
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
         """Yield the row positions in the range `among` that are stored under a key's hash, in that range's order."""
         head = self.head
         if not head.count:
             return
+        # Going up, start at the first entry that is not below `among.start`. Going down, find the first entry above
+        # `among.start`, and start one before it.
         place = self._place_of(fingerprint, among.start + (among.step < 0) - head.base) - (among.step < 0)
         while 0 <= place < head.count:
-            number, at = divmod(place, PAGE_ENTRIES)
-            hashes, offsets = self._page(0, number)
-            while 0 <= at < len(hashes):
-                if hashes[at] != fingerprint or head.base + offsets[at] not in among:
+            page_number, slot = divmod(place, PAGE_ENTRIES)
+            hashes, offsets = self._page(0, page_number)
+            while 0 <= slot < len(hashes):
+                if hashes[slot] != fingerprint or head.base + offsets[slot] not in among:
                     return
-                yield head.base + offsets[at]
-                at += among.step
-            place = number * PAGE_ENTRIES + at
+                yield head.base + offsets[slot]
+                slot += among.step
+            place = page_number * PAGE_ENTRIES + slot
 
     def entries(self, keys: range) -> Iterator[tuple[int, int]]:
         """Yield the (fingerprint, offset) entries whose fingerprints lie in the range `keys`, in its direction."""
+        # Going down, find the first entry above `keys.start`, and start one before it.
         place = self._place_of(keys.start + (keys.step < 0), 0) - (keys.step < 0)
         while 0 <= place < self.head.count:
-            number, at = divmod(place, PAGE_ENTRIES)
-            hashes, offsets = self._page(0, number)
-            if hashes[at] not in keys:
+            page_number, slot = divmod(place, PAGE_ENTRIES)
+            hashes, offsets = self._page(0, page_number)
+            if hashes[slot] not in keys:
                 return
-            yield hashes[at], offsets[at]
+            yield hashes[slot], offsets[slot]
             place += keys.step
 
     def _place_of(self, fingerprint: int, offset: int) -> int:
@@ -274,10 +293,12 @@ class IndexRun:
         place = 0
         for level in reversed(range(len(self.layout.levels))):
             hashes, offsets = self._page(level, place)
-            at = bisect_left(hashes, fingerprint)
-            if at < len(hashes) and hashes[at] == fingerprint:
-                at = bisect_left(offsets, offset, at, bisect_right(hashes, fingerprint, at))
-            place = place * PAGE_ENTRIES + (max(0, at - 1) if level else at)
+            slot = bisect_left(hashes, fingerprint)
+            if slot < len(hashes) and hashes[slot] == fingerprint:
+                slot = bisect_left(offsets, offset, slot, bisect_right(hashes, fingerprint, slot))
+            # Above the leaves, `place` becomes the page to search on the next level: the last one that begins before
+            # the wanted entry. In a leaf, it becomes the entry's index.
+            place = place * PAGE_ENTRIES + (max(0, slot - 1) if level else slot)
         return place
 
     def _page(self, level: int, number: int) -> tuple[memoryview, memoryview]:
@@ -294,8 +315,10 @@ class IndexRun:
 
 # Background work yields after it has read, merged or verified about this many pages.
 STEP_PAGES: Final = 512
+# After a write of at least this many pages, the kernel is told to start flushing them to the disk.
 _FLUSHED_PAGES_MIN: Final = 32
-# A merge of more files takes longer steps, because its reads would otherwise be too small for a disk.
+# The STEP_PAGES of a step are divided among at most this many input files. A merge of more files takes longer steps,
+# because its reads would otherwise be too small for a disk.
 _INPUTS_PER_STEP_MAX: Final = 16
 _NO_ENTRIES: Final = IndexEntries(np.empty(0, np.uint64), np.empty(0, np.uint32))
 
@@ -308,7 +331,8 @@ def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) 
     entries, bounds = entries_of(hasher, segment)
     hashes = entries.hashes
     number = manifest.number
-    id_keys = int(np.searchsorted(hashes, np.uint64(OTHER_KEYS)))
+    # The fingerprints of ids sort before all others. The other keys can repeat, so the distinct ones are counted.
+    id_keys = int(np.searchsorted(hashes, np.uint64(NON_ID_BIT)))
     others = hashes[id_keys:]
     other_keys = int(np.count_nonzero(others[1:] != others[:-1])) + bool(len(others))
     base = manifest.rows.first + manifest.failed.first
@@ -344,8 +368,10 @@ def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntr
         while sources := [source for source in sources if source.refill(pages)]:
             # Find the input whose buffer ends with the smallest fingerprint. No unread entry sorts before that one, so
             # everything up to it can be emitted. Among equal fingerprints, older runs go first.
-            limit, owner = min((source.held.hashes[-1], place) for place, source in enumerate(sources))
-            entries = _joined([source.take(limit, is_included=at <= owner) for at, source in enumerate(sources)])
+            limit, limiter = min((source.held.hashes[-1], place) for place, source in enumerate(sources))
+            entries = _joined(
+                [source.take(limit, is_included=index <= limiter) for index, source in enumerate(sources)]
+            )
             order = np.argsort(entries.hashes, kind="stable")
             yield IndexEntries(entries.hashes[order], entries.offsets[order])
 
@@ -361,6 +387,7 @@ class _MergeInput:
 
     def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
         self._pages = PagedFile(file, start=head.encode())
+        # Adding this converts an offset in this file to one in the merged file, whose first ordinal is `base`.
         self._shift = np.uint32(head.base - base)
         levels = RunLayout(head).levels
         # The next page to read from the lowest level, which has all entries, and how many entries are left there.
@@ -383,6 +410,7 @@ class _MergeInput:
         return len(self.held) > 0
 
     def take(self, limit: np.uint64, *, is_included: bool) -> IndexEntries:
+        """Remove and return the buffered entries with fingerprints below `limit`, or up to it with `is_included`."""
         count = int(np.searchsorted(self.held.hashes, limit, "right" if is_included else "left"))
         taken = self.held[:count]
         self.held = self.held[count:]
@@ -436,9 +464,9 @@ def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) ->
     levels = [_LevelWriter(*level, write) for level in layout.levels]
     for entries in parts:
         bloom.add(entries.hashes)
-        rising = entries
+        level_entries = entries
         for level in levels:
-            rising = level.add(rising)
+            level_entries = level.add(level_entries)
         yield
     bloom.finish()
     assert not any(level.left for level in levels), "the run has fewer entries than its head says"
@@ -448,16 +476,18 @@ class _LevelWriter:
     """Writes one level of an index file's B-tree. The level has `count` entries and starts at page number `page`."""
 
     def __init__(self, page: int, count: int, write: _Write) -> None:
-        # `left` is the number of entries that are not written yet.
         self._page = page
+        # The number of entries that are not written yet.
         self.left = count
         self._write = write
+        # The entries that do not fill a page yet.
         self._held = _NO_ENTRIES
 
     def add(self, entries: IndexEntries) -> IndexEntries:
         """Add entries and write the pages that are now full. Return each one's first entry, for the next level."""
         held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
+        # Write only full pages, except at the end of the level.
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
         pages = np.zeros((-(-count // PAGE_ENTRIES), CONTENT_BYTES), np.uint8)
         for column, start in ((held.hashes, 0), (held.offsets, OFFSETS_START)):
@@ -479,16 +509,20 @@ class _FilterWriter:
         self._write = write
         # The number of the first Bloom filter block that is still in memory.
         self._first = 0
-        self._blocks = self._window()
+        self._blocks = self._new_window()
 
-    def _window(self) -> bloom_filter.Blocks:
-        left = self._shape.id_blocks + self._shape.other_blocks - self._first
-        return np.zeros((max(0, min(STEP_PAGES, -(-left // BLOCKS_PER_PAGE))) * BLOCKS_PER_PAGE, WORDS + 1), np.uint32)
+    def _new_window(self) -> bloom_filter.Blocks:
+        """Return empty blocks for the next STEP_PAGES pages of the filter, or for fewer at its end."""
+        remaining_blocks = self._shape.id_blocks + self._shape.other_blocks - self._first
+        return np.zeros(
+            (max(0, min(STEP_PAGES, -(-remaining_blocks // BLOCKS_PER_PAGE))) * BLOCKS_PER_PAGE, WORDS + 1), np.uint32
+        )
 
     def add(self, hashes: Fingerprints) -> None:
         fill = native.sealing.fill if native.IS_COMPILED else bloom_filter.fill
         while len(hashes):
             end = self._first + len(self._blocks)
+            # The first `count` hashes fall into the window. Any others need a later one.
             count = bisect_left(hashes, end, key=lambda fingerprint: self._shape.block_of(int(fingerprint)))
             fill(self._blocks, self._first, hashes[:count], (*self._shape,))
             hashes = hashes[count:]
@@ -500,6 +534,7 @@ class _FilterWriter:
             self._flush()
 
     def _flush(self) -> None:
+        """Write the window's blocks with their checksums, and move the window on."""
         blocks = self._blocks
         end = self._first + len(self._blocks)
         blocks[:, WORDS] = bloom_filter.checksums(
@@ -509,4 +544,4 @@ class _FilterWriter:
         pages[:, : BLOCKS_PER_PAGE * BLOCK_BYTES] = blocks.view(np.uint8).reshape(len(pages), -1)
         self._write(self._shape.first_page + self._first // BLOCKS_PER_PAGE, pages)
         self._first = end
-        self._blocks = self._window()
+        self._blocks = self._new_window()

@@ -7,6 +7,9 @@ any other Parquet reader can read the files.
 The decoder exists because it is several times as fast as DuckDB, and decoding limits how fast a node catches up. It
 needs the compiled module and reads only this encoder's files. It verifies no checksum: the caller checks the digest.
 
+A file is MAGIC, the pages, the footer, the footer's length and MAGIC again. The rows are divided into *row groups*, and
+here each column of a row group is a single *page*. The footer is a Thrift struct (thrift.py) that locates the pages.
+
 The format is at https://parquet.apache.org/docs/file-format/. Field numbers are those of parquet.thrift.
 """
 
@@ -53,8 +56,10 @@ MAGIC: Final = b"PAR1"
 AUTHOR: Final = b"raftpay version 0.2.0"
 # Higher compression levels take several times as long and save no space on this data.
 _ZSTD_LEVEL: Final = 1
+# DELTA_BINARY_PACKED stores deltas in blocks that share a minimum, divided into miniblocks that share a bit width.
 _BLOCK: Final = 128
 _MINIBLOCK: Final = 32
+# The powers of two. The number of those that are at most x is the bit length of x.
 _POWERS: Final = np.uint64(1) << np.arange(64, dtype=np.uint64)
 
 # These are enum values from parquet.thrift.
@@ -64,10 +69,12 @@ _UNCOMPRESSED, _ZSTD = map(int32, (0, 6))
 _REQUIRED, _DATA_PAGE, _RLE = map(int32, (0, 0, 3))
 # For each column type, a pair of dicts of Parquet schema fields: the physical type and the logical type. Parquet
 # requires the logical type in two forms: ConvertedType (field 6) and LogicalType (field 10).
+# For texts, ConvertedType 0 is UTF8, and the LogicalType is STRING.
 _TEXT: Final = {1: _BYTE_ARRAY}, {6: int32(0), 10: struct({1: struct({})})}
 _TYPES: Final = {
     "<i8": ({1: _INT64}, {}),
     "<i4": ({1: _INT32}, {}),
+    # ConvertedType 13 is UINT_32, and 12 is UINT_16. The LogicalType is INTEGER, with a bit width and not signed.
     "<u4": ({1: _INT32}, {6: int32(13), 10: struct({10: struct({1: int8(32), 2: FALSE})})}),
     "<u2": ({1: _INT32}, {6: int32(12), 10: struct({10: struct({1: int8(16), 2: FALSE})})}),
 }
@@ -87,6 +94,8 @@ class _Page:
 
 
 class _NumberColumn:
+    """Encodes a column of integers as pages. `type` and `meaning` are its physical and logical type in the schema."""
+
     encoding = _DELTA_BINARY_PACKED
     codec = _UNCOMPRESSED
 
@@ -117,6 +126,8 @@ def _page_of_one_number(cell: bytes, count: int) -> _Page:
 
 
 class _TextColumn:
+    """Encodes a column of strings as compressed pages. It has the same attributes as `_NumberColumn`."""
+
     encoding = _DELTA_LENGTH_BYTE_ARRAY
     codec = _ZSTD
     type, meaning = _TEXT
@@ -147,13 +158,14 @@ def _page_of_texts(cells: NDArray[np.uint8], count: int, extremes: tuple[bytes, 
 def _unpacks_to(data: bytes, cells: NDArray[np.uint8]) -> bool:
     """Return whether `data` decompresses to `cells`, comparing in pieces because a page may have 100 MB."""
     reader = zstd.ZstdDecompressor()
-    at = 0
+    offset = 0
     while not reader.eof:
-        piece = reader.decompress(b"" if at else data, 1 << 20)
-        if not (piece or reader.eof) or cells[at : at + len(piece)].tobytes() != piece:
+        # The decompressor keeps its input, so only the first call passes `data`.
+        piece = reader.decompress(b"" if offset else data, 1 << 20)
+        if not (piece or reader.eof) or cells[offset : offset + len(piece)].tobytes() != piece:
             return False
-        at += len(piece)
-    return at == len(cells)
+        offset += len(piece)
+    return offset == len(cells)
 
 
 @lru_cache(maxsize=8)
@@ -165,8 +177,10 @@ def _page_of_one_text(text: bytes, count: int) -> _Page:
 
 
 def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> bytes:
-    cells = struct({1: int32(count), 2: encoding, 3: _RLE, 4: _RLE})
-    return struct({1: _DATA_PAGE, 2: int32(size_unpacked), 3: int32(size), 5: cells})[1]
+    # DataPageHeader: 1 num_values, 2 encoding, 3 and 4 the encodings of definition and repetition levels.
+    data_header = struct({1: int32(count), 2: encoding, 3: _RLE, 4: _RLE})
+    # PageHeader: 1 type, 2 uncompressed_page_size, 3 compressed_page_size, 5 data_page_header.
+    return struct({1: _DATA_PAGE, 2: int32(size_unpacked), 3: int32(size), 5: data_header})[1]
 
 
 def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
@@ -189,13 +203,16 @@ def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
             chunks.append(_chunk(name, column, page, size))
             size += len(page.data)
             size_unpacked += page.size_unpacked
+        # RowGroup: 1 columns, 2 total_byte_size, 3 num_rows.
         groups.append(struct({1: list_of(chunks), 2: int64(size_unpacked), 3: int64(rows.stop - start)}))
+    # SchemaElement: 3 repetition_type, 4 name, 5 num_children. The first element is the root of the schema.
     schema = [struct({4: binary(b"rows"), 5: int32(len(stored))})]
     schema += [
         struct({**column.type, 3: _REQUIRED, 4: binary(name.encode()), **column.meaning})
         for name, column in stored.items()
     ]
-    _, foot = struct(
+    # FileMetaData: 1 version, 2 schema, 3 num_rows, 4 row_groups, 5 key_value_metadata, 6 created_by, 7 column_orders.
+    _, footer = struct(
         {
             # parquet.thrift says that the file version is always 1, whatever encodings are used.
             1: int32(1),
@@ -208,12 +225,14 @@ def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
             7: list_of([struct({1: struct({})})] * len(stored)),
         }
     )
-    return b"".join([*parts, foot, len(foot).to_bytes(4, "little"), MAGIC])
+    return b"".join([*parts, footer, len(footer).to_bytes(4, "little"), MAGIC])
 
 
-def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: int) -> Value:
-    """Return the footer's ColumnChunk struct for a page that is at the offset `place` in the file."""
-    described = {
+def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, offset: int) -> Value:
+    """Return the footer's ColumnChunk struct for a page that is at the offset `offset` in the file."""
+    # ColumnMetaData: 1 type, 2 encodings, 3 path_in_schema, 4 codec, 5 num_values, 6 and 7 the sizes before and after
+    # compression, 9 data_page_offset, 12 statistics (3 null_count, 5 max_value, 6 min_value).
+    metadata = {
         **column.type,
         2: list_of([column.encoding]),
         3: list_of([binary(name.encode())]),
@@ -221,11 +240,11 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: i
         5: int64(page.count),
         6: int64(page.size_unpacked),
         7: int64(len(page.data)),
-        9: int64(place),
+        9: int64(offset),
         12: struct({3: int64(0), 5: binary(page.greatest), 6: binary(page.least)}),
     }
     # The field file_offset (2) is deprecated, and must be 0 when the metadata is only in the footer.
-    return struct({2: int64(0), 3: struct(described)})
+    return struct({2: int64(0), 3: struct(metadata)})
 
 
 def _packed(cells: Numbers) -> bytes:
@@ -247,6 +266,7 @@ def packed_deltas(signed: Numbers) -> bytes:
     miniblocks = numbers.reshape(-1, _MINIBLOCK)
     used_bits: NDArray[np.uint64] = np.bitwise_or.reduce(miniblocks, axis=1)
     widths = np.searchsorted(_POWERS, used_bits, side="right").astype(np.uint8)
+    # Pack all miniblocks of one bit width together. A miniblock of width 0 takes no bytes.
     bodies = [b""] * len(widths)
     for width in np.unique(widths[widths > 0]).tolist():
         places = np.flatnonzero(widths == width)
@@ -255,11 +275,11 @@ def packed_deltas(signed: Numbers) -> bytes:
         packed = np.packbits(bits.reshape(len(places), -1), axis=1, bitorder="little")
         for place, body in zip(places.tolist(), packed, strict=True):
             bodies[place] = body.tobytes()
-    in_block = _BLOCK // _MINIBLOCK
+    miniblocks_per_block = _BLOCK // _MINIBLOCK
     parts: list[bytes] = []
-    for block, number in enumerate(least.tolist()):
-        own = slice(block * in_block, (block + 1) * in_block)
-        parts += (zigzag(number), widths[own].tobytes(), *bodies[own])
+    for block, least_delta in enumerate(least.tolist()):
+        its_miniblocks = slice(block * miniblocks_per_block, (block + 1) * miniblocks_per_block)
+        parts += (zigzag(least_delta), widths[its_miniblocks].tobytes(), *bodies[its_miniblocks])
     return b"".join(parts)
 
 
@@ -293,6 +313,7 @@ def own_footer(data: bytes) -> Fields | None:
 
 
 def metadata_of(footer: Fields) -> dict[str, str]:
+    """Return the file's key-value metadata."""
     return {pair[1].decode(): pair[2].decode() for pair in footer[_KEY_VALUES]}
 
 
@@ -303,6 +324,7 @@ def unpacked_bytes(footer: Fields) -> int:
 
 def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> TableColumns:
     """Decode a Parquet file's columns. Raises one of DECODE_ERRORS unless it has exactly the given `rows`."""
+    # Field 4 of a SchemaElement is its name. The first element is the root, and not a column.
     if [column[4].decode() for column in footer[_SCHEMA][1:]] != ["row", *table.texts, *table.numbers]:
         raise ValueError("it has other columns")
     texts = {name: new_texts() for name in table.texts}
@@ -340,6 +362,7 @@ def _unpack(page: bytes, cells: Ints) -> int:
 
 
 def _add_texts(texts: list[str], page: bytes, count: int) -> None:
+    """Append to `texts` the `count` strings of a decompressed page, which has their lengths and then their bytes."""
     start = _unpack(page, lengths := np.empty(count, np.int64))
     assert isinstance(texts, native.TextColumn)
     texts.extend_utf8(page[start:], array("q", np.cumsum(lengths).tobytes()))

@@ -32,6 +32,7 @@ from raftpay.ledger.row import new_texts
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
+# DuckDB's memory limit.
 _MEMORY_MAX: Final = "512MB"
 _MFD_CLOEXEC: Final = 1
 SQL_TYPES: Final = {"<i8": "BIGINT", "<i4": "INTEGER", "<u4": "UINTEGER", "<u2": "USMALLINT"}
@@ -93,6 +94,7 @@ class ParquetStore:
 
     def about(self, name: str, data: bytes) -> dict[str, str]:
         if (footer := codec.own_footer(data)) is not None:
+            # If codec.py fails, DuckDB gets a try below, and reports any damage.
             with suppress(*codec.DECODE_ERRORS):
                 return codec.metadata_of(footer)
         with self._reading(name, data) as (connection, path):
@@ -107,21 +109,24 @@ class ParquetStore:
                 return codec.columns_of(data, footer, table, range(rows.first, end))
             except codec.DECODE_ERRORS as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error!r}", files=[name]) from error
+        # codec.py cannot decode this file, so DuckDB reads it.
         texts: dict[str, list[str]] = {text: new_texts() for text in table.texts}
         with self._reading(name, data) as (connection, path):
 
-            def fetched(names: Iterable[str], cell_type: type, span: range) -> dict[str, Numbers]:
+            def fetch_columns(names: Iterable[str], cell_type: type, span: range) -> dict[str, Numbers]:
                 where = f"row >= {span.start} AND row < {span.stop}"
                 query = f"SELECT {', '.join(('row', *names))} FROM read_parquet({quoted(path)}) WHERE {where}"
-                return _checked(name, connection.execute(query).fetchnumpy(), dict.fromkeys(names, cell_type), span)
+                return _check_columns(
+                    name, connection.execute(query).fetchnumpy(), dict.fromkeys(names, cell_type), span
+                )
 
-            found = fetched(table.numbers, np.integer, range(rows.first, end))
+            number_columns = fetch_columns(table.numbers, np.integer, range(rows.first, end))
             # Fetch the strings one row group at a time, because DuckDB holds the GIL while it creates them.
             for start in range(rows.first, end, ROW_GROUP_ROWS):
-                some = fetched(table.texts, str, range(start, min(start + ROW_GROUP_ROWS, end)))
+                text_columns = fetch_columns(table.texts, str, range(start, min(start + ROW_GROUP_ROWS, end)))
                 for text in table.texts:
-                    texts[text].extend(some[text].tolist())
-        numbers = {number: np.asarray(found[number], dtype) for number, dtype in table.numbers.items()}
+                    texts[text].extend(text_columns[text].tolist())
+        numbers = {number: np.asarray(number_columns[number], dtype) for number, dtype in table.numbers.items()}
         return TableColumns(table, rows.first, texts, numbers)
 
     def rest(self) -> None:
@@ -167,20 +172,26 @@ def memory_file(data: bytes) -> Iterator[str]:
         os.close(descriptor)
 
 
-def _checked(name: str, found: dict[str, Numbers], cell_types: dict[str, type], span: range) -> dict[str, Numbers]:
+def _check_columns(
+    name: str, columns: dict[str, Numbers], cell_types: dict[str, type], span: range
+) -> dict[str, Numbers]:
+    """Return the `columns` that DuckDB has read from the file `name`, after checking them.
+
+    Raises CorruptionError unless they have exactly the rows `span`, the names and types in `cell_types`, and no NULL.
+    """
     # DuckDB ignores the case of a column's name, and returns the name as the file has it.
-    if list(found) != ["row", *cell_types]:
-        raise CorruptionError(f"{name}: has the columns {list(found)}, expected {['row', *cell_types]}", files=[name])
-    if not np.array_equal(found["row"], np.arange(span.start, span.stop)):
+    if list(columns) != ["row", *cell_types]:
+        raise CorruptionError(f"{name}: has the columns {list(columns)}, expected {['row', *cell_types]}", files=[name])
+    if not np.array_equal(columns["row"], np.arange(span.start, span.stop)):
         raise CorruptionError(f"{name}: does not have the rows {span.start} to {span.stop - 1} in order", files=[name])
-    for column, cells in found.items():
+    for column, cells in columns.items():
         if isinstance(cells, np.ma.MaskedArray) and cells.mask.any():
             raise CorruptionError(f"{name}: column {column} has a row without a value", files=[name])
         if not isinstance(cells[0], cell_types.get(column, np.integer)):
             raise CorruptionError(
                 f"{name}: column {column} has values of the wrong type {type(cells[0]).__name__}", files=[name]
             )
-    return found
+    return columns
 
 
 def rows_of(columns: TableColumns) -> dict[str, Numbers]:
@@ -199,11 +210,12 @@ def column_types(table: TableSchema) -> dict[str, str]:
 
 def _objects(texts: list[str]) -> NDArray[np.object_]:
     """Convert strings to a numpy object array for DuckDB, in pieces so that the GIL is never held for long."""
-    made = np.empty(len(texts), np.object_)
+    objects = np.empty(len(texts), np.object_)
     for first in range(0, len(texts), PIECE_ROWS):
-        made[first : first + PIECE_ROWS] = texts[first : first + PIECE_ROWS]
-    return made
+        objects[first : first + PIECE_ROWS] = texts[first : first + PIECE_ROWS]
+    return objects
 
 
 def quoted(text: str) -> str:
+    """Return the text as an SQL string literal."""
     return "'" + text.replace("'", "''") + "'"

@@ -1,4 +1,11 @@
-"""Encodes and decodes the subset of Thrift's compact protocol that the metadata of a Parquet file uses."""
+"""Encodes and decodes the subset of Thrift's compact protocol that the metadata of a Parquet file uses.
+
+codec.py is the only user. A struct is a sequence of fields that ends with a zero byte. Each field begins with a byte
+that has the type code in its low four bits, and the distance from the previous field's number in its high four bits.
+For example, `struct({1: int32(3)})` is the bytes 15 06 00: field 1 of type 5, the zigzag form of 3, and the end.
+
+The type codes used here are 2 (false), 3 (int8), 5 (int32), 6 (int64), 8 (binary), 9 (list) and 12 (struct).
+"""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -13,12 +20,12 @@ FALSE: Final[Value] = (2, b"")
 
 def varint(number: int) -> bytes:
     """Encode an unsigned number in groups of seven bits, the lowest first."""
-    found = bytearray()
+    encoded = bytearray()
     while number >= 0x80:
-        found.append(number & 0x7F | 0x80)
+        encoded.append(number & 0x7F | 0x80)
         number >>= 7
-    found.append(number)
-    return bytes(found)
+    encoded.append(number)
+    return bytes(encoded)
 
 
 def zigzag(number: int) -> bytes:
@@ -46,6 +53,7 @@ def list_of(items: Sequence[Value]) -> Value:
     """Encode a Thrift list. There must be at least one item, and all items must have the same type."""
     kind = items[0][0]
     count = len(items)
+    # The first byte has the count and the items' type code. A count of 15 there means that the real count follows.
     head = bytes([count << 4 | kind]) if count < 15 else bytes([0xF0 | kind]) + varint(count)
     return 9, head + b"".join([data for _, data in items])
 
@@ -85,6 +93,7 @@ class ThriftReader:
 
     def zigzag(self) -> int:
         number = self.varint()
+        # The lowest bit is the sign: 0, 1, 2, 3 decode to 0, -1, 1, -2.
         return number >> 1 ^ -(number & 1)
 
     def struct(self) -> Fields:
@@ -96,6 +105,7 @@ class ThriftReader:
         return fields
 
     def _value(self, kind: int) -> object:
+        """Decode one value with the type code `kind`. The module's docstring lists the codes."""
         match kind:
             case 3:
                 return self._byte()
