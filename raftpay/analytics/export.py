@@ -12,6 +12,9 @@ lock and replaces no file, because of these rules:
 5. A command continues an export only if its source has the same rows as the last step. So an export can continue after
    a restore, unless it contains rows that the restore lost.
 6. An export keeps the format options of its first step, so that each table has one schema.
+
+`node_source` or `backup_source` opens the ledger, and `export` runs the steps. A step writes one file for each table
+and day, such as `transfers/day=2026-03-01/000000000007.parquet`, whose content export_tables.py produces.
 """
 
 import re
@@ -57,7 +60,7 @@ from raftpay.storage.journal import JournalOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.times import utc_text
 
-_SIZES: Final = WindowSizes()
+_DEFAULT_SIZES: Final = WindowSizes()
 # Opening a data directory can fail if its node writes to it at that moment, so it is tried up to this many times.
 _TRIES_MAX: Final = 5
 
@@ -66,7 +69,8 @@ class ExportSource:
     """Gives an export the committed history of a ledger, one segment at a time."""
 
     def __init__(self, replica: StoredReplica, cluster_id: str, own_id: int, doubt: str) -> None:
-        # `doubt` is a warning for the user if recent transfers may be missing from this source, and otherwise "".
+        # `own_id` is the bootstrap id of the source's cluster. `doubt` is a warning for the user if recent transfers
+        # may be missing from this source, and otherwise "".
         self.cluster_id = cluster_id
         self.doubt = doubt
         self._archive = replica.archive
@@ -83,11 +87,13 @@ class ExportSource:
         is_successor = has_taken_over and not epoch.is_copy
         # The branches of the history whose exports this source may continue: its own, and any it took over from.
         self.lineages = [branch.lineage for branch in epoch.line] if is_successor else [epoch.lineage]
+        # Follow the restores back to the ledger's first cluster.
         while epoch.origin is not None:
             self.first_bootstrap_id = epoch.origin_id
             epoch = epoch.origin
         # Every row with a timestamp below this is in the source. It is 0 for an empty ledger.
         self.until = ledger.time + 1 if ledger.time else 0
+        # The segments that the ledger has in memory, by number.
         self._recent = {segment.number: segment for segment in (*ledger.segments(), ledger.open_segment())}
         # The number of the newest segment, which is still being filled.
         self.last_segment = max(self._recent)
@@ -108,7 +114,7 @@ class ExportSource:
 
 
 @contextmanager
-def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZES) -> Iterator[ExportSource]:
+def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _DEFAULT_SIZES) -> Iterator[ExportSource]:
     """Open a node's data directory as an export source, read-only, even while the node runs. Raises StorageError.
 
     `leader` is the leader's status, which tells how much of the log is committed. If it is None, only the commit index
@@ -126,7 +132,7 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
                 if tries_left:
                     continue
                 raise
-            yield ExportSource(replica, cluster_id, _bootstrap_id_of(replica), _doubt(replica, leader, index))
+            yield ExportSource(replica, cluster_id, _bootstrap_id_of(replica), _warning_for(replica, leader, index))
             return
 
 
@@ -142,31 +148,34 @@ def _apply_committed(replica: StoredReplica, leader: NodeStatus | None) -> int:
     snapshot = replica.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
     index = max(start, journal.committed_index)
-    released_index = 0
+    # The last entry that the leader is known to have applied, or 0.
+    leader_applied_index = 0
     if leader is not None and leader.founding_id == _bootstrap_id_of(replica):
-        released_index = leader.applied_index
-        shared = min(leader.commit_index, journal.last_index)
+        leader_applied_index = leader.applied_index
+        common_index = min(leader.commit_index, journal.last_index)
         # Trust the leader's commit index if our entry has its term: both logs are then equal up to there (Raft 5.3).
-        if shared > index and journal.term_at(shared) == leader.term:
-            index = shared
+        if common_index > index and journal.term_at(common_index) == leader.term:
+            index = common_index
     for entry in entries_between(journal, start + 1, index):
         # With a synchronous backup, stop at entries that no node is known to have applied: they may still be lost.
-        if entry.index > released_index and replica.machine.synchronous_term:
+        if entry.index > leader_applied_index and replica.machine.synchronous_term:
             return entry.index - 1
         apply_entry(entry, replica.machine)
+        # Free the memory of replayed segments that are already on disk.
         for segment in replica.ledger.segments():
             if segment.number < replica.archive.segments:
                 replica.ledger.drop_before(segment.number + 1)
     return index
 
 
-def _doubt(replica: StoredReplica, leader: NodeStatus | None, index: int) -> str:
+def _warning_for(replica: StoredReplica, leader: NodeStatus | None, index: int) -> str:
+    """Return a warning if the source, applied up to entry `index`, may lack recent transfers, or else ""."""
     epoch = replica.machine.epoch
     # Warn if this ledger gets no new payments: another cluster has taken over from it, or it is a standby.
     if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):
         return not_live_warning(LedgerState.CLOSED if epoch.successor else LedgerState.STANDBY)
-    if leader is not None and (why := staleness_warning(leader)):
-        return why
+    if leader is not None and (warning := staleness_warning(leader)):
+        return warning
     if leader is not None and leader.founding_id != _bootstrap_id_of(replica):
         return "This directory has another bootstrap id than the running cluster: recent transfers may be missing."
     if leader is not None and index < leader.commit_index:
@@ -178,7 +187,10 @@ def _doubt(replica: StoredReplica, leader: NodeStatus | None, index: int) -> str
 
 @contextmanager
 def backup_source(
-    backups: BackupRepository, history: BackupHistory, on_damage: Callable[[str], None], sizes: WindowSizes = _SIZES
+    backups: BackupRepository,
+    history: BackupHistory,
+    on_damage: Callable[[str], None],
+    sizes: WindowSizes = _DEFAULT_SIZES,
 ) -> Iterator[ExportSource]:
     """Rebuild the newest ledger of a backup in a temporary folder, and yield it as an export source.
 
@@ -288,10 +300,12 @@ def export(
     step = _newest_step(store)
     if step is not None and _newest(store, _DONE) is not None:
         run.exported.missing_tables = _tables_without_files(store)
+    # A source that lags behind the export adds nothing.
     if step is None or run.try_continue_from(step):
         check_put_new(store)
         for name in abandoned_parts(store, time.time_ns()):
             store.remove(name)
+        # The newest step may belong to a command that was killed or is still running.
         if step is not None:
             run.finish(step)
         while (step := run.try_begin(step, until_ns)) is not None:
@@ -312,13 +326,14 @@ class _Run:
         self._source = source
         self._store = store
         self.exported = ExportResult()
-        self._held: SegmentColumns | None = None
+        self._cached_segment: SegmentColumns | None = None
 
     def _segment(self, number: int) -> SegmentColumns:
-        if self._held is None or self._held.number != number:
-            self._held = None
-            self._held = self._source.segment(number)
-        return self._held
+        if self._cached_segment is None or self._cached_segment.number != number:
+            # Free the old segment before the next one is read.
+            self._cached_segment = None
+            self._cached_segment = self._source.segment(number)
+        return self._cached_segment
 
     def try_continue_from(self, step: ExportStep) -> bool:
         """Adopt the layout of `step`, and return whether the source has its rows. False means that it lags behind.
@@ -326,13 +341,14 @@ class _Run:
         Raises Rejected if those rows came from another ledger, or from a history that has diverged from the source's.
         """
         source = self._source
+        # The two bootstrap ids must be equal, unless one is 0, which means unknown.
         if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_bootstrap_id} - {0}) > 1:
             raise Rejected(
                 f"the target has the export of another ledger: {step.cluster_id} with the bootstrap id "
                 f"{step.first_founding:x}, not {source.cluster_id} with {source.first_bootstrap_id:x}. {_ELSEWHERE}"
             )
         if step.lineage not in source.lineages:
-            raise _lost()
+            raise _restore_error()
         if step.internal and not self._layout.internal:
             raise Rejected(f"the export in the target has raftpay's own rows, and none is ever removed. {_ELSEWHERE}")
         self._layout = ExportLayout(step.version, step.internal)
@@ -342,11 +358,13 @@ class _Run:
             if step.rows[1] <= rows_end and step.accounts[1] <= accounts_end:
                 if step.fingerprint == fingerprint(segment, rows_end=step.rows[1], accounts_end=step.accounts[1]):
                     return True
-                raise _forked(step) if step.lineage == source.lineage else _lost()
+                raise _divergence_error(step) if step.lineage == source.lineage else _restore_error()
+        # The source lacks some of the step's rows. That is mere lag only if it is on the same branch of the history,
+        # and has not yet reached the time that the step's source had reached.
         if step.lineage != source.lineage:
-            raise _lost()
+            raise _restore_error()
         if source.until >= step.source_ns:
-            raise _forked(step)
+            raise _divergence_error(step)
         return False
 
     def try_begin(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
@@ -361,6 +379,10 @@ class _Run:
         return step if self.try_continue_from(step) else None
 
     def _next(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
+        """Plan the step after `last`, or the first step if that is None. Return None if there is nothing to add.
+
+        A step may have no rows, and only advance the time up to which the export is complete.
+        """
         source = self._source
         reached_ns = 0 if last is None else last.until_ns
         segment = self._segment(0 if last is None else last.segment)
@@ -368,8 +390,10 @@ class _Run:
         # Skip the segments that have no rows or accounts left to export, such as one with only refused transfers.
         while (row, account) == _ends(segment) and segment.number < source.last_segment:
             segment = self._segment(segment.number + 1)
+        # If too many accounts are left in the segment, end the step at an earlier time.
         if account + self._accounts_max < _ends(segment)[1]:
             until_ns = min(until_ns, time_after_accounts(segment, account + self._accounts_max))
+        # The step ends at `until_ns`, but never before its own start.
         rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
         until_ns = max(reached_ns, min(until_ns, segment.time + 1, source.until))
         if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):
@@ -420,21 +444,23 @@ def _tables_without_files(store: ObjectStore) -> list[str]:
 
 
 def _firsts(segment: SegmentColumns) -> tuple[int, int]:
+    """Return the numbers of the segment's first row and first account."""
     return segment.transfers.first, segment.tables[ACCOUNTS.name].first
 
 
 def _ends(segment: SegmentColumns) -> tuple[int, int]:
+    """Return the numbers that follow the segment's last row and last account."""
     return segment.transfers.last, segment.tables[ACCOUNTS.name].last
 
 
-def _lost() -> Rejected:
+def _restore_error() -> Rejected:
     return Rejected(
         "a restore or a recovery lies between the export in the target and this ledger, so one may have payments that "
         f"the other has lost. {_ELSEWHERE}, and keep the old export for comparison"
     )
 
 
-def _forked(step: ExportStep) -> Rejected:
+def _divergence_error(step: ExportStep) -> Rejected:
     return Rejected(
         f"the export in the target has other rows up to {step.until} than this ledger: one of them comes from older "
         f"copies or clones of the disks. Find out which has the real payments. {_ELSEWHERE}"
@@ -460,11 +486,13 @@ def _newest_step(store: ObjectStore) -> ExportStep | None:
 
 
 def _newest(store: ObjectStore, folder: str) -> ExportStep | None:
+    """Return the newest record in `folder`, which is `_steps` or `_done`, or None if it has none."""
     name = next((name for name, _ in list_paged(store, folder, page=8) if _RECORD.fullmatch(name)), None)
     return None if name is None else _read(store, f"{folder}/{name}")
 
 
 def _read(store: ObjectStore, name: str) -> ExportStep:
+    """Read the record of a step. Raises FormatVersionError, or CorruptionError if it is missing or damaged."""
     try:
         record = msgspec.json.decode(store.get(name) or b"", type=dict[str, object])
         if (version := record.get("version")) not in range(1, FORMAT_VERSION + 1):

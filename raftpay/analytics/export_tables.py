@@ -3,6 +3,9 @@
 The tables are the views of `raftpay sql`, converted to types that every query engine reads: signed integers, times in
 microseconds with a zone (Spark refuses nanoseconds), and metadata as a map. Exported files never change, so columns
 that a later row could change are left out. New columns must go at the end.
+
+export.py calls `day_files` for each step of an export. That loads the segment into a DuckDB database in memory, and
+runs the query of each table there.
 """
 
 # ruff: noqa: S608  (only names of columns, numbers and paths of our own are put into SQL here)
@@ -35,9 +38,12 @@ _MEMORY_MAX: Final = "2GB"
 _DAY_NS: Final = 86_400 * 10**9
 _TIME: Final = "make_timestamp(timestamp // 1000)::TIMESTAMPTZ AS time, timestamp"
 _METADATA: Final = "metadata::MAP(VARCHAR, VARCHAR) AS metadata"
+# SQL for the amount by which a row changes the money on hold: a hold adds its amount, and its end takes that away.
 _HELD: Final = (
     "CASE WHEN kind = 'pending' THEN amount WHEN kind IN ('post', 'void', 'expiry') THEN -target_amount ELSE 0 END"
 )
+# `_select` fills in the placeholders `rows` and `accounts` with `str.format`, so literal braces are doubled in
+# _QUERIES.
 _ROWS: Final = "row >= {rows.start} AND row < {rows.stop}"
 # The SQL for each exported table. Tables are written in this order, so accounts and legs precede rows that name them.
 _QUERIES: Final = {
@@ -115,6 +121,7 @@ def time_after_accounts(segment: SegmentColumns, end: int) -> int:
 
 
 def _end(columns: TableColumns, times: Numbers, time: int) -> int:
+    """Return the number of the table's first row whose value in `times` is at least `time`, or else the table's end."""
     late = np.flatnonzero(times > time - 1)
     return columns.first + int(late[0]) if len(late) else columns.last
 
@@ -125,19 +132,19 @@ def fingerprint(segment: SegmentColumns, *, rows_end: int, accounts_end: int) ->
     Rows that are added later do not change the hash. It includes the running balances, so it also reveals a difference
     in earlier segments. Exports store the hash, so this function must never change.
     """
-    found = hashlib.sha256()
+    digest = hashlib.sha256()
     for columns, end, names in (
         (segment.transfers, rows_end, ("timestamp", "debit", "credit", "amount", *BALANCES)),
         (segment.tables[ACCOUNTS.name], accounts_end, ("created_at",)),
     ):
         count = end - columns.first
-        found.update(f"{columns.first} ".encode())
+        digest.update(f"{columns.first} ".encode())
         for place, ids in enumerate(pieces_of(columns.texts["id"][:count])):
-            found.update(f"{' ' if place else ''}{' '.join(ids)}".encode())
-        found.update(b"\n")
+            digest.update(f"{' ' if place else ''}{' '.join(ids)}".encode())
+        digest.update(b"\n")
         for name in names:
-            found.update(columns.numbers[name][:count].astype("<i8").tobytes())
-    return found.hexdigest()
+            digest.update(columns.numbers[name][:count].astype("<i8").tobytes())
+    return digest.hexdigest()
 
 
 def day_files(
@@ -156,18 +163,18 @@ def day_files(
     if rows or accounts:
         opened = part_of(segment.tables[ACCOUNTS.name], accounts)
         segment = replace(segment, tables=segment.tables | {ACCOUNTS.name: opened})
-        with _loaded([segment]) as connection:
+        with _database_with([segment]) as connection:
             _load_other_accounts(connection, segment, ids, currencies)
             for update in _REAL_TIMES if layout.version > 1 else ():
                 connection.execute(update)
             for table in EXPORTED_TABLES:
                 _select(connection, table, layout, rows=rows, accounts=accounts)
-                yield from _by_day(connection, table)
+                yield from _files_by_day(connection, table)
 
 
 def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
     """Yield, for each table, a Parquet file that has the table's columns and no rows. Raises StorageError."""
-    with _loaded([]) as connection:
+    with _database_with([]) as connection:
         for table in tables:
             _select(connection, table, layout, rows=range(0), accounts=range(0))
             yield _parquet(connection, "FROM exported")
@@ -176,15 +183,17 @@ def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
 def _select(
     connection: "DuckDBPyConnection", table: str, layout: ExportLayout, *, rows: range, accounts: range
 ) -> None:
-    later = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
-    columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(later)})"
+    """Create the DuckDB table `exported`, with what the export's `table` gets from these rows and accounts."""
+    added_in_version_2 = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
+    columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(added_in_version_2)})"
     query = _QUERIES[table].format(rows=rows, accounts=accounts)
-    kept = "true" if layout.internal else "NOT is_internal"
-    connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {kept}")
+    condition = "true" if layout.internal else "NOT is_internal"
+    connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {condition}")
 
 
 @contextmanager
-def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"]:
+def _database_with(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"]:
+    """Yield a DuckDB database in memory with the views over `segments`. DuckDB's errors become StorageError."""
     duckdb = import_module("duckdb")
     offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
     # DuckDB gets only one thread, because a node may be running on the same machine.
@@ -207,9 +216,9 @@ def _load_other_accounts(
     connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
 ) -> None:
     """Insert into DuckDB the id and currency of each account that the segment's rows use but that it does not have."""
-    named = segment.moves.accounts
+    used = segment.moves.accounts
     opened = segment.tables[ACCOUNTS.name]
-    others = named[(named < opened.first) | (named >= opened.last)].tolist()
+    others = used[(used < opened.first) | (used >= opened.last)].tolist()
     if others:
         texts = {"id": ids, "currency": currencies}
         columns = {name: np.array([cells[row] for row in others], np.object_) for name, cells in texts.items()}
@@ -217,7 +226,8 @@ def _load_other_accounts(
         connection.execute("INSERT INTO recent_accounts BY NAME SELECT * FROM others")
 
 
-def _by_day(connection: "DuckDBPyConnection", table: str) -> Iterator[DayFile]:
+def _files_by_day(connection: "DuckDBPyConnection", table: str) -> Iterator[DayFile]:
+    """Yield a Parquet file for each UTC day that has rows in the DuckDB table `exported`."""
     days = connection.execute(f"SELECT timestamp // {_DAY_NS}, count(*) FROM exported GROUP BY 1 ORDER BY 1").fetchall()
     for day, count in days:
         query = f"SELECT * FROM exported WHERE timestamp // {_DAY_NS} = {day} ORDER BY 1"
@@ -229,6 +239,7 @@ def day_of(time_ns: int) -> date:
 
 
 def _parquet(connection: "DuckDBPyConnection", query: str) -> bytes:
+    """Return the result of the query as the bytes of a Parquet file."""
     # The file is written in memory, so that a killed export leaves no copy of the ledger in the temporary folder.
     with memory_file(b"") as path:
         connection.execute(f"COPY ({query}) TO {quoted(path)} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)")

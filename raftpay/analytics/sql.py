@@ -3,8 +3,10 @@
 DuckDB reads the segments' Parquet files in place. That is safe beside a running node, because these files never change.
 DuckDB is denied all other files and the network. It gets only the files of the views that the query names.
 
-It could still overwrite the Parquet files, for instance by a COPY inside a WITH. So each query's syntax tree is checked
-first, and may contain only the kinds of node and the table functions listed here.
+A query could still overwrite the Parquet files, for instance by a COPY inside a WITH. So each query's syntax tree is
+checked first, and may contain only the kinds of node and the table functions listed here.
+
+sql_views.py defines the views that a query can use, and sql_times.py corrects its time zones.
 """
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here, and all of it only reads)
@@ -41,6 +43,7 @@ DAMAGE_ADVICE: Final = (
 )
 _HINT: Final = f"\nThere are {', '.join(VIEWS)}; `DESCRIBE transfers` names columns"
 _MEMORY_HINT: Final = "\nAllow more memory with --memory, or set TMPDIR to a folder with more free space"
+# DuckDB's default memory limit for a query.
 MEMORY_BYTES: Final = 2 * 10**9
 # Any word in a query's syntax tree counts as the name of a view. A word that is something else only costs time.
 _WORD: Final = re.compile(r"\w+")
@@ -81,31 +84,32 @@ def run_sql(
     CorruptionError if a segment's file cannot be read.
     """
     files: list[str] = []
-    with ExitStack() as opened:
+    with ExitStack() as resources:
         try:
             # The query is parsed without access to any file, because DuckDB 1.4.0 reads files while it parses IMPORT
             # DATABASE.
             with closing(_connect((), {"temp_directory": ""})) as parser:
-                tree = _parsed(parser, query)
-            names = set(_WORD.findall(json.dumps(tree).lower()))
-            groups = [(table, files_by_format(root, manifests, table)) for table in tables_read_by(names)]
-            for _, of_table in groups:
-                files += chain.from_iterable(of_table)
-            limits = {"memory_limit": f"{memory_bytes}B", **_spill_settings(opened)}
-            connection = opened.enter_context(closing(_connect(files, limits)))
-            load_recent(connection, recent, [table for table, _ in groups])
-            _load_segments(connection, manifests if "segments" in names else ())
+                tree = _parse_read_only(parser, query)
+            words = set(_WORD.findall(json.dumps(tree).lower()))
+            files_by_table = [(table, files_by_format(root, manifests, table)) for table in tables_read_by(words)]
+            for _, file_groups in files_by_table:
+                files += chain.from_iterable(file_groups)
+            limits = {"memory_limit": f"{memory_bytes}B", **_spill_settings(resources)}
+            connection = resources.enter_context(closing(_connect(files, limits)))
+            load_recent(connection, recent, [table for table, _ in files_by_table])
+            _load_segments(connection, manifests if "segments" in words else ())
             # `in_utc` needs the query's plan as JSON, which DuckDB 2.0 cannot give for Parquet scans. So the files are
             # added afterwards. The column types are the same either way.
             for view in views():
                 connection.execute(view)
-            exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
-            for table, of_table in groups:
-                connection.execute(table_view(table, of_table))
-            answer = _interruptible(connection, lambda: _answer(connection, exact, files))
+            utc_query = _call_interruptibly(connection, lambda: in_utc(connection, query, tree))
+            for table, file_groups in files_by_table:
+                connection.execute(table_view(table, file_groups))
+            answer = _call_interruptibly(connection, lambda: _answer(connection, utc_query, files))
         except import_module("duckdb").Error as error:
-            raise _explained(error, files, _HINT) from error
-        rows = _then_close(answer.rows, opened.pop_all())
+            raise _translate_error(error, files, _HINT) from error
+        # The rows are fetched later, so their iterator takes over the connection and the temporary folder.
+        rows = _then_close(answer.rows, resources.pop_all())
         next(rows)
         return SqlResult(answer.columns, rows)
 
@@ -136,7 +140,11 @@ def _spill_settings(opened: ExitStack) -> dict[str, str]:
 
 
 def _then_close(rows: Iterator[tuple[Value, ...]], opened: ExitStack) -> Iterator[tuple[Value, ...]]:
-    """Yield an empty row and then `rows`. After the empty row, `opened` is closed even if no more rows are read."""
+    """Yield an empty row and then `rows`, and close `opened` at the end.
+
+    The caller discards the empty row at once. That starts the generator, which then closes `opened` even if it is
+    dropped before any real row is read.
+    """
     with opened:
         yield ()
         yield from rows
@@ -157,6 +165,7 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
         for manifest in manifests
     ]
     columns = dict(zip(numbers, np.array(lines, np.int64).reshape(-1, len(numbers)).T.copy(), strict=True))
+    # These are all columns but `time`.
     for name in numbers[:-1]:
         # Programs rely on these columns being INTEGER for as long as their values fit.
         if columns[name].max(initial=0) < 2**31:
@@ -171,7 +180,7 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
     connection.unregister("rows_to_load")
 
 
-def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
+def _parse_read_only(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
     """Return DuckDB's syntax tree of the query. Raises QueryError unless the query is a single read-only SELECT."""
     kinds = ", ".join(statement.type.name for statement in connection.extract_statements(query))
     if kinds != "SELECT":
@@ -184,17 +193,20 @@ def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
 
 
 def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> SqlResult:
-    error = import_module("duckdb").Error
+    """Run the query and return its result. `files` are the segments' files, by which an error is told to be damage."""
+    duckdb_error = import_module("duckdb").Error
     relation = connection.sql(query)
     zoned = [str(kind) == "TIMESTAMP WITH TIME ZONE" for kind in relation.types]
     if not any(zoned):
         cursor = connection.execute(query)
-        return SqlResult(_distinct([column[0] for column in cursor.description]), _rows(cursor, error, files))
+        return SqlResult(
+            _unique_names([column[0] for column in cursor.description]), _rows(cursor, duckdb_error, files)
+        )
     # DuckDB 1.4 needs the package pytz to return times with a zone. So fetch them without one, and add UTC in Python.
     columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
     cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
-    rows = (_with_zones(row, zoned) for row in _rows(cursor, error, files))
-    return SqlResult(_distinct(relation.columns), rows)
+    rows = (_with_zones(row, zoned) for row in _rows(cursor, duckdb_error, files))
+    return SqlResult(_unique_names(relation.columns), rows)
 
 
 def _with_zones(row: tuple[Any, ...], zoned: Sequence[bool]) -> tuple[Any, ...]:
@@ -213,15 +225,18 @@ def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> No
     """
     connection.execute("SET TimeZone = 'UTC'")
     connection.execute("SET Calendar = 'gregorian'")
-    known = connection.execute("SELECT name FROM duckdb_optimizers()").fetchall()
-    wrong = ",".join(name for name in ("common_subplan", *also_off) if (name,) in known)
-    connection.execute(f"SET disabled_optimizers = {quoted(wrong)}")
+    optimizers = connection.execute("SELECT name FROM duckdb_optimizers()").fetchall()
+    disabled = ",".join(name for name in ("common_subplan", *also_off) if (name,) in optimizers)
+    connection.execute(f"SET disabled_optimizers = {quoted(disabled)}")
 
 
 def load_recent(
     connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns], filled: Sequence[TableSchema] = TABLES
 ) -> None:
-    """Create the DuckDB tables `recent_…`, and copy the tables `filled` of the segments `recent` into them."""
+    """Create a DuckDB table `recent_NAME` for each stored table, and copy the `recent` segments' rows into them.
+
+    Only the tables in `filled` get rows. The others stay empty.
+    """
     for table in TABLES:
         columns = ", ".join(("row BIGINT", *(f"{name} {kind}" for name, kind in column_types(table).items())))
         connection.execute(f"CREATE TABLE recent_{table.name} ({columns})")
@@ -240,30 +255,30 @@ def part_of(columns: TableColumns, rows: range) -> TableColumns:
     return TableColumns(columns.table, rows.start, texts, numbers)
 
 
-def _interruptible(connection: "DuckDBPyConnection", work: Callable[[], Result]) -> Result:
+def _call_interruptibly(connection: "DuckDBPyConnection", work: Callable[[], Result]) -> Result:
     """Call a function in another thread, so that Ctrl-C can interrupt it: DuckDB ignores signals while it works."""
     with ThreadPoolExecutor(1) as executor:
-        done = executor.submit(work)
+        future = executor.submit(work)
         try:
-            return done.result()
+            return future.result()
         except BaseException:
             # Interrupt repeatedly, because DuckDB ignores an interrupt that arrives before the query has started.
-            while not done.done():
+            while not future.done():
                 connection.interrupt()
-                wait([done], timeout=_INTERRUPTED_EVERY_S)
+                wait([future], timeout=_INTERRUPTED_EVERY_S)
             raise
 
 
-def _explained(error: Exception, files: Sequence[str], hint: str = "") -> QueryError | CorruptionError:
+def _translate_error(error: Exception, files: Sequence[str], hint: str = "") -> QueryError | CorruptionError:
     """Convert a DuckDB error to CorruptionError if it names one of the segment `files`, or else to QueryError."""
     # Only the first line is searched, because later lines may quote the query, which can contain anything.
-    first = str(error).partition("\n")[0]
-    if any(file in first for file in files):
-        return CorruptionError(f"sealed history cannot be read: {first}. {DAMAGE_ADVICE}")
-    if first.startswith("Out of Memory"):
+    first_line = str(error).partition("\n")[0]
+    if any(file in first_line for file in files):
+        return CorruptionError(f"sealed history cannot be read: {first_line}. {DAMAGE_ADVICE}")
+    if first_line.startswith("Out of Memory"):
         # The later lines recommend settings, which a query cannot change here.
-        return QueryError(f"{first}{_MEMORY_HINT}")
-    if "TIMESTAMP_NS" in first and "WITH TIME ZONE" in first:
+        return QueryError(f"{first_line}{_MEMORY_HINT}")
+    if "TIMESTAMP_NS" in first_line and "WITH TIME ZONE" in first_line:
         hint = "\nThe ledger's times are in UTC without a zone: add ::TIMESTAMP to the value that has one"
     return QueryError(f"{error}{hint}")
 
@@ -288,15 +303,17 @@ def _check_only_reads(part: Value) -> None:
         _check_only_reads(item)
 
 
-def _rows(cursor: "DuckDBPyConnection", error: type[Exception], files: Sequence[str]) -> Iterator[tuple[Value, ...]]:
+def _rows(
+    cursor: "DuckDBPyConnection", duckdb_error: type[Exception], files: Sequence[str]
+) -> Iterator[tuple[Value, ...]]:
     try:
-        while rows := _interruptible(cursor, lambda: cursor.fetchmany(_FETCHED_ROWS)):
+        while rows := _call_interruptibly(cursor, lambda: cursor.fetchmany(_FETCHED_ROWS)):
             yield from rows
-    except error as found:
-        raise _explained(found, files) from found
+    except duckdb_error as failure:
+        raise _translate_error(failure, files) from failure
 
 
-def _distinct(names: Sequence[str]) -> list[str]:
+def _unique_names(names: Sequence[str]) -> list[str]:
     """Make column names unique: a second `id` becomes `id_2`."""
     seen: dict[str, int] = {}
     distinct: list[str] = []

@@ -7,7 +7,9 @@ TIMESTAMP_NS and are in UTC. That causes three problems:
 2. DuckDB ignores the zone in a string that it converts to TIMESTAMP_NS. We rewrite the string in UTC.
 3. `time AT TIME ZONE 'Asia/Tokyo'` would treat our UTC time as Tokyo time. We refuse such a query.
 
-These cases are found in DuckDB's syntax tree and plan of the query. Any other query runs as it was typed.
+These cases are found in the query's syntax *tree*, and in its *plan*, which also has the types. Both are JSON.
+Any other query runs as it was typed. Here an expression is *zoned* if it has the type TIMESTAMPTZ, and a *zoned text*
+is a string literal that names a zone, such as '2026-03-01 09:00+09:00'.
 """
 
 import json
@@ -37,21 +39,23 @@ def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
 
     `tree` is the query as `json_serialize_sql` returns it, and is modified in place.
     """
-    has_texts = any(map(_zoned_text, _nodes(tree)))
-    if not has_texts and not any(map(_is_zoned, _nodes(tree))):
+    has_zoned_texts = any(map(_zoned_text, _nodes(tree)))
+    if not has_zoned_texts and not any(map(_is_zoned, _nodes(tree))):
         return query
     plan = _plan(connection, query)
-    complaint = plan.get("error_message", "")
-    if "TIMESTAMP_NS" in complaint and _ZONED_TYPE.search(complaint):
-        _cast_zoned(tree, _select_item(connection, "NULL::TIMESTAMP"))
-        query = _sql(connection, tree)
+    error_message = plan.get("error_message", "")
+    if "TIMESTAMP_NS" in error_message and _ZONED_TYPE.search(error_message):
+        _cast_zoned(tree, _parse_expression(connection, "NULL::TIMESTAMP"))
+        query = _sql_of_tree(connection, tree)
         plan = _plan(connection, query)
+    # Without a plan, zoned texts cannot be checked, so such a query must not run. Any other query is returned, and
+    # DuckDB reports its error when it runs.
     if plan["error"]:
-        if has_texts:
+        if has_zoned_texts:
             raise QueryError(plan["error_message"])
         return query
     _check_conversions(plan)
-    return _sql(connection, tree) if has_texts and _rewrite_texts(tree, plan) else query
+    return _sql_of_tree(connection, tree) if has_zoned_texts and _rewrite_texts(tree, plan) else query
 
 
 def _plan(connection: "DuckDBPyConnection", query: str) -> Node:
@@ -60,11 +64,12 @@ def _plan(connection: "DuckDBPyConnection", query: str) -> Node:
     return plan
 
 
-def _sql(connection: "DuckDBPyConnection", tree: Node) -> str:
+def _sql_of_tree(connection: "DuckDBPyConnection", tree: Node) -> str:
     return str(connection.execute("SELECT json_deserialize_sql(?::JSON)", [json.dumps(tree)]).fetchall()[0][0])
 
 
-def _select_item(connection: "DuckDBPyConnection", expression: str) -> Node:
+def _parse_expression(connection: "DuckDBPyConnection", expression: str) -> Node:
+    """Return the syntax tree of a single SQL expression."""
     parsed = connection.execute("SELECT json_serialize_sql(?::VARCHAR)", [f"SELECT {expression}"]).fetchall()[0][0]
     item: Node = json.loads(parsed)["statements"][0]["node"]["select_list"][0]
     return item
@@ -131,12 +136,13 @@ def _zoned_text(node: Node) -> str:
     """Return the node's text if the node is a string constant that looks like a time with a zone, or else ""."""
     if node.get("type") != "VALUE_CONSTANT":
         return ""
-    holder, key = _text_place(node)
+    holder, key = _text_location(node)
     text = holder.get(key)
     return text if isinstance(text, str) and _WITH_ZONE.match(text) else ""
 
 
-def _text_place(constant: Node) -> tuple[Node, str]:
+def _text_location(constant: Node) -> tuple[Node, str]:
+    """Return the dict and the key under which a constant's value is stored, in either shape of DuckDB's tree."""
     return (constant["literal"], "text") if "literal" in constant else (constant["value"], "value")
 
 
@@ -148,14 +154,18 @@ def _casts(plan: Node) -> Iterator[tuple[Node, str]]:
 
 
 def _rewrite_texts(tree: Node, plan: Node) -> bool:
-    """Convert to UTC the time literals whose zone DuckDB would drop. Return whether any literal was changed."""
+    """Convert to UTC the time literals whose zone DuckDB would drop. Return whether any literal was changed.
+
+    Raises QueryError for a literal that is used as a date, or possibly both as a text and as a time.
+    """
+    # For each zoned text, the categories of the types to which the plan casts it. Without a cast, it is a "text".
     uses: dict[str, set[str]] = {}
-    types = {id(child): kind for child, kind in _casts(plan)}
+    cast_types = {id(child): kind for child, kind in _casts(plan)}
     for node in filter(_zoned_text, _nodes(plan)):
-        uses.setdefault(_zoned_text(node), set()).add(_use(types.get(id(node), "")))
+        uses.setdefault(_zoned_text(node), set()).add(_category_of(cast_types.get(id(node), "")))
     # Whether the query casts some string to a time. A literal may reach that cast through a column or a list.
     has_late_cast = any(
-        _use(kind) in ("time", "date") and "VARCHAR" in json.dumps(child.get("return_type"))
+        _category_of(kind) in ("time", "date") and "VARCHAR" in json.dumps(child.get("return_type"))
         for child, kind in _casts(plan)
     )
     is_changed = False
@@ -167,13 +177,14 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
         if "date" in used_as or is_text_and_time:
             raise QueryError(f"the zone of {text!r} would be dropped here: write TIMESTAMPTZ before it, or use UTC")
         if "time" in used_as:
-            holder, key = _text_place(node)
+            holder, key = _text_location(node)
             holder[key] = _utc_text(text)
             is_changed = True
     return is_changed
 
 
-def _use(kind: str) -> str:
+def _category_of(kind: str) -> str:
+    """Classify a type, given as JSON: "zoned" for TIMESTAMPTZ, "time" for other timestamps, "date", or else "text"."""
     if _ZONED_TYPE.search(kind):
         return "zoned"
     if "TIMESTAMP" in kind:
@@ -194,12 +205,15 @@ def _utc_text(text: str) -> str:
 
 
 def _check_conversions(plan: Node) -> None:
+    """Raise QueryError if the plan applies AT TIME ZONE to a TIMESTAMP_NS, with a zone other than UTC."""
     for node in _nodes(plan):
+        # In the plan, AT TIME ZONE is the function `timezone` with two arguments.
         name = node["qname"]["path"][-1] if "qname" in node else node.get("name")
         if name != "timezone" or len(node.get("children", ())) != 2:
             continue
         zone, time = node["children"]
-        if time["type"] == "OPERATOR_CAST" and _use(json.dumps(time["return_type"])) == "time":
+        # Look through a cast to a timestamp without a zone, to find the operand's original type.
+        if time["type"] == "OPERATOR_CAST" and _category_of(json.dumps(time["return_type"])) == "time":
             time = time.get("child") or time["children"][0]
         is_utc = str(zone.get("value", {}).get("value")).upper() in ("UTC", "ETC/UTC", "GMT")
         if time.get("return_type", {}).get("id") == "TIMESTAMP_NS" and not is_utc:

@@ -1,5 +1,15 @@
 """Defines the SQL views of `raftpay sql`. They combine the segments' Parquet files with the rows still in memory.
 
+sql.py and export_tables.py run this SQL in DuckDB. It has three layers, for example:
+
+1. The table `recent_transfers` has the rows that are still in memory.
+2. The view `all_transfers` adds those of the Parquet files, with the columns as they are stored (history/columns.py).
+3. The view `transfers`, like the others in VIEWS, is what users query. docs/develop/sql.md describes their columns.
+
+In the stored rows, `debit` and `credit` are the `row` of an account. If a transfer settles or reverses another one,
+`link` is the row of that one. A row with the flag NOTE is not a transfer, but records a transaction or a change to an
+account. A row is *internal* if it is part of raftpay's own bookkeeping, such as the audit log.
+
 New columns must go last, so that `SELECT *` keeps its order. Segments of older formats have NULL in such columns.
 """
 
@@ -35,6 +45,7 @@ VIEWS: Final = (
     "hold_steps",
     "period",
 )
+# SQL for the kind of the stored row `t`.
 _KIND: Final = (
     f"CASE WHEN t.flags & {EXPIRY} != 0 THEN 'expiry' WHEN t.flags & {PENDING} != 0 THEN 'pending' "
     f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
@@ -42,7 +53,8 @@ _KIND: Final = (
 )
 # SQL for the amount that a row has moved. It is 0 for holds, voids and expiries, which only reserve or release money.
 _MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
-_LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed and column.since != CARDS_VERSION]
+# The stored columns that were added after the first format version, except those in CARD_COLUMNS.
+_LATER_COLUMNS: Final = [column for column in LATER_COLUMNS if column.is_sealed and column.since != CARDS_VERSION]
 # The SQL, by column name, for the columns of the `transfers` view that card payments need. Each uses only its own row.
 CARD_COLUMNS: Final = {
     "value_date": "DATE '1970-01-01' + nullif(t.value_date, 0)::INTEGER",
@@ -58,20 +70,22 @@ CARD_COLUMNS: Final = {
         f"least(t.timestamp + t.timeout_s::HUGEINT * 1000000000, {TIME_MAX})::BIGINT) END"
     ),
 }
+# The names of an account's four balances, such as `debits_posted`.
 _OWN_BALANCES: Final = tuple(name.removeprefix("debit_") for name in BALANCES[:4])
 _IS_INTERNAL: Final = " OR ".join(
     f"(currency = {quoted(currency)} AND starts_with(id, {quoted(prefix)}))"
     for currency, prefixes in PREFIXES.items()
     for prefix in prefixes
 )
+# A subquery for the stored accounts, with the added column `is_internal`.
 MARKED_ACCOUNTS: Final = f"(SELECT *, {_IS_INTERNAL} AS is_internal FROM all_accounts)"
 
 
 def tables_read_by(names: Collection[str]) -> list[TableSchema]:
     """Return the stored tables that a query may read, given the `names` that occur in it, in lower case."""
-    behind = dict.fromkeys(VIEWS, (TRANSFERS, ACCOUNTS)) | {"failed": (FAILED,), "segments": ()}
-    behind |= {f"{source}_{table.name}": (table,) for table in TABLES for source in ("all", "recent")}
-    read = [table for name in names for table in behind.get(name, ())]
+    tables_behind = dict.fromkeys(VIEWS, (TRANSFERS, ACCOUNTS)) | {"failed": (FAILED,), "segments": ()}
+    tables_behind |= {f"{source}_{table.name}": (table,) for table in TABLES for source in ("all", "recent")}
+    read = [table for name in names for table in tables_behind.get(name, ())]
     return [table for table in TABLES if table in read]
 
 
@@ -105,7 +119,9 @@ def views() -> Iterator[str]:
     yield from map(table_view, TABLES)
     assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
     balances = ", ".join(f"t.{name}" for name in BALANCES)
-    later_columns = "".join(f", {_later(column.name, column.default)} AS {column.name}" for column in _LATER)
+    later_columns = "".join(
+        f", {_or_default(column.name, column.default)} AS {column.name}" for column in _LATER_COLUMNS
+    )
     card_columns = ", ".join(f"{value} AS {name}" for name, value in CARD_COLUMNS.items())
     yield (
         f"CREATE OR REPLACE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, "
@@ -117,7 +133,7 @@ def views() -> Iterator[str]:
         f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} d ON d.row = t.debit "
         f"JOIN {MARKED_ACCOUNTS} c ON c.row = t.credit WHERE t.flags != {NOTE}"
     )
-    yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
+    yield f"CREATE OR REPLACE VIEW postings AS {_postings('debit', 'credit')} UNION ALL {_postings('credit', 'debit')}"
     yield from _notes()
     yield from _holds()
     yield _accounts()
@@ -156,7 +172,8 @@ def _audit_subjects() -> str:
     )
 
 
-def _later(name: str, default: int | str) -> str:
+def _or_default(name: str, default: int | str) -> str:
+    """Return SQL for a column that older segments lack. There it has the value `default`."""
     if name == "metadata":
         # Hide the metadata of audit rows, which use that column to describe the admin action.
         return _json(f"CASE WHEN d.id != '{AUDIT_ACCOUNT}' THEN t.metadata END")
@@ -175,16 +192,20 @@ def _named(number: str, names: Iterable[IntEnum]) -> str:
 
 
 def _notes() -> Iterator[str]:
-    notes = f"t.flags = {NOTE}"
+    """Yield the SQL of the views `transactions` and `account_changes`, which both show NOTE rows.
+
+    A transaction's note directly follows its legs, and its `link` is the row of the first leg.
+    """
+    is_note = f"t.flags = {NOTE}"
     # Only NOTE rows have JSON in `reference`. The CASE guards the parsing, which DuckDB may do before the WHERE clause.
-    details = _json(f"CASE WHEN {notes} THEN t.reference END")
+    details = _json(f"CASE WHEN {is_note} THEN t.reference END")
     yield (
         "CREATE OR REPLACE VIEW transactions AS SELECT t.id, t.link AS first_row, t.row - t.link AS legs, t.caller, "
         f"{_json('t.metadata')} AS metadata, json_extract_string({details}, 'reverses') AS reverses, "
         "t.timestamp, make_timestamp_ns(t.timestamp) AS time, "
         "coalesce(own.legs = t.row - t.link, false) AS is_internal FROM all_transfers t LEFT JOIN "
         "(SELECT transaction_id, count(*) AS legs FROM transfers WHERE is_internal GROUP BY transaction_id) own "
-        f"ON own.transaction_id = t.id WHERE {notes} AND t.code = {NoteKind.TRANSACTION}"
+        f"ON own.transaction_id = t.id WHERE {is_note} AND t.code = {NoteKind.TRANSACTION}"
     )
     time, limit = (f"coalesce(json_extract({details}, '{key}')::BIGINT, 0)" for key in ("time", "overdraft_limit"))
     yield (
@@ -194,14 +215,15 @@ def _notes() -> Iterator[str]:
         f"CASE WHEN t.code = {NoteKind.METADATA} THEN {_json('t.metadata')} END AS metadata, "
         f"t.caller, {time} AS timestamp, make_timestamp_ns({time}) AS time, a.is_internal "
         f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} a ON a.row = t.debit "
-        f"WHERE {notes} AND t.code != {NoteKind.TRANSACTION}"
+        f"WHERE {is_note} AND t.code != {NoteKind.TRANSACTION}"
     )
 
 
 def _holds() -> Iterator[str]:
     """Yield the SQL of the views `hold_steps`, with each row that concerns a hold, and `holds`, with their states.
 
-    After an adjustment or a partial capture, a hold continues in a new row with the id "HOLD_ID NUMBER".
+    After an adjustment or a partial capture, a hold continues in a new row with the id "HOLD_ID NUMBER". So a hold's
+    first row (`h`) gives its fixed columns, and the latest of its steps (`s`) its state.
     """
     yield (
         "CREATE OR REPLACE VIEW hold_steps AS SELECT split_part(h.id, ' ', 1) AS hold_id, t.* FROM transfers t "
@@ -220,14 +242,18 @@ def _holds() -> Iterator[str]:
 
 
 def _accounts() -> str:
-    last = ", ".join(f"arg_max({name}, row) AS {name}" for name in _OWN_BALANCES)
+    """Return the SQL of the `accounts` view: each account as it was opened, with its latest balances and metadata.
+
+    Every transfer stores the balances of both its accounts, so an account's balances are those of its last row.
+    """
+    latest = ", ".join(f"arg_max({name}, row) AS {name}" for name in _OWN_BALANCES)
     balances = ", ".join(f"coalesce(p.{name}, 0) AS {name}" for name in _OWN_BALANCES)
     sides = " UNION ALL ".join(
         f"SELECT row, {side} AS number, {', '.join(f'{side}_{name} AS {name}' for name in _OWN_BALANCES)} "
         f"FROM all_transfers WHERE flags != {NOTE}"
         for side in ("debit", "credit")
     )
-    changed = (
+    latest_metadata = (
         "SELECT debit AS number, arg_max(metadata, row) AS metadata FROM all_transfers "
         f"WHERE flags = {NOTE} AND code = {NoteKind.METADATA} GROUP BY debit"
     )
@@ -236,12 +262,13 @@ def _accounts() -> str:
         "a.overdraft_limit, a.created_at, make_timestamp_ns(a.created_at) AS created, "
         f"coalesce(p.entries, 0) AS entries, {balances}, coalesce(a.caller, '') AS caller, "
         f"{_json('coalesce(m.metadata, a.metadata)')} AS metadata, a.is_internal FROM {MARKED_ACCOUNTS} a "
-        f"LEFT JOIN ({changed}) m ON m.number = a.row "
-        f"LEFT JOIN (SELECT number, count(*) AS entries, {last} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
+        f"LEFT JOIN ({latest_metadata}) m ON m.number = a.row "
+        f"LEFT JOIN (SELECT number, count(*) AS entries, {latest} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
     )
 
 
-def _side(side: str, other: str) -> str:
+def _postings(side: str, other: str) -> str:
+    """Return a SELECT for one half of the `postings` view: each transfer as its account on `side` sees it."""
     balances = ", ".join(f"{side}_{name} AS {name}" for name in _OWN_BALANCES)
     change = "-moved" if side == "debit" else "moved"
     return (
