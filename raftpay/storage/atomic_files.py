@@ -1,8 +1,8 @@
 """Writes whole files atomically: after a crash, either the old file or the new one is there, never a part.
 
 A file is written under a temporary name, fsynced and renamed, and then its folder is fsynced. This takes long, so it is
-done in steps that can run off the event loop (background.py). Journal segments and the superblock are changed in place
-instead.
+done in steps that can run off the event loop: a function that returns `Steps` is a generator, and does nothing until it
+is iterated (background.py). The journal's files are changed in place instead.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,7 +12,7 @@ from typing import Final
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.disk_space import drawing_on_reserve
+from raftpay.storage.disk_space import write_using_reserve
 
 _PART_BYTES: Final = 1 << 20
 # Writes of at least this size are sent to the disk at once. Flushing a large file only at its end would delay the
@@ -40,8 +40,8 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
 
     Raises the same errors as `write_file`.
     """
-    piece_bytes = len(data) + 1  # Even an empty file needs some space.
-    drawing_on_reserve(disk, piece_bytes, lambda: run_steps(write_temporary(disk, name, [data])))
+    piece_bytes = len(data) + 1  # How much of the reserve to release first. Even an empty file needs some space.
+    write_using_reserve(disk, piece_bytes, lambda: run_steps(write_temporary(disk, name, [data])))
     put_in_place(disk, temporary_name(name), name)
 
 
@@ -52,6 +52,7 @@ def put_in_place(disk: Disk, temporary: str, name: str) -> None:
     try:
         disk.fsync_folder(folder)
     except DiskFullError as error:
+        # Callers take DiskFullError to mean that nothing has changed, but the file has been renamed already.
         raise StorageError(f"{name} was replaced, but its folder could not be synced: {error}") from error
 
 

@@ -31,9 +31,13 @@ class StepRunner(Protocol):
 
     def submit(self, steps: Steps, done: StepsDone) -> None: ...
 
-    def stop(self) -> None: ...
+    def stop(self) -> None:
+        """Stop working, and wait until the current step has ended."""
+        ...
 
-    def leave(self) -> None: ...
+    def leave(self) -> None:
+        """Stop working, without waiting for the current step."""
+        ...
 
 
 StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
@@ -76,19 +80,20 @@ class BackgroundWorker:
         is_over = False
 
         def piece() -> Steps:
+            """Advance `steps` until it has read another STEP_BYTES, or has ended."""
             nonlocal is_over
-            stop = self.read_bytes + STEP_BYTES
-            while self.read_bytes < stop:
+            read_bytes_max = self.read_bytes + STEP_BYTES
+            while self.read_bytes < read_bytes_max:
                 if next(steps, _END) is _END:
                     is_over = True
                     return
                 yield
 
         while True:
-            begun = self.read_bytes
+            read_bytes_before = self.read_bytes
             error = await self.finish(piece())
             if self.rate_bytes_s:
-                await pause((self.read_bytes - begun) / self.rate_bytes_s)
+                await pause((self.read_bytes - read_bytes_before) / self.rate_bytes_s)
             if error is not None or is_over:
                 return error
 
@@ -133,12 +138,13 @@ class StepThread:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._series: queue.SimpleQueue[tuple[Steps, StepsDone] | None] = queue.SimpleQueue()
+        # The work that is waiting. None tells the thread to end.
+        self._queue: queue.SimpleQueue[tuple[Steps, StepsDone] | None] = queue.SimpleQueue()
         self._is_stopping = False
         self._thread: threading.Thread | None = None
 
     def submit(self, steps: Steps, done: StepsDone) -> None:
-        self._series.put((steps, done))
+        self._queue.put((steps, done))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="raftpay steps", daemon=True)
             self._thread.start()
@@ -152,11 +158,11 @@ class StepThread:
     def leave(self) -> None:
         """Tell the thread to stop, but do not wait for it, because its disk operation may hang."""
         self._is_stopping = True
-        self._series.put(None)
+        self._queue.put(None)
 
     def _run(self) -> None:
-        while (series := self._series.get()) is not None:
-            steps, done = series
+        while (submitted := self._queue.get()) is not None:
+            steps, done = submitted
             error: StorageError | None = None
             try:
                 for _ in steps:
@@ -169,4 +175,4 @@ class StepThread:
             # The event loop may be closed already if nobody waited for this thread to stop.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(done, error)
-            del series, steps, done  # An idle thread must not keep the data of its last work.
+            del submitted, steps, done  # An idle thread must not keep the data of its last work.

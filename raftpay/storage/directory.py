@@ -11,9 +11,10 @@ renamed, so the swap uses these folders inside it:
 | rejoin-draft | new data that is being written |
 | rejoin-ready-ID | complete new data with that bootstrap id, which may still be discarded |
 | rejoin-next | new data that will be used: the next start moves the old data to rejoin-old, then to aside-TIME |
-| rejoin-last | new data that is being moved up, after the old data was moved aside |
+| rejoin-last | new data that is being moved into the data directory itself, after the old data was moved aside |
 
-Each step is a rename, so a start after a crash continues where it stopped. Old data is never removed.
+The new data passes through these folders in order, by the calls `begin`, `complete`, `decide` and `finish`. Each step
+is a rename, so a start after a crash continues where it stopped. Old data is never removed.
 """
 
 import fcntl
@@ -60,7 +61,7 @@ class DataDirectory:
         Raises DataDirectoryError if another process uses it, if it belongs to another node or cluster, or if it is no
         data directory. May also raise FormatVersionError, CorruptionError or StorageError.
         """
-        _make(path)
+        _create_folder(path)
         directory = cls(path, take_lock(path))
         try:
             directory._check_identity(cluster_id, node_name)
@@ -75,7 +76,7 @@ class DataDirectory:
 
         Raises DataDirectoryError if it is not empty or another process uses it, and StorageError if the disk fails.
         """
-        _make(path)
+        _create_folder(path)
         directory = cls(path, take_lock(path))
         if names := contents(path):
             directory.close()
@@ -93,6 +94,7 @@ class DataDirectory:
             self._lock_fd = -1
 
     def _check_identity(self, cluster_id: str, node_name: str) -> None:
+        """Raise DataDirectoryError unless the directory belongs to this node. An empty directory is assigned to it."""
         if not self.disk.exists(IDENTITY_NAME):
             if unexpected := contents(self.path):
                 raise DataDirectoryError(
@@ -147,7 +149,7 @@ def lock_if_unused(path: Path) -> Iterator[bool]:
         os.close(fd)
 
 
-def _make(path: Path) -> None:
+def _create_folder(path: Path) -> None:
     """Durably create the folder and its parents."""
     try:
         for folder in make_folders(path):
@@ -191,6 +193,7 @@ def _encode_identity(cluster_id: str, node_name: str) -> bytes:
 
 
 def _decode_identity(path: Path, data: bytes) -> tuple[str, str]:
+    """Return the cluster id and node name from an identity file, which has a line of JSON and a line with its crc."""
     lines = data.split(b"\n")
     if len(lines) != 3 or lines[1] != b"%08x" % crc32c(lines[0]):
         raise CorruptionError(
@@ -241,9 +244,11 @@ class DirectorySwap:
         return self._path / _DRAFT
 
     def complete(self, bootstrap_id: int) -> None:
+        """Mark the data in the folder from `begin` as complete. Another `begin` still discards it."""
         self._move(_DRAFT, f"{_READY}{bootstrap_id:x}")
 
     def decide(self) -> None:
+        """Commit irrevocably to the complete new data. The next `finish` swaps it in."""
         self._move(f"{_READY}{self.ready:x}", _NEXT)
 
     def finish(self) -> None:
@@ -263,16 +268,20 @@ class DirectorySwap:
             os.close(lock)
 
     def _put_aside(self) -> None:
+        """Move the old data to a new folder aside-TIME."""
         forget_history_key(self._disk)
+        # The identity file moves out first, so that a partial directory is never taken for a data directory.
         for name in sorted(contents(self._path), key=lambda name: name != IDENTITY_NAME):
             if not name.startswith(_PREFIX):
                 self._disk.make_folder(_OLD)
                 self._move(name, f"{_OLD}/{name}")
         if self._disk.exists(_OLD):
+            # Name the folder after the current second, or after the first later second whose name is free.
             names = (time.strftime(f"{ASIDE_PREFIX}%Y%m%dT%H%M%SZ", time.gmtime(at)) for at in count(time.time()))
             self._move(_OLD, next(name for name in names if not self._disk.exists(name)))
 
     def _move(self, old: str, new: str) -> None:
+        """Rename durably, by syncing the folders of both names."""
         self._disk.rename(old, new)
         for name in (new, old):
             self._disk.fsync_folder(name.rpartition("/")[0])

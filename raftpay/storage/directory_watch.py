@@ -1,11 +1,14 @@
-"""Checks that a running node's journal and hard state are still in its data directory, for server/watch/data_watch.py.
+"""Checks that a running node's journal and hard state (its term and vote) are still in its data directory.
+
+server/watch/data_watch.py calls `DirectoryWatch.check` while the node runs, and a start calls `check_files_are_back`.
 
 Writes to an open file still succeed after the file was deleted, replaced or hidden by a mount, but are lost at the next
 start. So the paths are compared with the files that the node has open, and with what it has written.
 
-The node then stops, but a supervisor will restart it. If the journal were missing or outdated on every node, the
-cluster would agree on a ledger without the latest payments. So the node first records its last synced index in a marker
-file, and refuses to start until its journal reaches that index again.
+If a file is lost, the node stops, but a supervisor will restart it. If the journal were missing or outdated on every
+node, the cluster would agree on a ledger without the latest payments. So the node first records its last synced index
+and its hard state in a marker file. It refuses to start until its journal reaches that index again, and its hard state
+is the recorded one.
 """
 
 import json
@@ -38,7 +41,7 @@ class DirectoryWatch:
         self._disk = disk
         self._journal = journal
         self._hard_state = hard_state
-        self._name = read_identity(disk.root)[1]
+        self._node_name = read_identity(disk.root)[1]
         self._identity = read_whole(disk, IDENTITY_NAME)
         # Watch the lock file too. If that file were replaced, a second process could lock the directory.
         self._lock = disk.open(LOCK_NAME)
@@ -51,21 +54,21 @@ class DirectoryWatch:
 
         No marker is needed if the journal is intact. Raises another StorageError if the disk cannot be read.
         """
-        lost = self._lost_journal() or self._lost_state()
+        lost = self._lost_journal_file() or self._lost_other_file()
         if not lost:
             self._seen_index = self._journal.last_index
             return
         path = self._disk.root
-        advice = _ADVICE.format(name=self._name)
+        advice = _ADVICE.format(name=self._node_name)
         with suppress(StorageError):
             if self._try_put_back():
                 advice = "The journal is intact, and nothing is lost. Start the node again"
-            elif self._is_own():
-                note = {"index": self._journal.ever_synced_index, "state": _state_of(self._hard_state)}
+            elif self._has_own_identity():
+                note = {"index": self._journal.ever_synced_index, "state": _comparable_state(self._hard_state)}
                 save_durably(self._disk, LOST_FILES_NAME, json.dumps(note).encode())
         raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")
 
-    def _lost_journal(self) -> str:
+    def _lost_journal_file(self) -> str:
         """Return the name of a journal file that was deleted or replaced, or "" if all are in place."""
         for segment in self._journal.segments:
             if not self._is_in_place(segment.file) or not self._has_its_entries(segment):
@@ -73,12 +76,13 @@ class DirectoryWatch:
         superblock = self._journal.superblock_file
         return "" if self._is_in_place(superblock) and superblock.size() else superblock.name
 
-    def _lost_state(self) -> str:
+    def _lost_other_file(self) -> str:
+        """Return the name of a file outside the journal's folder that was deleted or replaced, or "" if none was."""
         if not self._is_in_place(self._lock):
             return LOCK_NAME
         if not self._is_in_place(self._journal.mirror_file):
             return self._journal.mirror_file.name
-        if not self._is_own():
+        if not self._has_own_identity():
             return IDENTITY_NAME
         return "" if self._hard_state.is_on_disk() else HARD_STATE_NAME
 
@@ -90,13 +94,14 @@ class DirectoryWatch:
         """Return whether the segment file still has its entries. An old copy written over it would have zeros there."""
         if segment.file.size() < segment.size:
             return False
+        # Look at the header of the segment's last entry up to `_seen_index`, if the segment has such an entry.
         index = min(self._seen_index, segment.last_index)
         try:
             return index < segment.first_index or any(segment.file.pread(RECORD_HEADER_BYTES, segment.offset_of(index)))
         except CorruptionError:
             return True  # A read error means a bad sector, not a replaced file. The scrubber repairs it.
 
-    def _is_own(self) -> bool:
+    def _has_own_identity(self) -> bool:
         """Return whether the directory at our path still has this node's identity file."""
         return self._disk.exists(IDENTITY_NAME) and read_whole(self._disk, IDENTITY_NAME) == self._identity
 
@@ -105,7 +110,7 @@ class DirectoryWatch:
 
         A restart with an older hard state could make the node vote twice in one term.
         """
-        if self._lost_journal() or (self._disk.exists(IDENTITY_NAME) and not self._is_own()):
+        if self._lost_journal_file() or (self._disk.exists(IDENTITY_NAME) and not self._has_own_identity()):
             return False
         self._hard_state.save_again()
         save_durably(self._disk, IDENTITY_NAME, self._identity)
@@ -125,7 +130,7 @@ def check_files_are_back(path: Path) -> None:
         note = json.loads(read_whole(disk, LOST_FILES_NAME))
         with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
             is_back = journal.last_index >= note["index"]
-        is_back = is_back and _state_of(HardStateFile.open(disk, cluster_id)) == note["state"]
+        is_back = is_back and _comparable_state(HardStateFile.open(disk, cluster_id)) == note["state"]
     except (CorruptionError, ValueError):
         is_back = False
     if not is_back:
@@ -138,5 +143,6 @@ def check_files_are_back(path: Path) -> None:
         directory.disk.fsync_folder()
 
 
-def _state_of(hard_state: HardStateFile) -> list[object]:
+def _comparable_state(hard_state: HardStateFile) -> list[object]:
+    """Return what the marker file records of the hard state: the directory's random id, the term and the vote."""
     return [hard_state.incarnation, hard_state.term, hard_state.voted_for]

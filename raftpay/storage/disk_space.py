@@ -1,7 +1,8 @@
 """Manages the journal's disk space, including a reserve file for what a node must still write on a full disk.
 
-The reserve lets a node save its term and vote (atomic_files.py), and lets a leader append the entries that it needs to
-answer reads. The reserve is released in small pieces, because another program may take any space that is left over.
+The *reserve* is a file that only occupies space, and is shrunk to free some. It lets a node save its term and vote (the
+*hard state*), and lets a leader append the entries that it needs to answer reads. The reserve is released in small
+pieces, because another program may take any space that is left over.
 
 1. A journal segment of ordinary size is created only while the reserve has its full size.
 2. If there is no space for such a segment, the disk counts as full. The journal then continues in small segments taken
@@ -18,7 +19,7 @@ from raftpay.storage.disk import Disk, DiskFile, Preallocation
 
 RESERVE_NAME = "reserve"
 
-# A segment that is taken from the reserve gets this fraction of it, unless its first entry needs more.
+# A segment that is taken from the reserve gets at most 1/64 of it, unless its first entry needs more.
 _SEGMENTS_PER_RESERVE: Final = 64
 
 
@@ -51,7 +52,7 @@ def release_reserve(disk: Disk, size_bytes: int) -> None:
         file.truncate(max(0, file.size() - size_bytes))
 
 
-def drawing_on_reserve(disk: Disk, piece_bytes: int, write: Callable[[], None]) -> None:
+def write_using_reserve(disk: Disk, piece_bytes: int, write: Callable[[], None]) -> None:
     """Call `write`. While it raises DiskFullError, release ever larger pieces of the reserve, and call it again."""
     while True:
         try:
@@ -69,6 +70,7 @@ class SegmentAllocator:
     def __init__(self, disk: Disk, reserve_bytes: int) -> None:
         self._disk = disk
         self._reserve_bytes = reserve_bytes
+        # The next segment's file, if it is being created in advance.
         self._preparation: Preallocation | None = None
         # This is set when space runs out, and cleared once both the reserve file and a normal segment fit again.
         self.is_full = not try_refill_reserve(disk, reserve_bytes)
@@ -92,7 +94,8 @@ class SegmentAllocator:
     def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preallocation]:
         """Return the zeroed file for the next segment. On a full disk, make a smaller one from the reserve file.
 
-        Raises DiskFullError if even the reserve cannot provide `size_min` bytes.
+        The Preallocation that made the file is returned too, so that the caller can cancel it or ask whether the
+        file's name is durable. Raises DiskFullError if even the reserve cannot provide `size_min` bytes.
         """
         with suppress(DiskFullError):
             return self._take_ordinary(name, max(size, size_min))
@@ -107,7 +110,7 @@ class SegmentAllocator:
             with suppress(DiskFullError):
                 return preparation.take(), preparation
             # Free more of the reserve and retry: file system overhead or another program took some of the space.
-            release_bytes = piece_bytes + 1
+            release_bytes = piece_bytes + 1  # At least one byte, so that the loop ends even with a tiny reserve.
         raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
 
     def cancel(self) -> None:
@@ -116,9 +119,11 @@ class SegmentAllocator:
             self._preparation = None
 
     def _has_space(self, size: int) -> bool:
+        """Refill the reserve, and return whether it has its full size and `size` more bytes are free."""
         return try_refill_reserve(self._disk, self._reserve_bytes) and self._disk.free_bytes() >= size
 
     def _take_ordinary(self, name: str, size: int) -> tuple[DiskFile, Preallocation]:
+        """Do what `take` does, but raise DiskFullError instead of using the reserve. Success clears `is_full`."""
         preparation = self._preparation
         self._preparation = None
         if preparation is None:

@@ -1,12 +1,14 @@
 """Runs the journal's fsyncs off the event loop, one at a time, and never after one has failed.
 
 `Journal.begin_sync` creates a `SyncJob`, which does not touch the journal's own state. `SyncThread` runs the job and
-reports the result on the loop.
+reports the result on the loop. A job syncs the journal's files (*segments*) that have new entries. It then records the
+last entry's index in the *mirror*, a small file of metadata by which a start notices lost entries
+(superblock_mirror.py).
 
 Every commit waits for an fsync on two nodes, and a Python thread must wait for the GIL both before and after that call.
 To avoid this delay, the thread runs compiled code if the extension is available. That code reads a request from one
-pipe, syncs a segment, writes and syncs the superblock's mirror, and writes the result to another pipe. A job that
-covers a new segment runs in Python.
+pipe, syncs a segment, writes and syncs the mirror, and writes the result to another pipe. A job that covers a new
+segment runs in Python.
 """
 
 import asyncio
@@ -160,7 +162,7 @@ class SyncThread:
         # This lock guards the pipes against `stop`, which runs in another thread.
         self._lock = threading.Lock()
         self._is_compiled = native.IS_COMPILED
-        # True until the compiled code has been told to end.
+        # True while the pipes to the compiled code are in use, which is until that code has been told to end.
         self._has_pipes = self._is_compiled
         if self._has_pipes:
             self._requests_read_fd, self._requests_write_fd = os.pipe()
@@ -211,6 +213,7 @@ class SyncThread:
         return job.end_compiled(step, error_number)
 
     def _report(self) -> None:
+        """Pass the outcome of the job that compiled code has run to `done`, unless `_wait` has taken it already."""
         if (job := self._compiled_job) is not None:
             self._done(job, self._take_outcome(job))
 
@@ -225,6 +228,7 @@ class SyncThread:
     def _run(self) -> None:
         while True:
             if self._is_compiled:
+                # This call serves requests from the pipe until it reads _RETURN_TO_PYTHON.
                 native.syncing.serve_syncs(self._requests_read_fd, self._outcomes_write_fd)
             if (job := self._jobs.get()) is None:
                 return

@@ -1,9 +1,9 @@
 """The hard state: the term and vote that a Raft node must never forget (Raft paper, figure 2), in one small file.
 
-The file also stores the bootstrap id, the first configuration, and two things that help to detect lost data:
+The file also stores the bootstrap id, the cluster's first members, and two things that help to detect lost data:
 - The *incarnation* is a random id of this data directory. Peers use it to notice that a node has a new directory, and
   so has forgotten its votes and acknowledgements.
-- The *watermarks* say how far each peer's disk is known to have come, which reveals a disk that was rolled back.
+- The *watermarks* are the highest term and log index seen on each peer's disk. They reveal a disk that was rolled back.
 
 The file is always replaced as a whole, and is saved before any message of a new term is sent. An unreadable file is an
 error and never means "no vote", or the node could vote twice in a term. The file may be missing only while the journal
@@ -60,7 +60,8 @@ class HardStateFile:
     def __init__(self, disk: Disk, body: _Body, draw: Callable[[], int]) -> None:
         self._disk = disk
         self._body = body
-        self._draw = draw
+        self._draw = draw  # Returns a new random incarnation.
+        # The error of a save that left the file in doubt. Once this is set, all saves fail.
         self._failure: StorageError | None = None
 
     @property
@@ -226,6 +227,7 @@ def _damaged(reason: str) -> CorruptionError:
 
 
 def _journal_has_entries(disk: Disk) -> bool:
+    """Return whether any file of the journal has a first record, judging by bytes other than zero at its place."""
     for name in disk.list("journal"):
         if segment_number(name) is not None:
             file = disk.open(f"journal/{name}")

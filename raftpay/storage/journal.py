@@ -88,11 +88,11 @@ class Journal:
         self._segments = segments  # The segment files, oldest first. There is at least one.
         self._active = segments[-1]  # The segment to which entries are appended.
         self._allocator = SegmentAllocator(disk, options.reserve_bytes)
-        self._fsync_guard = SyncGate()  # Lets one fsync run at a time, and remembers the first that failed.
+        self._sync_gate = SyncGate()  # Lets one fsync run at a time, and remembers the first that failed.
         self._failure: StorageError | None = None  # Once this is set, the journal refuses all writes (rule 3).
         self._jobs: list[SyncJob] = []  # The fsync jobs that have begun and are not completed yet.
-        self._retired: list[DiskFile] = []  # Deleted files that stay open while an fsync job may use them.
-        self._obsolete: list[DiskFile] = []  # Compacted segments that have yet to be deleted.
+        self._retired: list[DiskFile] = []  # Files that a truncation deleted. They stay open for running fsync jobs.
+        self._obsolete: list[DiskFile] = []  # Files that a compaction or reset dropped, and that are yet to be deleted.
         self._deletion_waits: list[Callable[[], None]] = []  # Each waits for the end of one background deletion.
         self._prepare_at_offset = self._active.size // 2  # Preallocate the next segment once writes get this far.
         self.first_index = segments[0].first_index
@@ -103,10 +103,10 @@ class Journal:
         self.synced_index = self.last_index
         # The highest commit index that this node has known, even before a restart.
         self.committed_index = min(superblock.current.committed_index, self.last_index)
-        # The same, as far as it would survive a power failure.
+        # The highest commit index that is saved durably, and so would survive a power failure.
         self._durable_committed_index = self.committed_index
         self._cache = PayloadCache(self.last_index + 1, options.cache_bytes)
-        self.recovery = JournalRecovery()
+        self.recovery = JournalRecovery()  # What `open` found and repaired.
 
     @classmethod
     def open(cls, disk: Disk, options: JournalOptions | None = None) -> Self:
@@ -179,7 +179,7 @@ class Journal:
     def begin_sync(self, *, saves_commit: bool = False) -> SyncJob | None:
         """Return a job that fsyncs the unsynced entries, or None if there are none.
 
-        With `saves_commit`, a commit index that is not durable yet is reason enough for a job.
+        With `saves_commit`, a job is also returned if all entries are synced but the commit index is not durable yet.
         Run the job in any thread, and then call `complete_sync`.
         """
         self._check_writable()
@@ -191,7 +191,7 @@ class Journal:
         while position > 0 and self._segments[position].first_index > self.synced_index + 1:
             position -= 1
         mirror_write = self._superblock.prepare_mirror_write(**self._fields_synced_to(self.last_index))
-        job = SyncJob(self._disk, self._fsync_guard, self._segments[position:], mirror_write)
+        job = SyncJob(self._disk, self._sync_gate, self._segments[position:], mirror_write)
         self._jobs.append(job)
         return job
 
@@ -202,9 +202,9 @@ class Journal:
         """
         self._jobs.remove(job)
         if self._retired or self._obsolete:
-            self._close_retired()
+            self._release_removed_files()
         if not job.is_done and self._failure is None:
-            self._failure = self._fsync_guard.failure or StorageError("a sync of the journal was given up")
+            self._failure = self._sync_gate.failure or StorageError("a sync of the journal was given up")
         self._check_writable()
         if job.syncs_folder:
             for segment in job.segments:
@@ -239,7 +239,7 @@ class Journal:
     def record_commit(self, index: int) -> None:
         """Record that the entries up to `index` are committed. The next sync saves that.
 
-        If no sync is due, the index is written at once without one, so that it at least survives a killed process.
+        If no sync is due, the index is written at once but not synced, so that it at least survives a killed process.
         """
         if index > self.committed_index:
             self.committed_index = index
@@ -261,7 +261,7 @@ class Journal:
             raise StorageError(f"the journal accepts nothing more after an error: {self._failure}")
 
     def _store(self, store: Callable[..., None], **changes: int) -> None:
-        """Change fields of the superblock with `store`, which is one of its methods."""
+        """Change fields of the superblock by calling `store`, a method of `Superblock`. A failure stops all writes."""
         self._check_writable()
         try:
             store(**changes)
@@ -299,7 +299,10 @@ class Journal:
         self._allocator.prepare(name, self._next_size(), is_filled=is_worth_filling)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
-        """Start writing to the next segment. A DiskFullError leaves the journal unchanged."""
+        """Start the next segment at entry `index`, with room for a record of `needed_bytes`.
+
+        A DiskFullError leaves the journal unchanged.
+        """
         header = SegmentHeader(
             cluster=self._superblock.current.cluster,
             number=self._active.number + 1,
@@ -334,13 +337,14 @@ class Journal:
         """Make the active segment's file name durable. Any failure is final, even one for a full disk."""
         try:
             self._disk.fsync_folder("journal")
-            self._failure = self._fsync_guard.failure  # This fsync proves nothing if an earlier one has failed.
+            self._failure = self._sync_gate.failure  # This fsync proves nothing if an earlier one has failed.
         except StorageError as error:
             self._failure = error
         self._check_writable()
         self._active.is_name_durable = True
 
     def _erase_half_written(self, segment: JournalSegment, start: int, stop: int) -> None:
+        """Zero what a failed append may have left (rule 2). If that fails too, the journal refuses all later writes."""
         try:
             erase(segment.file, start, stop)
         except StorageError as error:
@@ -446,7 +450,7 @@ class Journal:
         if index == self.last_index + 1:
             return
         segment = self._segment_of(index)
-        with self._fsync_guard.exclusive():
+        with self._sync_gate.exclusive():
             try:
                 self._truncate(segment, index)
             except StorageError as error:
@@ -462,7 +466,7 @@ class Journal:
         self.synced_index = min(self.synced_index, self.last_index)
         for job in self._jobs:
             job.index = min(job.index, self.last_index)
-        self._close_retired()
+        self._release_removed_files()
 
     def _truncate(self, segment: JournalSegment, index: int) -> None:
         """Erase the entries from `index` on, after recording that in the superblock so that a restart can finish.
@@ -485,7 +489,7 @@ class Journal:
             other.is_name_durable = True
         erase(segment.file, start, stop)
         segment.file.fdatasync()
-        self._superblock.store_durably(truncate_segment=0, truncate_offset=0)
+        self._superblock.store_durably(truncate_segment=0, truncate_offset=0)  # 0 means that no truncation is pending.
 
     def _remove(self, segments: list[JournalSegment]) -> None:
         for segment in segments:
@@ -511,7 +515,7 @@ class Journal:
         self._store(self._superblock.store_durably, first_segment=self._segments[0].number)
         self._obsolete.extend(segment.file for segment in removed)
         self._cache.drop_before(self.first_index)
-        self._close_retired()
+        self._release_removed_files()
 
     def reset(self, index: int, term: int) -> None:
         """Durably discard all entries, and continue the log after the given index and term.
@@ -526,7 +530,7 @@ class Journal:
             first_index=index + 1,
             previous_term=term,
         )
-        with self._fsync_guard.exclusive():
+        with self._sync_gate.exclusive():
             try:
                 self._allocator.cancel()
                 self._create_reset_segment(header)
@@ -548,7 +552,7 @@ class Journal:
         self.cut_count += 1
         for job in self._jobs:
             job.index = min(job.index, index)
-        self._close_retired()
+        self._release_removed_files()
 
     def _create_reset_segment(self, header: SegmentHeader) -> None:
         """Durably create the empty segment that will replace the whole journal, under a temporary name."""
@@ -583,8 +587,11 @@ class Journal:
         )
         self._segments = [self._active]
 
-    def _close_retired(self) -> None:
-        """Close the files of removed segments, unless an fsync job is running that may still use their descriptors."""
+    def _release_removed_files(self) -> None:
+        """Close the `_retired` files, and have the `_obsolete` ones deleted in the background.
+
+        This does nothing while an fsync job is running, because the job may still use their descriptors.
+        """
         if self._jobs:
             return
         for file in self._retired:
@@ -641,6 +648,7 @@ class Journal:
         )
 
     def payload_in_memory(self, index: int) -> bytes | None:
+        """Return the entry's payload if it is cached, and None otherwise."""
         return self._cache.get(index)
 
     def length_of(self, index: int) -> int:
@@ -710,9 +718,9 @@ class Journal:
     def close(self) -> None:
         """Close the files without syncing. This waits for a running sync, and a job that has not started fails."""
         self._allocator.cancel()
-        with self._fsync_guard.exclusive():
+        with self._sync_gate.exclusive():
             self._jobs.clear()
-            self._close_retired()
+            self._release_removed_files()
             for segment in self._segments:
                 segment.file.close()
             self._superblock.close()

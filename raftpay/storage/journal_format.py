@@ -1,5 +1,8 @@
 """Encodes and decodes the journal's bytes: records, segment headers and superblock slots. It does no I/O.
 
+A *record* stores one log entry. A *segment* is a file with a header and then records. A *superblock slot* is one copy
+of the journal's metadata.
+
 All numbers are little-endian. Indexes, terms, offsets and sizes have 64 bits; only the length of a payload has 32.
 
 A record starts at a multiple of 8 in the file, after the previous one:
@@ -46,13 +49,15 @@ RECORD_HEADER_BYTES: Final = _RECORD.size
 
 SEGMENT_HEADER_BYTES: Final = SECTOR_BYTES
 _SEGMENT_MAGIC = b"raftpayJ"
+# The magic, the format version, and the fields of `SegmentHeader` in their order. A crc follows.
 _SEGMENT = struct.Struct("<8sIQQQQ")
 
 SUPERBLOCK_SLOT_BYTES: Final = 4096
 _SUPERBLOCK_MAGIC = b"raftpayM"
+# The magic, the format version, and the fields of `SuperblockSlot` up to `truncate_offset`. A crc follows.
 _SUPERBLOCK = struct.Struct("<8sIQQIQQQQ")
 _U64 = struct.Struct("<Q")
-_TERM_AND_VOTE = struct.Struct("<QQ")
+_TERM_AND_VOTE = struct.Struct("<QQ")  # A slot's `synced_term` and `vote_progress`.
 
 
 def cluster_hash(cluster_id: str) -> int:
@@ -140,7 +145,10 @@ class RecordRun:
 
 
 def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> RecordRun:
-    """Scan a segment's records up to the first one whose crc, index or term is wrong."""
+    """Scan a segment's records up to the first one whose crc, index or term is wrong.
+
+    `data` is the whole file. Its first record must have the index `next_index`, and a term of at least `last_term`.
+    """
     view = memoryview(data)
     size = len(data)
     position = SEGMENT_HEADER_BYTES
@@ -260,7 +268,10 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
 
 
 def try_read_superblock_slot(data: bytes, name: str, cluster: int) -> SuperblockSlot | None:
-    """Decode a slot of the file `name`. Raises FormatVersionError, or DataDirectoryError for another cluster's."""
+    """Decode a slot of the file `name`, or return None if the slot is empty or corrupt.
+
+    Raises FormatVersionError, or DataDirectoryError for another cluster's slot.
+    """
     if (decoded := decode_superblock_slot(data)) is None:
         return None
     version, slot = decoded

@@ -1,4 +1,11 @@
-"""Tells a data directory that has lost its journal from a new or restored one, which has never had one."""
+"""Keeps a node that has lost its journal from starting as if its log were empty.
+
+Opening a missing journal creates an empty one. That is right for a new or restored data directory, which never had a
+journal, but any other node would forget entries that it has acknowledged. So `check_has_journal` runs first.
+
+It relies on three files. The *superblock* has the journal's metadata, and lies in the journal's folder. Its *mirror* is
+a copy outside that folder. The *hard state* has the node's term and vote.
+"""
 
 from contextlib import closing
 
@@ -15,13 +22,13 @@ from raftpay.storage.superblock_mirror import MIRROR_NAME
 def check_has_journal(disk: Disk, cluster_id: str) -> None:
     """Raise CorruptionError if a node has lost its journal, and cannot tell which entries it had.
 
-    The superblock's mirror lies outside the journal's folder, and records the last synced entry. A loss passes here if
-    that mirror is up to date: opening the journal then reports the missing entries, and peers can supply them.
+    The mirror records the last synced entry. If it is up to date, a lost journal raises nothing here: opening the
+    journal then reports the missing entries, and peers can supply them.
     """
     if not disk.exists(HARD_STATE_NAME):
-        return
+        return  # The directory is new, or else `HardStateFile.open` judges the missing file.
     superblock = Superblock.open(disk, cluster_hash(cluster_id))  # A lost superblock is made anew from its mirror.
-    if superblock is None:
+    if superblock is None:  # Neither the superblock nor its mirror has any metadata.
         if _has_run(disk, cluster_id):
             problem = f"{SUPERBLOCK_NAME} is missing or empty, but this node had a journal"
             raise CorruptionError(problem, advice=REBUILD_ADVICE)
@@ -30,6 +37,7 @@ def check_has_journal(disk: Disk, cluster_id: str) -> None:
         metadata = superblock.current
     has_only_superblock = [f"journal/{name}" for name in disk.list("journal")] == [SUPERBLOCK_NAME]
     has_lost_entries = metadata.synced_index > 0 and has_only_superblock
+    # `vote_progress` is the term and vote as one number that only rises. It is 0 if none was recorded.
     has_recorded_term = metadata.vote_progress > 0
     if not has_lost_entries or not has_recorded_term:
         return
@@ -45,6 +53,7 @@ def _has_run(disk: Disk, cluster_id: str) -> bool:
     hard_state = HardStateFile.open(disk, cluster_id)
     if hard_state.has_met_peers:
         return True
-    # Releases up to 0.6.0 did not record each first meeting. A restored directory has the term of its snapshot.
+    # Releases up to 0.6.0 did not always record that the node had met a peer, so look at the term too. A new directory
+    # has term 0, and a restored one has the term of its snapshot. Only a node that has run can have a higher term.
     snapshot = SnapshotStore.open(disk, cluster_id).newest
     return hard_state.term > (0 if snapshot is None else snapshot.term)

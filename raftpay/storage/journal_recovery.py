@@ -16,6 +16,9 @@ or wrong. The *superblock* is the journal's file of metadata, and its *mirror* i
 4. The superblock also has the term of its last synced entry. If the journal has another term there, it is an older
    version, from before a truncation.
 
+For example, entry 8 has a wrong crc and ends in zeros. If the journal is known to be synced up to entry 7, entry 8 is a
+torn tail and is erased. If it is known to be synced up to entry 8 or further, opening raises CorruptionError.
+
 No entry is acknowledged before the superblock's mirror durably records it, so a torn tail has no acknowledged entry.
 """
 
@@ -102,9 +105,9 @@ def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], J
 class _Fault:
     """Describes the first place at which the journal is missing or wrong."""
 
-    name: str
-    offset: int
-    index: int
+    name: str  # The segment's file.
+    offset: int  # The byte in that file, or 0 if the file or its header is at fault.
+    index: int  # The entry that should be there.
     reason: str
     is_torn: bool  # True if an interrupted write can explain the fault, as opposed to corruption.
     is_file_missing: bool = False
@@ -117,8 +120,9 @@ class _Scan:
         self.disk = disk
         self.superblock = superblock
         self.recovery = JournalRecovery()
-        self.files: list[DiskFile] = []
+        self.files: list[DiskFile] = []  # All segment files that were opened, including those that are not kept.
         self.segments: list[JournalSegment] = []
+        # The last entry that is known to have been synced. The records that are read may raise it.
         self.durable_index = superblock.current.synced_index
         self.fault: _Fault | None = None
         # Describes an entry that was found in the wrong place, which proves a misdirected write.
@@ -344,6 +348,7 @@ class _Scan:
             self.superblock.store_durably(synced_index=last_index, synced_term=self.segments[-1].last_term)
 
     def close(self, kept: Sequence[JournalSegment] = ()) -> None:
+        """Close all files that the scan has opened, except those of the `kept` segments."""
         kept_files = [segment.file for segment in kept]
         for file in self.files:
             if file not in kept_files:

@@ -1,7 +1,10 @@
 """Reads what is left of a damaged journal, says which entries it lacks, and writes it anew once peers have given them.
 
-The new journal must have every entry that this node may have acknowledged, or its vote could elect a leader without
-one. So the end of the log is judged as in journal_recovery.py: only an unsynced, interrupted write is dropped.
+replica/start_repair.py uses this when a node cannot start. It asks for the `gaps`, passes the peers' entries to `fill`,
+and finally calls `write`. The journal's files are called *segments*, and the *superblock* is its file of metadata.
+
+The new journal must have every entry that this node may have acknowledged. Otherwise its vote could elect a leader that
+lacks such an entry. So, as in journal_recovery.py, only an unsynced, interrupted write is dropped from the log's end.
 
 An index and a term identify an entry on every node (Raft paper 5.3). A damaged entry may have lost its term too. Say
 entry 5 is lost, entry 4 has term 2, and entry 6 has term 3. Then entry 5 may have either term. It is taken only from a
@@ -84,6 +87,7 @@ class SalvagedJournal:
     """The records of a journal that have an intact header, in memory. Create it after `Journal.open` was tried.
 
     It has the methods of `Journal` that are needed to find the members, and to serve entries to peers.
+    If the journal cannot be salvaged, `is_usable` is False and there are no records.
     """
 
     first_index = 1
@@ -91,18 +95,19 @@ class SalvagedJournal:
     def __init__(self, disk: Disk, cluster: int) -> None:
         self._disk = disk
         self._cluster = cluster
-        self._records: dict[int, _Record] = {}
-        self._segments: dict[int, bytes] = {}
+        self._records: dict[int, _Record] = {}  # By log index.
+        self._segments: dict[int, bytes] = {}  # The content of each segment's file, by its number.
         # The number of each segment with an intact header, by its first index.
         self._segment_starts: dict[int, int] = {}
         # The term of the entry just before each of these segments, by that entry's index.
         self._terms_before_segments: dict[int, int] = {}
         self._salt = 0
+        # The last entry that is known to have been synced, according to the superblock or to any record's header.
         self._synced_index = 0
-        # The node's term and vote by the superblock: twice the term, plus 1 after a vote in that term.
+        # The node's term and vote according to the superblock: twice the term, plus 1 after a vote in that term.
         self.vote_progress = 0
         self.committed_index = 0
-        # The last synced entry by the superblock. Releases up to 0.6.0 leave its term at 0.
+        # The last synced entry according to the superblock alone. Releases up to 0.6.0 leave its term at 0.
         self.last_synced = EntryId(log_index=0, term=0)
         # The number of entries that have come from peers.
         self.filled_count = 0
@@ -133,6 +138,7 @@ class SalvagedJournal:
         return superblock
 
     def _read(self) -> None:
+        """Load the superblock and all segments. Raises CorruptionError if the journal cannot be salvaged."""
         with closing(self._open_superblock()) as superblock:
             slot = superblock.current
         self._salt = slot.salt
@@ -144,7 +150,7 @@ class SalvagedJournal:
             raise CorruptionError("a truncation could not be completed")
         numbers = [number for name in self._disk.list("journal") if (number := segment_number(name))]
         for number in sorted(number for number in numbers if number >= slot.first_segment):
-            data = _read_readable(self._disk, segment_name(number))
+            data = _read_despite_bad_sectors(self._disk, segment_name(number))
             self._segments[number] = data
             with suppress(CorruptionError):
                 self._read_segment_header(number, data)
@@ -214,6 +220,7 @@ class SalvagedJournal:
         return entries
 
     def intact_entries_after(self, snapshot: EntryId) -> Iterator[Entry]:
+        """Yield this disk's entries after a snapshot, skipping gaps. A log that conflicts with it yields nothing."""
         if self._conflicts_with(snapshot):
             return
         for index in self._surviving_indexes:
@@ -227,7 +234,10 @@ class SalvagedJournal:
     # ---- filling the gaps
 
     def gaps(self, snapshot: EntryId, current_term: int) -> Iterator[Gap]:
-        """Yield the lacking entries after a snapshot, in order. Each is yielded again until `fill` has taken it."""
+        """Yield the lacking entries after a snapshot, in order. Each is yielded again until `fill` has taken it.
+
+        `snapshot` is the snapshot's last entry. If the log's end is lost, its witness must be of `current_term`.
+        """
         if self._conflicts_with(snapshot):
             return
         before = snapshot
@@ -259,7 +269,11 @@ class SalvagedJournal:
         return EntryId(log_index=next_index, term=self._records[next_index].term)
 
     def _gap_after(self, before: EntryId, current_term: int) -> Gap:
-        """Describe the lacking entry that follows the entry `before`."""
+        """Describe the lacking entry that follows the entry `before`.
+
+        Its term lies between those of `before` and of a `later` entry, which is the usual witness. `before` is a
+        witness too where `later` alone does not show that the peer's log continues this one.
+        """
         index = before.log_index + 1
         if (term := self.term_at(index)) is not None:
             return Gap(index=index, terms=range(term, term + 1))  # Only its payload is damaged.
@@ -300,7 +314,10 @@ class SalvagedJournal:
         return is_last_in_segment and self._segment_starts.get(next_index) == span.number + 1
 
     def _ends_before(self, index: int) -> bool:
-        """Return whether an entry that is not intact was never written, or only by an interrupted, unsynced write."""
+        """Return whether the log ends before entry `index`, which is not intact, so that no peer need supply it.
+
+        That is so if the entry was never written, or only by an interrupted, unsynced write.
+        """
         if index <= self._synced_index:
             return False
         if (span := self._span_of(index)) is not None:
@@ -338,13 +355,14 @@ class SalvagedJournal:
         return numbers
 
     def _has_damaged_header(self, number: int, start: int) -> bool:
+        """Return whether segment `number` has a record header at `start` that was fully written, but is invalid."""
         data = self._segments.get(number, b"")
         stop = start + RECORD_HEADER_BYTES
         is_written = stop <= len(data) and not has_lost_sector(data, start, stop)
         return is_written and decode_header(data, start, self._salt) is None
 
     def fill(self, index: int, term: int, payload: bytes) -> bool:
-        """Take a peer's entry for a gap. Return False if it does not fit between its neighbours."""
+        """Take a peer's entry for a gap. Return False if its size does not match the gap's space in the old file."""
         size = _record_bytes(len(payload))
         span = self._span_of(index) or self._span_after(index - 1, size)
         if span is not None:
@@ -438,6 +456,7 @@ def _record_bytes(payload_bytes: int) -> int:
 
 def _records_max(data: bytes) -> int:
     """Return the most records that these damaged bytes can have been."""
+    # Trust the first length field if it accounts for exactly these bytes. Otherwise assume records without payloads.
     is_one_record = _record_bytes(unchecked_length(data)) == padded(len(data))
     return 1 if is_one_record else ceil(len(data) / RECORD_HEADER_BYTES)
 
@@ -452,7 +471,7 @@ def _are_adjacent(first: _Span | None, second: _Span | None) -> bool:
     return (first.number, first.stop) == (second.number, second.start)
 
 
-def _read_readable(disk: Disk, name: str) -> bytes:
+def _read_despite_bad_sectors(disk: Disk, name: str) -> bytes:
     """Read a whole file, with _UNREADABLE in place of each sector that the disk cannot read."""
     with suppress(UnreadableError):
         return read_whole(disk, name)

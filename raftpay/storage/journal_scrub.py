@@ -21,7 +21,7 @@ class ExpectedSegment:
 
     name: str
     header: SegmentHeader
-    salt: int
+    salt: int  # The journal's random number that seeds the crcs of its records.
     # The file offset and the term of each entry, from the header's `first_index` on.
     offsets: "array[int]"
     terms: "array[int]"
@@ -33,6 +33,8 @@ class ExpectedSegment:
 
 @dataclass(slots=True)
 class SegmentDamage:
+    """What `check_segment` has found wrong in one segment. It is falsy if the segment is intact."""
+
     # The indexes of the corrupt entries.
     entries: list[int] = field(default_factory=list)
     has_bad_header: bool = False
@@ -66,7 +68,7 @@ def check_segment(expected: ExpectedSegment, open_file: OpenFile, damage: Segmen
             yield
             # Take at least one entry, even if it is larger than a step.
             last = max(index, segment.last_fitting(index, segment.last_index, STEP_BYTES))
-            damage.entries += _damaged(segment, index, last)
+            damage.entries += _corrupt_indexes(segment, index, last)
             index = last + 1
         if not expected.is_finished:
             return
@@ -87,7 +89,7 @@ def _has_header(file: DiskFile, expected: ExpectedSegment) -> bool:
         return False
 
 
-def _damaged(segment: JournalSegment, first: int, last: int) -> list[int]:
+def _corrupt_indexes(segment: JournalSegment, first: int, last: int) -> list[int]:
     """Return the indexes of the corrupt entries in a range. Single entries are read only if the whole range fails."""
     if _is_intact(segment, first, last):
         return []

@@ -1,19 +1,20 @@
 """Small marker files in a node's data directory, which record facts that must survive a restart but are not replicated.
 
 - `wrong-books` says that the node's ledger diverged from the majority's. Its files are intact, so without the marker
-  the next start would serve the same wrong ledger until the next comparison.
+  the next start would serve the same wrong ledger until the nodes next compare their digests.
 - `restored-to` is left by a point-in-time restore, and tells `raftpay reconcile` that later payments were left out on
   purpose. `recovered` is left by `raftpay recover`. A node with either file does not act as a standby. A node rebuilt
   from its peers lacks both, because adding them to the replicated state would break older releases.
 - `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up, so that `raftpay open` can
   check that they are down. Backups of format 1 name those nodes only inside their encrypted objects.
 - `synchronous-origin` is left by a restore from a synchronous backup. Only such a ledger may keep its lineage when it
-  is opened, because one that was recovered from disks may have other last entries than the backup.
+  is opened, because a ledger that was recovered from disks may end with other entries than the backup does.
 - `standby-source` and `backup.identity` make a node a standby although its cluster file has no [standby] section.
-  `raftpay standby rejoin` writes them, because a node must not edit that file. They count only while the [backup]
-  section names the same target.
-- `history-source` and `history.identity` are left by a lazy restore. They have the URL of the backup from which the
-  node fetches its history, and the key that decrypts it. The node removes them when it has all history.
+  They have the backup target to follow, and the key that decrypts it. `raftpay standby rejoin` writes them, because a
+  node must not edit the cluster file. They count only while the [backup] section names the same target.
+- `history-source` and `history.identity` are left by a lazy restore, which lets a node start before it has its sealed
+  history. They have the URL of the backup from which the node fetches that history, and the key that decrypts it. The
+  node removes them when it has all history.
 - `leased-targets` lists the backup targets in which this node might have a lease, one URL per line (failover/fence.py).
 - `scrub-position` has the number of the segment of history that an unfinished scrub has reached.
 """
@@ -138,7 +139,7 @@ HISTORY_KEY_NAME: Final = "history.identity"
 
 def save_history_source(disk: Disk, url: str, key: bytes) -> None:
     """Record where the missing history is. `key` is the content of a key file, or b"" if there is no encryption."""
-    # Stores ignore a query, and a user may have put credentials there.
+    # Cut off the URL's query and fragment. Backup stores ignore them, and a user may have put credentials there.
     save_durably(disk, HISTORY_SOURCE_NAME, f"{re.split('[?#]', url)[0]}\n".encode())
     if key:
         save_durably(disk, HISTORY_KEY_NAME, key)
@@ -174,7 +175,10 @@ LEASED_TARGETS_NAME: Final = "leased-targets"
 
 
 def record_leased_target(disk: Disk, url: str) -> list[str]:
-    """Add `url`, unless it is "", to the backup targets where this node has a lease. Return the other ones."""
+    """Record that this node has a lease in the backup target `url`, and return all other recorded targets.
+
+    A node that uses no lease passes "", which records nothing.
+    """
     targets = _read_leased_targets(disk)
     if url and url not in targets:
         _write_leased_targets(disk, [*targets, url])

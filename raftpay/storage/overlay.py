@@ -47,7 +47,7 @@ class OverlayFile:
         return self._file.pread(size, offset)
 
     def pwrite(self, data: bytes, offset: int) -> None:
-        written = self._whole()
+        written = self._content_in_memory()
         if len(written) < offset:
             written.extend(bytes(offset - len(written)))
         written[offset : offset + len(data)] = data
@@ -56,12 +56,12 @@ class OverlayFile:
         """Do nothing, because an overlay file is never written to disk."""
 
     def preallocate(self, size: int) -> None:
-        written = self._whole()
+        written = self._content_in_memory()
         written.extend(bytes(max(0, size - len(written))))
 
     def truncate(self, size: int) -> None:
         self.preallocate(size)
-        del self._whole()[size:]
+        del self._content_in_memory()[size:]
 
     def fdatasync(self) -> None:
         """Do nothing, because an overlay file is never durable."""
@@ -77,7 +77,8 @@ class OverlayFile:
         if self._file is not None:
             self._file.close()
 
-    def _whole(self) -> bytearray:
+    def _content_in_memory(self) -> bytearray:
+        """Return the file's bytes for changing them. The first call copies the real file into memory."""
         if self._content.written is None:
             self._content.written = bytearray(self.pread(self.size(), 0))
         return self._content.written
@@ -89,8 +90,8 @@ def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
 
 # `keep_open` leaves half of the usual limit of 1,024 descriptors to the rest of the process.
 _KEPT_OPEN_MAX: Final = 512
-# The disks of this process that keep files open, oldest first. They share that number of descriptors.
-_keeping_open: Final["weakref.WeakKeyDictionary[OverlayDisk, None]"] = weakref.WeakKeyDictionary()
+# The disks on which `keep_open` was called, oldest first, as an ordered set. Together they get _KEPT_OPEN_MAX files.
+_disks_with_open_files: Final["weakref.WeakKeyDictionary[OverlayDisk, None]"] = weakref.WeakKeyDictionary()
 
 
 class OverlayDisk:
@@ -101,24 +102,26 @@ class OverlayDisk:
         self._real = RealDisk(root)
         # The content of each file that was opened or created, by name. None marks a removed file.
         self._contents: dict[str, _Content | None] = {}
+        # The real files that `keep_open` has opened, by name.
         self._kept_open: dict[str, RealFile] = {}
 
     def keep_open(self, names: Iterable[str]) -> None:
         """Keep these real files readable, even if a running node removes them.
 
-        If descriptors run short, earlier disks give up theirs, because a process loads one directory after the other.
+        Names beyond _KEPT_OPEN_MAX are ignored. To stay within that limit, other overlay disks close their files,
+        oldest first. A process loads one directory after the other, so it is done with the earlier ones.
         """
         wanted = [name for name in dict.fromkeys(names) if name not in self._kept_open]
         del wanted[_KEPT_OPEN_MAX - len(self._kept_open) :]
-        if self not in _keeping_open:
-            _keeping_open[self] = None
+        if self not in _disks_with_open_files:
+            _disks_with_open_files[self] = None
             weakref.finalize(self, _close_all, self._kept_open)
-        kept = [disk._kept_open for disk in list(_keeping_open)]
+        kept = [disk._kept_open for disk in list(_disks_with_open_files)]
         for files in kept:
             if files is not self._kept_open and sum(map(len, kept)) + len(wanted) > _KEPT_OPEN_MAX:
                 _close_all(files)
         for name in wanted:
-            # Whoever needs a file that cannot be opened will get the same error.
+            # Ignore a file that cannot be opened. A caller that needs it gets the same error from `open`.
             with suppress(StorageError):
                 self._kept_open[name] = self._open_real(name)
 
@@ -234,19 +237,25 @@ class SpillDisk:
     def __init__(self, disk: Disk) -> None:
         self.disk = disk
         self.is_spilling = True
+        # The files that are only in memory, by name.
         self._files: dict[str, OverlayFile] = {}
-        self._unmade: set[str] = set()
+        # The folders for which the disk had no space. They are created before the next file on the disk.
+        self._uncreated_folders: set[str] = set()
 
     def write_back(self) -> Steps:
-        """Move the files that are in memory to the disk. After a DiskFullError, this may be called again."""
+        """Move the files that are in memory to the disk. After a DiskFullError, this may be called again.
+
+        `is_spilling` must be false by now, so that the copies are created on the disk. Renaming a copy into place then
+        drops the file from memory.
+        """
         for name in sorted(self._files):
             if (file := self._files.get(name)) is not None:
                 if self.disk.free_bytes() < 2 * file.size():
                     raise DiskFullError(f"{name}: no space for its {file.size()} bytes")
                 # Avoid the usual temporary name, because a repair of the same file may be using it.
-                aside = temporary_name(f"{name}.spilled")
-                run_steps(write_file(self, aside, read_parts(self, name)))
-                put_in_place(self, aside, name)
+                staging_name = temporary_name(f"{name}.spilled")
+                run_steps(write_file(self, staging_name, read_parts(self, name)))
+                put_in_place(self, staging_name, name)
             yield
 
     def open(self, name: str) -> DiskFile:
@@ -257,9 +266,9 @@ class SpillDisk:
 
     def create(self, name: str) -> DiskFile:
         if not self.is_spilling:
-            for folder in sorted(self._unmade):
+            for folder in sorted(self._uncreated_folders):
                 self.disk.make_folder(folder)
-                self._unmade.discard(folder)
+                self._uncreated_folders.discard(folder)
             return self.disk.create(name)
         if sum(file.size() for file in self._files.values()) > SPILLED_BYTES_MAX:
             raise DiskFullError(
@@ -279,7 +288,7 @@ class SpillDisk:
         try:
             self.disk.make_folder(folder)
         except DiskFullError:
-            self._unmade.add(folder)
+            self._uncreated_folders.add(folder)
 
     def rename(self, old: str, new: str) -> None:
         if (file := self._files.pop(old, None)) is not None:
@@ -294,7 +303,7 @@ class SpillDisk:
             self.disk.remove(name)
 
     def fsync_folder(self, folder: str = "") -> None:
-        if folder not in self._unmade:
+        if folder not in self._uncreated_folders:
             self.disk.fsync_folder(folder)
 
     def free_bytes(self) -> int:

@@ -28,9 +28,9 @@ def inherit_owner_below(folder: Path) -> None:
         owner = folder.stat()
         if owner.st_uid == 0:
             return
-        for _, _, names, parent in os.fwalk(folder):
+        for _, _, names, parent_fd in os.fwalk(folder):
             for name in names:
-                os.chown(name, owner.st_uid, owner.st_gid, dir_fd=parent, follow_symlinks=False)
+                os.chown(name, owner.st_uid, owner.st_gid, dir_fd=parent_fd, follow_symlinks=False)
 
 
 def open_or_create(path: Path, flags: int, mode: int = 0o600) -> int:

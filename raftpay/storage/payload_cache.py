@@ -10,7 +10,7 @@ class PayloadCache:
         self.first = first
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._payloads: dict[int, bytes] = {}
+        self._payloads: dict[int, bytes] = {}  # By log index.
 
     def add(self, index: int, payload: bytes) -> None:
         """Add the next entry's payload, and evict the oldest payloads if the cache is over its limit."""

@@ -1,6 +1,7 @@
 """One segment of the journal: a preallocated file of records, with an in-memory index of their positions.
 
-journal.py decides which segment is written and synced, and journal_recovery.py judges corrupt segments.
+A *record* stores one log entry, in the format of journal_format.py. journal.py decides which segment is written and
+synced, and journal_recovery.py judges corrupt segments.
 """
 
 from array import array
@@ -12,7 +13,7 @@ from raftpay.storage.disk import ZERO_SLICE_BYTES, Disk, DiskFile
 from raftpay.storage.journal_format import SEGMENT_HEADER_BYTES, SegmentHeader, decode_payload
 
 _ZEROS = bytes(ZERO_SLICE_BYTES)
-_SHORT_BYTES = 64 * 1024
+_SHORT_ENTRY_BYTES = 64 * 1024
 # `Journal.reset` writes its new first segment under this name, and renames it once the superblock refers to it.
 RESET_NAME = "journal/reset.tmp"
 
@@ -56,14 +57,15 @@ class JournalSegment:
         self.size = file.size()
         self.number = header.number
         self.first_index = header.first_index
-        self.previous_term = header.previous_term
+        self.previous_term = header.previous_term  # The term of the entry before `first_index`.
         # True if the file's directory entry is known to be durable.
         self.is_name_durable = is_name_durable
+        # The file offset and the term of each entry, from `first_index` on.
         self.offsets = array("Q")
         self.terms = array("Q")
         # The offset just after the last record. From here on the file has only zeros.
         self.end = SEGMENT_HEADER_BYTES
-        self._salt = salt
+        self._salt = salt  # The journal's random number that seeds the crcs of its records.
 
     @property
     def last_index(self) -> int:
@@ -77,7 +79,7 @@ class JournalSegment:
     @property
     def has_short_entries(self) -> bool:
         """Return whether the average entry is under 64 KiB. Only then is zero-filling the next segment worthwhile."""
-        return self.end < _SHORT_BYTES * len(self.offsets)
+        return self.end < _SHORT_ENTRY_BYTES * len(self.offsets)
 
     def offset_of(self, index: int) -> int:
         """Return the file offset at which an entry's record starts, or will start if it is the next entry."""

@@ -2,8 +2,9 @@
 
 The state machine gives the bytes their meaning, and the `raft` package decides when to take a snapshot. A file has a
 header, data blocks with a crc each, and a final crc of all the data. The header lists the immutable files that the
-state needs: history files and table files (table_files.py). To keep the header small, older history files are named in
-*list files*, and the header names those.
+state needs: files of sealed history, and *table files*, which hold the parts of a large ledger that many snapshots
+share (table_files.py). To keep the header small, older history files are named in *list files*, and the header names
+those. A file that is being fetched from a peer is called a *part* until it is verified and gets its real name.
 
 1. A snapshot is written under a temporary name, synced and renamed. Its folder is synced, and the file is read back.
    Only then does it become `newest`.
@@ -60,7 +61,10 @@ class StateFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OtherBytesError(CorruptionError):
-    """A fetched file of a segment has other bytes than a snapshot names. Its rows may be right all the same."""
+    """A fetched file of sealed history has another digest than the snapshot records.
+
+    Its rows may still be right, because nodes can compress the same rows differently.
+    """
 
 
 _decoder: Final = msgspec.msgpack.Decoder(list[StateFile])
@@ -117,7 +121,7 @@ def is_segment_file(name: str) -> bool:
 
 
 def has_summaries(files: Iterable[StateFile]) -> bool:
-    """Return whether a snapshot with these files describes its segments, so that it can be loaded without them."""
+    """Return whether these files include *summaries*, with which a snapshot can be loaded before its sealed history."""
     return any(file.name.endswith(SUMMARY_SUFFIX) for file in files)
 
 
@@ -146,7 +150,7 @@ OpenFile = Callable[[str], DiskFile]
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a snapshot by its cluster and by the index and term of the last entry that it includes."""
 
-    cluster: int
+    cluster: int  # A hash of the cluster's id.
     index: int
     term: int
     # The encoded cluster configuration at that entry.
@@ -203,7 +207,7 @@ def part_name(digest: bytes) -> str:
 
 
 def other_copy_name(name: str) -> str:
-    """Return the temporary name of a segment's fetched file whose rows have yet to be checked."""
+    """Return the name under which a fetched history file with an unexpected digest waits for a check of its rows."""
     return f"{FOLDER}/{name.rpartition('/')[2]}{_PART_SUFFIX}"
 
 
@@ -224,7 +228,7 @@ class SnapshotStore:
     tables: TableFolder = field(init=False)
     # True if some table files may have become obsolete since the last `sweep` began.
     is_sweep_due: bool = True
-    # How many readers are holding each snapshot, by name.
+    # How many readers are keeping each snapshot from being removed (see `holding`), by name.
     _held: Counter[str] = field(default_factory=Counter)
     # The table files that have been verified for the snapshot that is being fetched.
     _verified_tables: set[str] = field(default_factory=set)
@@ -270,9 +274,9 @@ class SnapshotStore:
     # ---- writing
 
     def write(self, header: SnapshotHeader, chunks: Iterable[bytes], written: SnapshotResult) -> Steps:
-        """Write a snapshot and verify it. The caller then registers it with `adopt`. Raises StorageError."""
+        """Write and verify a snapshot, and set `written.info` for the caller to `adopt`. Raises StorageError."""
         name = snapshot_name(header.index, header.term)
-        yield from write_file(self.disk, name, _blocks(header, chunks))
+        yield from write_file(self.disk, name, _encode_file(header, chunks))
         yield from self._verify(name, written)
 
     def header_of(self, part: str) -> SnapshotHeader:
@@ -306,7 +310,11 @@ class SnapshotStore:
         files += lacking.values()
 
     def receive(self, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
-        """Verify a fetched snapshot and rename it into place. If it is invalid, remove it and raise CorruptionError."""
+        """Verify a fetched snapshot, rename it into place, and set `written.info`.
+
+        If the file is invalid, or does not end with the entry of this index and term, it is removed and
+        CorruptionError is raised.
+        """
         self._verified_tables.clear()
         yield from self._sync_part(part)
         yield
@@ -328,16 +336,17 @@ class SnapshotStore:
         """Verify a fetched history file or table file, and rename it into place.
 
         If it is corrupt or unreadable, it is removed so that it is fetched again, and CorruptionError is raised. A
-        segment's file with other bytes is set aside instead (history/other_copies.py), and raises OtherBytesError.
+        Parquet file with an unexpected digest may still have the right rows. It is moved to `other_copy_name` for
+        history/other_copies.py to judge, and OtherBytesError is raised.
 
-        `keeps_own` is for a running node, which may have sealed the same file meanwhile. That file then stays, because
-        its bytes may differ from the peer's, and the node has recorded their digest.
+        With `keeps_own`, a history file that is already in place stays, and the fetched copy is removed. A running node
+        may have sealed the same file meanwhile, in other bytes than the peer, and has recorded the digest of its own.
         """
         yield from self._sync_part(part)
         problem = f"{wanted.name}: the fetched file differs from what the peer had announced"
         try:
             with closing(self.disk.open(part)) as file:
-                is_wanted = yield from _is_file(file, wanted)
+                is_wanted = yield from _has_size_and_digest(file, wanted)
             if not is_wanted and wanted.name.endswith(LIST_SUFFIX):
                 is_wanted = _read_list(self.disk, part, wanted) is not None
             if not is_wanted and not is_segment_file(wanted.name):
@@ -473,14 +482,14 @@ class SnapshotStore:
         """Yield the state's bytes from a snapshot, checking their crcs. Raises CorruptionError."""
         with closing(self.disk.open(info.name)) as file:
             _, offset = _read_header(file, info.name, self.cluster)
-            total = 0
+            total_crc = 0
             while True:
                 data, crc, offset = _read_block(file, info.name, offset)
                 if not data:
-                    if crc != total:
+                    if crc != total_crc:
                         raise _damaged(info.name, offset, "the crc of the whole file is wrong")
                     return
-                total = crc32c(data, total)
+                total_crc = crc32c(data, total_crc)
                 yield data
 
     def _verify_at_once(self, name: str) -> SnapshotInfo:
@@ -495,7 +504,7 @@ class SnapshotStore:
         with closing(open_file(name)) as file:
             header, offset = _read_header(file, name, self.cluster)
             digest = hashlib.sha256(file.pread(offset, 0))
-            total = 0
+            total_crc = 0
             start = offset
             while True:
                 yield
@@ -504,16 +513,16 @@ class SnapshotStore:
                 digest.update(data)
                 if not data:
                     break
-                total = crc32c(data, total)
+                total_crc = crc32c(data, total_crc)
                 start = offset
-            if crc != total:
+            if crc != total_crc:
                 raise _damaged(name, start, "the crc of the whole file is wrong")
             if file.size() != offset:
                 raise _damaged(name, offset, f"the file has {file.size()} bytes and should end here")
         written.info = SnapshotInfo(name, header, offset, digest.digest())
 
 
-def _is_file(file: DiskFile, known: StateFile) -> Generator[None, None, bool]:
+def _has_size_and_digest(file: DiskFile, known: StateFile) -> Generator[None, None, bool]:
     """Read the whole file in steps, and return whether it has the size and digest of `known`."""
     digest = hashlib.sha256()
     for offset in range(0, known.size_bytes, BLOCK_BYTES_MAX):
@@ -522,23 +531,24 @@ def _is_file(file: DiskFile, known: StateFile) -> Generator[None, None, bool]:
     return digest.digest() == known.digest and file.size() == known.size_bytes
 
 
-def _blocks(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[bytes]:
+def _encode_file(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the bytes of a snapshot file: the header, the data blocks and the end block."""
     tables = [(file.name.rpartition(".")[2], file.size_bytes, file.digest) for file in header.table_files]
     header = msgspec.structs.replace(header, files=[file for file in header.files if not is_table_file(file.name)])
     body = msgspec.msgpack.encode(_HeaderWithTables(header, tables) if tables else header)
     head = _HEAD.pack(_MAGIC, TABLES_FORMAT_VERSION if tables else FORMAT_VERSION, len(body))
     yield head + _CRC.pack(crc32c(body, crc32c(head))) + body
-    total = 0
+    total_crc = 0
     for chunk in chunks:
         for place in range(0, len(chunk), BLOCK_BYTES_MAX):
             data = chunk[place : place + BLOCK_BYTES_MAX]
-            total = crc32c(data, total)
+            total_crc = crc32c(data, total_crc)
             yield _BLOCK.pack(len(data), crc32c(data)) + data
-    yield _BLOCK.pack(0, total)
+    yield _BLOCK.pack(0, total_crc)
 
 
 def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeader, int]:
+    """Return a snapshot's verified header, and the offset of its first block."""
     head = file.pread(_HEAD.size + _CRC.size, 0)
     if len(head) < _HEAD.size + _CRC.size or not head.startswith(_MAGIC):
         raise _damaged(name, 0, "it does not begin like a snapshot")

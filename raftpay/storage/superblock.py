@@ -1,9 +1,11 @@
 """The journal's superblock: a small preallocated file (`journal/marks`) with three copies, or *slots*, of metadata.
 
-The metadata is the salt of the records' crcs, which segments are compacted away, any unfinished truncation, how far the
-journal was synced and committed, and the node's last vote. A mirror outside the folder has four more slots
-(superblock_mirror.py). The valid slot with the highest sequence number is current. Among equals, it is the one that has
-come furthest.
+Only the journal, with its recovery and repair, uses this module. The metadata is the random seed (*salt*) of the
+records' crcs, which of the journal's files (*segments*) are compacted away, any unfinished truncation, how far the
+journal was synced and committed, and the node's last vote.
+
+The *mirror*, a file outside the journal's folder, has four more slots (superblock_mirror.py). Of all valid slots, the
+one with the highest sequence number is current. Ties go to the higher synced index, then commit index, then vote.
 
 | method | writes | survives | raises the sequence number |
 | --- | --- | --- | --- |
@@ -31,7 +33,7 @@ from raftpay.storage.superblock_mirror import MIRROR_NAME, MirrorWrite, Superblo
 
 SUPERBLOCK_NAME = "journal/marks"
 _DURABLE_SLOTS: Final[tuple[int, int]] = (0, 1)
-_HINT_SLOT: Final = 2
+_UNSYNCED_SLOT: Final = 2
 _FILE_BYTES: Final = 3 * SUPERBLOCK_SLOT_BYTES
 
 
@@ -100,7 +102,7 @@ class Superblock:
         """Update these fields without an fsync, so that a power failure may lose the update."""
         self.current = replace(self.current, **changes)
         try:
-            self._write(_HINT_SLOT)
+            self._write(_UNSYNCED_SLOT)
         except DiskFullError:
             # The file is preallocated, so this happens only on copy-on-write file systems. The update is optional.
             return
@@ -114,12 +116,12 @@ class Superblock:
         self.mirror.store(self.current)
 
     def store_in_mirror(self, **changes: int) -> None:
-        """Raise these fields durably, with a single fsync."""
+        """Increase these fields durably, with a single fsync."""
         self.current = replace(self.current, **changes)
         self.mirror.store(self.current)
 
     def prepare_mirror_write(self, **changes: int) -> MirrorWrite:
-        """Return the write with which another thread can raise these fields durably."""
+        """Return the write with which another thread can increase these fields durably. `current` stays as it is."""
         return self.mirror.next_write(replace(self.current, **changes))
 
     def is_outdated(self, write: MirrorWrite) -> bool:
@@ -159,7 +161,10 @@ def _create_file(disk: Disk) -> DiskFile:
 
 
 def _read_slots(disk: Disk, cluster: int) -> dict[int, SuperblockSlot]:
-    """Return the valid slots by position. Raises CorruptionError if no interrupted write explains the others."""
+    """Return the valid slots by position.
+
+    Raises CorruptionError if both durable slots are damaged, because an interrupted write can damage only one.
+    """
     if not disk.exists(SUPERBLOCK_NAME):
         return {}
     with closing(disk.open(SUPERBLOCK_NAME)) as file:
@@ -177,8 +182,9 @@ def _read_slots(disk: Disk, cluster: int) -> dict[int, SuperblockSlot]:
 
 
 def _merge_newest(slots: list[SuperblockSlot]) -> SuperblockSlot:
+    """Return the newest slot, with the latest vote of any slot. Slots with different salts are from two journals."""
     if len({slot.salt for slot in slots}) > 1:
         raise CorruptionError(f"the folder journal is not the one that {MIRROR_NAME} describes", advice=REBUILD_ADVICE)
     newest = max(slots, key=attrgetter("recency"))
-    # A vote may have been stored during an fsync, whose slot is then the newest but lacks that vote.
+    # A vote may have been stored while an fsync job ran. The job's slot is then the newest, but lacks that vote.
     return replace(newest, vote_progress=max(slot.vote_progress for slot in slots))

@@ -1,12 +1,14 @@
 """The file `journal-marks`: a copy of the journal's superblock that is synced before anything is acknowledged.
 
-It records how far the journal and the hard state have come, and is stored apart from both. So a node notices if either
-of them has lost data, even if it is gone altogether or was replaced by an older version. If only the mirror is lost,
-no data is missing, and the mirror is written anew.
+The *superblock* is the journal's file of metadata (superblock.py), and this copy is its *mirror*. The mirror records
+the last synced entry and the node's latest term and vote, and is stored apart from the journal and the hard state file.
+So a node notices if either of those has lost data, even if it is gone altogether or was replaced by an older version.
+If only the mirror is lost, no data is missing, and the mirror is written anew.
 
-It has four slots of one page each. The fsync thread alternates between the first two, and the event loop between the
-other two. So a torn write never destroys the latest state. Releases up to 0.6.0 ignore the file. At each start they
-raise the superblock's sequence number, so that the mirror's slots count as outdated afterwards.
+The file has four *slots* of one page each, and each slot holds a whole copy of the metadata. The fsync thread
+alternates between the first two, and the event loop between the other two. So an interrupted write never destroys the
+latest state. Releases up to 0.6.0 ignore the file. At each start they raise the superblock's sequence number, so that
+the mirror's slots count as outdated afterwards.
 """
 
 from typing import Final
@@ -16,7 +18,7 @@ from msgspec import Struct
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
 from raftpay.storage.atomic_files import save_durably
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.disk_space import drawing_on_reserve
+from raftpay.storage.disk_space import write_using_reserve
 from raftpay.storage.journal_format import SUPERBLOCK_SLOT_BYTES, SuperblockSlot, try_read_superblock_slot
 
 MIRROR_NAME: Final = "journal-marks"
@@ -46,7 +48,8 @@ class SuperblockMirror:
         self._file: DiskFile | None = None
         if disk.exists(MIRROR_NAME):
             self._read(disk.open(MIRROR_NAME), cluster)
-        # The next write goes to the first slot of its list, which is the older one.
+        # Each writer has a list of its two positions, and writes next to the first. The event loop begins with a
+        # damaged slot or else the older one, so that it does not overwrite its latest state.
         self._thread_slots = list(_THREAD_SLOTS)
         damaged = [position for position in _LOOP_SLOTS if position not in self.initial_slots]
         intact = [position for position in _LOOP_SLOTS if position in self.initial_slots]
@@ -54,6 +57,7 @@ class SuperblockMirror:
         self._loop_slots = damaged + intact
 
     def _read(self, file: DiskFile, cluster: int) -> None:
+        """Fill `initial_slots`. Keep the file open only if it has the right size and every slot can be read."""
         is_whole = file.size() == _SLOT_COUNT * SUPERBLOCK_SLOT_BYTES
         for position in range(_SLOT_COUNT):
             try:
@@ -82,24 +86,25 @@ class SuperblockMirror:
             save_durably(self._disk, MIRROR_NAME, page * _SLOT_COUNT)
             self._file = self._disk.open(MIRROR_NAME)
             return
-        offset = _take_turn(self._loop_slots)
+        offset = _take_next_offset(self._loop_slots)
         try:
             # A copy-on-write file system needs space even to overwrite.
-            drawing_on_reserve(self._disk, SUPERBLOCK_SLOT_BYTES, lambda: self.file.pwrite(slot.encode(), offset))
+            write_using_reserve(self._disk, SUPERBLOCK_SLOT_BYTES, lambda: self.file.pwrite(slot.encode(), offset))
             self._file.fdatasync()
         except DiskFullError as error:
-            # DiskFullError would tell the caller that nothing has changed, but it has changed another file already.
+            # DiskFullError would mean that nothing has changed, but the caller has changed another file already.
             raise StorageError(f"{error}, and the reserve is used up", advice="Free some space") from error
 
     def next_write(self, slot: SuperblockSlot) -> MirrorWrite:
-        return MirrorWrite(file=self.file, offset=_take_turn(self._thread_slots), slot=slot, data=slot.encode())
+        """Return the write that stores `slot` at the fsync thread's next position. Nothing is written yet."""
+        return MirrorWrite(file=self.file, offset=_take_next_offset(self._thread_slots), slot=slot, data=slot.encode())
 
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
 
 
-def _take_turn(slots: list[int]) -> int:
+def _take_next_offset(slots: list[int]) -> int:
     """Return the offset of the first of two slots, and put the other one first."""
     offset = slots[0] * SUPERBLOCK_SLOT_BYTES
     slots.reverse()

@@ -90,19 +90,19 @@ def try_bypass_cache(fd: int) -> bool:
 
 def read_direct(fd: int, size: int, offset: int) -> bytes:
     """Read like `os.pread` from a descriptor with O_DIRECT, which needs an aligned range and an aligned buffer."""
-    skipped = offset % mmap.PAGESIZE
-    pages = ceil((skipped + size) / mmap.PAGESIZE)
+    offset_in_page = offset % mmap.PAGESIZE
+    pages = ceil((offset_in_page + size) / mmap.PAGESIZE)
     with mmap.mmap(-1, max(1, pages) * mmap.PAGESIZE) as buffer:
-        count = os.preadv(fd, [buffer], offset - skipped)
-        return buffer[skipped : min(count, skipped + size)]
+        count = os.preadv(fd, [buffer], offset - offset_in_page)
+        return buffer[offset_in_page : min(count, offset_in_page + size)]
 
 
-# The kernel may cut a longer range of `advise_needed`.
+# Pass at most this many bytes to `advise_needed`, because the kernel may read only the start of a longer range.
 ADVISED_BYTES_MAX: Final = 128 << 10
 
 
 def advise_needed(fd: int, size: int, offset: int) -> None:
-    """Ask the disk for a range without waiting for it. It does no harm if the file has been closed."""
+    """Ask Linux to start reading a range into its page cache, without waiting. A closed descriptor does no harm."""
     if hasattr(os, "posix_fadvise"):
         with suppress(OSError):
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)

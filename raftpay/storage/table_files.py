@@ -1,5 +1,8 @@
 """Stores table files: immutable parts of a large state, which many snapshots share instead of repeating them.
 
+A large ledger keeps its accounts and old holds in such files, so that a snapshot writes only what has changed. The
+ledger reaches this module through replica/table_files.py.
+
 A file is named after the SHA-256 of its content, and its suffix tells its kind. It is a sequence of blocks, followed by
 an index with the end and the crc of each block, and a footer. The state machine gives the blocks their meaning.
 
@@ -26,15 +29,16 @@ from raftpay.storage.disk import Disk, DiskFile
 
 TABLES_FOLDER: Final = "tables"
 KIND_PATTERN: Final = "[a-z]{1,16}"
-# Files of these kinds have what never changes, so every later snapshot names them too, on every node. Files of all
-# other kinds are replaced sooner or later.
+# Files of these kinds hold the fields of accounts that never change, so every later snapshot names them too, on every
+# node. Files of all other kinds, such as those with balances, are replaced sooner or later.
 _PERMANENT_SUFFIXES: Final = (".accounts", ".details")
 _NAME: Final = re.compile(rf"{TABLES_FOLDER}/[0-9a-f]{{64}}\.{KIND_PATTERN}")
-_UNNAMED: Final = f"{TABLES_FOLDER}/new"
+# A file is written under the temporary form of this name, because its digest is known only at the end.
+_NEW_FILE_NAME: Final = f"{TABLES_FOLDER}/new"
 _MAGIC: Final = b"raftpayT"
 # The index has the end offset and the crc of each block. The footer has the number of blocks, and the magic.
-_ENTRY: Final = struct.Struct("<QI")
-# This reads a block's start, which is the end of the block before, and then its own entry.
+_INDEX_ENTRY: Final = struct.Struct("<QI")
+# This unpacks two adjacent index entries as (start, end, crc) of the later block. It skips the earlier block's crc.
 _SPAN: Final = struct.Struct("<Q4xQI")
 _FOOTER: Final = struct.Struct("<I8s")
 _PART_BYTES: Final = 1 << 20
@@ -67,35 +71,39 @@ class WrittenTable(NamedTuple):
 
 
 class TableReader:
-    """Reads the blocks of one open table file, and closes the file. All reads raise DamagedFileError for damage."""
+    """Reads the blocks of one open table file, and closes the file. All reads raise DamagedFileError for damage.
+
+    `checksum` is the crc that the file's index must have, and `count` is the number of its blocks.
+    """
 
     def __init__(self, file: DiskFile, name: str, size_bytes: int, checksum: int) -> None:
         self.file = file
         self._name = name
         footer = self._read(file.pread, _FOOTER.size, max(0, size_bytes - _FOOTER.size))
         self.count: int = _FOOTER.unpack(footer)[0]
-        index_bytes = self.count * _ENTRY.size + _FOOTER.size
+        index_bytes = self.count * _INDEX_ENTRY.size + _FOOTER.size
         if index_bytes > size_bytes:
             raise self._damaged("its footer is wrong")
         index = self._read(file.pread, index_bytes, size_bytes - index_bytes)
         if crc32c(index) != checksum:
             raise self._damaged("the crc of its index is wrong")
         # An entry of zeros in front gives the start of the first block.
-        self._index = bytes(_ENTRY.size) + index
+        self._index = bytes(_INDEX_ENTRY.size) + index
 
     def span(self, number: int) -> tuple[int, int, int]:
         """Return the offsets at which a block starts and ends, and its crc."""
         if number >= self.count:
             raise self._damaged(f"it has {self.count} blocks, expected at least {number + 1}")
-        return _SPAN.unpack_from(self._index, number * _ENTRY.size)
+        return _SPAN.unpack_from(self._index, number * _INDEX_ENTRY.size)
 
     def block(self, span: tuple[int, int, int], pread: Callable[[int, int], bytes]) -> bytes:
-        """Return the verified block that `span` describes. `pread` stands in for the file's method of that name."""
+        """Return the verified block that `span` describes. It is read with `pread(size, offset)`, which may cache."""
         start, end, crc = span
         return self._checked(self._read(pread, end - start, start) if end > start else b"", start, crc)
 
     def blocks(self, first: int, last: int) -> Iterator[bytes]:
         """Yield the verified blocks [first, last). Small neighbours are read together."""
+        # The bytes that were read last, and their offset in the file.
         data = b""
         offset = 0
         for start, end, crc in map(self.span, range(first, last)):
@@ -168,18 +176,18 @@ class TableFolder:
                 yield part
 
         self.disk.make_folder(TABLES_FOLDER)
-        yield from write_temporary(self.disk, _UNNAMED, parts())
+        yield from write_temporary(self.disk, _NEW_FILE_NAME, parts())
         name = table_name(kind, digest.digest())
-        found_crc = 0
-        with closing(self.disk.open(temporary_name(_UNNAMED))) as file:
+        read_back_crc = 0
+        with closing(self.disk.open(temporary_name(_NEW_FILE_NAME))) as file:
             for offset in range(0, file.size(), _PART_BYTES):
-                found_crc = crc32c(file.pread(_PART_BYTES, offset), found_crc)
+                read_back_crc = crc32c(file.pread(_PART_BYTES, offset), read_back_crc)
                 yield
-            if (file.size(), found_crc) != (size_bytes, whole_crc):
+            if (file.size(), read_back_crc) != (size_bytes, whole_crc):
                 raise CorruptionError(
                     f"{name}: the data read back differs from what was written", advice=REBUILD_ADVICE
                 )
-        put_in_place(self.disk, temporary_name(_UNNAMED), name)
+        put_in_place(self.disk, temporary_name(_NEW_FILE_NAME), name)
         self.damaged.discard(name)
         return WrittenTable(size_bytes, digest.digest(), crc32c(index))
 
@@ -220,16 +228,16 @@ def check_table(name: str, size_bytes: int, open_file: Callable[[str], DiskFile]
 
 def _with_index(blocks: Iterable[bytes], index: bytearray) -> Iterator[bytes]:
     """Yield the bytes of a file in parts of about _PART_BYTES, and collect its index and footer in `index`."""
-    waiting = list[bytes]()
-    written = 0
+    pending_blocks = list[bytes]()
+    yielded_bytes = 0
     end = 0
     for block in blocks:
         end += len(block)
-        index += _ENTRY.pack(end, crc32c(block))
-        waiting.append(block)
-        if end - written >= _PART_BYTES:
-            yield b"".join(waiting)
-            waiting = []
-            written = end
-    index += _FOOTER.pack(len(index) // _ENTRY.size, _MAGIC)
-    yield b"".join((*waiting, index))
+        index += _INDEX_ENTRY.pack(end, crc32c(block))
+        pending_blocks.append(block)
+        if end - yielded_bytes >= _PART_BYTES:
+            yield b"".join(pending_blocks)
+            pending_blocks = []
+            yielded_bytes = end
+    index += _FOOTER.pack(len(index) // _INDEX_ENTRY.size, _MAGIC)
+    yield b"".join((*pending_blocks, index))
