@@ -1,8 +1,10 @@
 """Records the actions that a cluster takes by itself, such as a failover, and the maintenance pause that stops them.
 
-Each such automatic step becomes a permanent audit event. The latest steps and the pause are also kept in the ledger's
-settings, so a standby gets them through the log. A node can show those even without a leader, and even to a caller that
-has no right to read the ledger.
+Each such *automatic step* becomes a permanent audit event. The latest 16 steps and the pause are also kept in the
+ledger's *settings*, a small replicated map of keys to bytes, so a standby gets them through the log. A node can show
+those even without a leader, and even to a caller that has no right to read the ledger.
+
+This module only reads the settings and builds the events. The server proposes the events, which then change a setting.
 """
 
 from typing import Final
@@ -32,13 +34,17 @@ def steps_of(ledger: Ledger) -> list[AutomaticStep]:
 
 
 def is_logged(ledger: Ledger, step: AutomaticStep) -> bool:
+    """Return whether the step needs no more recording: it is among the kept steps, or is too old to be kept.
+
+    Steps sort by their time.
+    """
     steps = steps_of(ledger)
-    is_crowded_out = len(steps) == len(_STEP_KEYS) and step < steps[0]
-    return step in steps or is_crowded_out
+    is_too_old_to_keep = len(steps) == len(_STEP_KEYS) and step < steps[0]
+    return step in steps or is_too_old_to_keep
 
 
 def _key_for(step: AutomaticStep, kept: dict[str, AutomaticStep]) -> str:
-    """Return the first key that is free or has this step, or else the key of the oldest step."""
+    """Return the settings key for a step: the first that is free or has this step, or else that of the oldest step."""
     for key in _STEP_KEYS:
         if key not in kept or kept[key] == step:
             return key

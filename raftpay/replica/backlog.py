@@ -1,7 +1,10 @@
 """Reads ahead for a backlog of committed commands, to fill the page cache. This helps after a restart.
 
-Otherwise each payment with a random id would wait for its own disk read. Reading ahead changes no result, and ignores
-errors: a command meets them again when it is applied.
+Applying a payment may need rows of sealed history, for example to learn whether its id was used before. Without reading
+ahead, each payment with a random id would wait for its own disk read. So when an entry has to wait for the disk,
+state_machine.py has the rows of the following entries read together.
+
+Reading ahead changes no result, and ignores errors: a command meets them again when it is applied.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,14 +18,17 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import COMMAND_VERSION, COMMAND_VERSION_MIN
 from raftpay.replica.epochs import Epoch, advance
 
-# Reading ahead delays the first command, so it starts only at this backlog. A node that keeps up stays below it.
+# Reading ahead delays the first command, so it starts only if this many committed entries wait behind that command. A
+# node that keeps up has fewer.
 BACKLOG_MIN: Final = 16
-# A larger command keeps the disk busy by itself.
+# Reading ahead stops at a command above this size, which has enough reads of its own to keep the disk busy.
 _COMMAND_BYTES_MAX: Final = 64 << 10
 _READ_BYTES_MAX: Final = 4 << 20
 
 
 class BacklogReader:
+    """Reads the rows that upcoming commands will need, and remembers how far it has come in the log."""
+
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         # The index of the last entry that has been looked at.
@@ -37,6 +43,7 @@ class BacklogReader:
             yield from self._ledger.cache_rows(map(read_command, self._small_payloads(epoch, commands)))
 
     def _small_payloads(self, epoch: Epoch, commands: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
+        """Yield the encoded commands up to the size limits. Skip those that have no effect or an unknown version."""
         size_bytes = 0
         for index, payload in commands:
             self.last_index = index

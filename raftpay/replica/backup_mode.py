@@ -1,8 +1,13 @@
 """Records in the ledger that its backup is synchronous. docs/internals/backups.md explains the mode.
 
-The mode is a replicated setting, so every node, a standby and a restore all know it for each log entry, whatever their
-cluster files say. The setting has two numbers. The epoch's number limits it to the cluster that made it. The Raft term
-in which it was made names a marker in the backup target, which ties the mode to that one target.
+With a *synchronous* backup, a node applies a committed entry only once that entry is in the backup target.
+server/synchronous_backup.py switches the mode on and off, by proposing the events that this module builds.
+
+The mode is one of the ledger's replicated settings, so every node, a standby and a restore all know it for each log
+entry, whatever their cluster files say. The setting has two numbers: b"2 7" means that the mode was switched on in
+epoch 2, in Raft term 7.
+- The setting counts only in that epoch, so a cluster that is restored from this one does not inherit the mode.
+- The term identifies a marker that is stored in the backup target, which ties the mode to that one target.
 """
 
 from collections.abc import Mapping
@@ -23,8 +28,10 @@ def synchronous_term(settings: Mapping[str, bytes], epoch_number: int) -> int:
 
 
 def begin_event(by: str, *, epoch_number: int, term: int) -> AuditEvent:
+    """Return the audit event that makes the backup synchronous. `by` names the caller who asked for that."""
     return AuditEvent(by, "begin_synchronous_backup", SetSetting(MODE_KEY, b"%d %d" % (epoch_number, term)))
 
 
 def end_event(by: str) -> AuditEvent:
+    """Return the audit event that makes the backup asynchronous again. The empty value removes the setting."""
     return AuditEvent(by, "end_synchronous_backup", SetSetting(MODE_KEY, b""))

@@ -3,6 +3,16 @@
 The epoch is replicated state, but is kept outside the ledger, so that a restored ledger has the same digest as the one
 that was backed up. The epoch says whether the ledger is open. A closed ledger answers queries, but ignores commands.
 Its time stands still, so no hold expires before an operator has checked and opened a restored ledger.
+
+The state machine passes every log payload to `advance`. The first byte tells three kinds apart:
+
+| payload | effect |
+| --- | --- |
+| a command | It is carried out if the ledger is open. |
+| an `EpochChange` | It replaces the epoch, for example to open the ledger, and carries a command too. |
+| a *followed* entry, which a standby copied from its primary's log | It is carried out although the ledger is closed. |
+
+A standby's `Epoch.origin` is its primary's epoch, and `Epoch.index` is the last entry that it has copied.
 """
 
 from itertools import pairwise
@@ -52,7 +62,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     fork: LedgerPosition | None = None
     # True if a data loss at this epoch's start stays open until reconciled or waived (since command version 6).
     tracks_loss: bool = False
-    # The cluster that had taken over from the origin, and that `raftpay open --replace` gave up; otherwise 0.
+    # The bootstrap id of another cluster that had taken over from the origin, and that `raftpay open --replace` then
+    # abandoned in favour of this one. It is 0 if there was none.
     bypassed_id: int = 0
 
     def restored(
@@ -67,7 +78,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     ) -> "Epoch":
         """Return the epoch of a new ledger that is restored from this one. The new ledger starts closed.
 
-        `bootstrap_id` identifies the original cluster. A ledger that is restored from a test copy is a test copy too.
+        `bootstrap_id` identifies the original cluster, and the other arguments become the fields of the same names. A
+        ledger that is restored from a test copy is a test copy too.
         """
         is_test_copy = is_copy or self.is_copy
         return Epoch(
@@ -90,8 +102,12 @@ class Epoch(Struct, frozen=True, array_like=True):
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
         """Return the lineages whose cursors are still valid in the change feed.
 
-        Each recovery that may have lost payments begins a lineage. If its fork is known, it is listed as a loss, and
-        cursors up to the fork stay valid. Otherwise no earlier cursor is valid.
+        A *cursor* is a reader's position in the feed of events. Each recovery that may have lost payments begins a
+        lineage. If its `fork` is known, it is listed as a loss, and cursors up to the fork stay valid. Otherwise no
+        earlier cursor is valid.
+
+        `bootstrap_id` is that of this cluster. `first_row` is the number of the ledger's first row, from which the
+        events' sequence numbers count.
         """
         line = self.line
         # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
@@ -118,7 +134,10 @@ class Epoch(Struct, frozen=True, array_like=True):
         return _comparable_line(self) == _comparable_line(other)
 
     def lost_since(self, lineage: int) -> int | None:
-        """Return the time after which payments of the earlier `lineage` may be lost. None if it is not our ancestor."""
+        """Return the time after which payments of `lineage` may be lost, or None if no earlier epoch had that lineage.
+
+        `lineage` must differ from this epoch's own.
+        """
         epoch = self
         times = list[int]()
         while epoch.lineage != lineage:
@@ -164,6 +183,7 @@ def is_known(payload: bytes, version: int) -> bool:
 def command_in(payload: bytes) -> bytes:
     """Return the command inside a log payload, or b"" if it has none. Raises msgspec's errors if it is invalid."""
     if payload[:1] == _FOLLOWED:
+        # The copied entry begins with its Raft entry type, and only a REGULAR entry carries a command.
         followed = payload[1 + _INDEX_BYTES :]
         return command_in(followed[1:]) if followed[:1] == REGULAR else b""
     return _decoder.decode(payload[1:]).command if payload[:1] == _EPOCH_CHANGE else payload
@@ -195,8 +215,9 @@ def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | No
     if has_stopped_following or epoch.origin is None:
         return epoch, None
     if index != epoch.index + 1:
-        return epoch, None
+        return epoch, None  # The entry was copied twice, or out of order.
     if payload[:1] != REGULAR:
-        return replace(epoch, index=index), None
+        return replace(epoch, index=index), None  # Raft's own entries carry no command.
+    # Treat the entry as the primary did, in the primary's epoch.
     origin, command = advance(epoch.origin, payload[1:])
     return replace(epoch, origin=origin, index=index), command

@@ -28,7 +28,8 @@ logger = logging.getLogger("raftpay.node")
 
 # A node that stopped at a failing entry applies nothing for this long after a restart, so that its status can be read.
 PAUSE_S: Final = 30.0
-_NAME: Final = "failed-entry"
+_MARKER_NAME: Final = "failed-entry"
+# The log line about a failed entry names at most this many of its events.
 _LOGGED_MAX: Final = 20
 _LOGGED_ID_CHARACTERS_MAX: Final = 100
 # These classes were renamed. JSON output keeps their old names as an event's kind, because programs rely on them.
@@ -36,6 +37,7 @@ _RELEASED_KINDS: Final[dict[type, str]] = {AuditEvent: "Act", ReplaySteps: "Repl
 
 
 class LoggedEvent(Struct, frozen=True):
+    # An *event* here is one item of a request, such as a transfer or an account. `index` is that of its log entry.
     """Summarizes one event in a log entry without applying it. `by` is the caller, and `amount` is in minor units."""
 
     index: int
@@ -64,6 +66,7 @@ class FailedEntry(Struct, frozen=True):
 
     @property
     def will_fail_again(self) -> bool:
+        """Return whether to expect the same failure: the release is unchanged, and memory was not the cause."""
         return self.release == raftpay.__version__ and not self.is_out_of_memory
 
     def __str__(self) -> str:
@@ -71,8 +74,10 @@ class FailedEntry(Struct, frozen=True):
 
 
 def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
+    """Yield a summary of each event in these entries. An entry that cannot be decoded gives one "unreadable" event."""
     for entry in entries:
         try:
+            # Skip the first byte twice: an entry begins with its type, and a command with its version.
             command = command_in(entry.payload[1:]) if entry.payload[:1] == REGULAR else b""
             requests = msgspec.msgpack.decode(command[1:], type=Command).requests if command else []
         except (ValueError, RecursionError):
@@ -91,6 +96,7 @@ def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
                 index, request.by, kind, event.id, event.debit_account, event.credit_account, event.amount
             )
         else:
+            # Identify any other event by whichever of these fields it has.
             names = (getattr(event, field, "") for field in ("id", "account_id", "key", "what"))
             yield LoggedEvent(index, request.by, kind, "".join(names))
 
@@ -111,17 +117,19 @@ def record_failure(disk: Disk, error: EntryFailedError) -> None:
     )
     note = FailedEntry(entry.index, error.cause, raftpay.__version__)
     with suppress(StorageError):
-        save_durably(disk, _NAME, msgspec.json.encode(note))
+        save_durably(disk, _MARKER_NAME, msgspec.json.encode(note))
 
 
 def try_read_failure(disk: Disk) -> FailedEntry | None:
     """Return the entry at which an earlier run failed, or None if the marker file is missing or damaged."""
     try:
-        return msgspec.json.decode(read_whole(disk, _NAME), type=FailedEntry) if disk.exists(_NAME) else None
+        return (
+            msgspec.json.decode(read_whole(disk, _MARKER_NAME), type=FailedEntry) if disk.exists(_MARKER_NAME) else None
+        )
     except (StorageError, ValueError, RecursionError):
         return None
 
 
 def forget_failure(disk: Disk) -> None:
     with suppress(StorageError):
-        disk.remove(_NAME)
+        disk.remove(_MARKER_NAME)

@@ -1,11 +1,15 @@
 """Fetches the segments of history that a running node lacks (history/missing.py), from its peers or other sources.
 
-The newest segments come first, because they are needed most. A segment that a request has needed goes ahead of all
-others. Each is downloaded into memory, and then verified against the hash chain, stored and indexed by the background
-worker. So a kill loses at most the segments in memory, and any source that has the same rows will do.
+A node that is refilled or restored may start from a snapshot before it has the sealed history. Its `Archive`, which
+holds that history, is *partial* until the last segment has arrived.
 
-Only the next log entry waits for a segment. A request that needs one is refused at once, and its client sends it again.
-So it holds up nothing on its connection, and its caller always knows that it had no effect.
+The newest segments come first, because they are needed most. A segment that a request or the next log entry has needed
+is *urgent*, and goes ahead of all others. Each segment is downloaded into memory, and then verified against the hash
+chain, stored and indexed by the background worker. So a kill loses at most the segments in memory, and any source that
+has the same rows will do.
+
+Only the next log entry waits for a missing segment. A request that needs one is refused at once, and its client sends
+it again. So such a request holds up nothing on its connection, and its caller always knows that it had no effect.
 
 While payments arrive, the fetcher leaves the background worker idle half of the time, so that sealing keeps up.
 """
@@ -41,6 +45,7 @@ _DOUBLINGS_MAX: Final = 4
 _FAILURES_MAX: Final = 16
 # The segments that requests have needed are urgent, but only this many.
 _WANTED_MAX: Final = 64
+# While payments arrive, the fetcher rests after storing a segment for as long as that took, but at most this long.
 _REST_S_MAX: Final = 1.0
 _LOG_EVERY_S: Final = 60.0
 
@@ -67,6 +72,7 @@ class PeerSource:
     on_chunk: Callable[[int], None] = lambda _size_bytes: None
 
     async def fetch(self, file: StateFile) -> bytes:
+        # This gets the name of the peer once it has delivered the file, or None if the download fails.
         ended: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
         data = bytearray()
 
@@ -133,13 +139,13 @@ class _Failures:
         return sorted(sources, key=lambda source: self._source_failed_s.get(source.name, float("-inf")))
 
 
-class _Problem:
+class _LastProblem:
     """Holds why the last segment could not be fetched, and logs that now and then."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._logged_s: float | None = None
-        self.message = ""
+        self.message = ""  # This is "" while there is no problem.
 
     def report(self, message: str) -> None:
         self.message = message
@@ -163,22 +169,25 @@ class HistoryFetcher:
         self.sources: list[HistorySource] = []
         # Each of these is called when the history has become complete.
         self.on_complete: list[Callable[[], None]] = []
-        # The latest wait of the next log entry. While that lasts, `_resume_applying` is the function that ends it.
+        # The latest wait for history that held up the next log entry. `Replica` sets this before it calls `wait`.
         self.applying_waits: HistoryWait | None = None
+        # The function that lets the node apply entries again, or None if no entry is waiting.
         self._resume_applying: Callable[[], None] | None = None
-        # The segments that requests have asked for, the earliest first. The values mean nothing.
+        # The segments that requests have asked for, as an ordered set with the earliest first.
         self._wanted: dict[int, None] = {}
         self._in_progress: set[int] = set()
         self._failures = _Failures()
         # The background downloads go on below this segment, and begin again at the newest when none is left there.
-        self._next = 0
-        # The download tasks by place. The one at place `_DOWNLOADS` takes the urgent segments.
+        self._resume_below = 0
+        # The download tasks by slot. The slots below `_DOWNLOADS` go through the missing segments in order, and the
+        # extra slot `_DOWNLOADS` takes the urgent ones.
         self._tasks: dict[int, asyncio.Task[None]] = {}
         # Only one segment that nobody waits for is given to the background worker at a time.
         self._storing_lock = asyncio.Lock()
+        # A segment that is not urgent waits until this time before it is stored (see `_REST_S_MAX`).
         self._rests_until_s = self._loop.time()
-        self._problem = _Problem(self._loop.time)
-        # The name of the source that has delivered last.
+        self._problem = _LastProblem(self._loop.time)
+        # The name of the source that has delivered last, or "" if none has yet.
         self._source = ""
         self._meter = FetchMeter()
         self._is_stopped = False
@@ -197,16 +206,19 @@ class HistoryFetcher:
         return HistoryInfo(archive.segments, missing, self._problem.message, is_holding_up_log, self._source)
 
     def read_refusal(self) -> str:
-        """Return why a read that needs the current state would wait here for an unknown time, or ""."""
+        """Return why this node refuses reads of the current state, or "" if it does not.
+
+        While the next log entry waits for history, such a read would wait too, for an unknown time.
+        """
         if not self._raft.history.is_holding_up_log:
             return ""
         return f"{self._describe()}, and cannot apply the latest payments until it has more; ask another node"
 
     def probe_refusal(self) -> str:
-        """Return why this node must not answer an empty lookup, or "".
+        """Return why this node must not answer a lookup without any ids, or "" if it may.
 
-        `raftpay node ready` of earlier releases takes an answer to mean that the node is a full copy of the ledger.
-        Clients send such lookups to find a leader, so they are refused only while a leader with all history is there.
+        `raftpay node ready` of earlier releases sends such a lookup, and takes an answer to mean that the node has the
+        whole ledger. But clients also send it to find a leader, so it is refused only while a leader has all history.
         """
         leader = self._raft.leader
         if not self._archive.is_partial or leader is None:
@@ -230,16 +242,16 @@ class HistoryFetcher:
         self.look()
 
     def look(self) -> None:
-        """Start the downloads that are not running, if the archive is partial. This is called every second."""
+        """Tell Raft the progress, and start the downloads that are needed and not running. Called every second."""
         history = self._raft.history
         history.is_partial = self._archive.is_partial
         history.fetched_bytes = self._meter.fetched_bytes
         history.left_bytes = self._meter.left_bytes(len(self._archive.sealed.missing))
         if self._archive.is_partial and not self._is_stopped:
             has_urgent = self._next_urgent() is not None
-            for place in range(_DOWNLOADS + 1 if has_urgent else _DOWNLOADS):
-                if place not in self._tasks or self._tasks[place].done():
-                    self._tasks[place] = self._loop.create_task(self._run(place), name="fetch history")
+            for slot in range(_DOWNLOADS + 1 if has_urgent else _DOWNLOADS):
+                if slot not in self._tasks or self._tasks[slot].done():
+                    self._tasks[slot] = self._loop.create_task(self._run(slot), name="fetch history")
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -249,9 +261,10 @@ class HistoryFetcher:
     # ---- waiting
 
     def wait(self, wait: HistoryWait, then: Callable[[], None]) -> None:
-        """Fetch the wait's segments first, and call `then` once one is here. Only `applying_waits` really waits.
+        """Make the wait's segments urgent. If it is `applying_waits`, call `then` once one of them has arrived.
 
-        For any other wait, `then` is called in the next iteration of the event loop, with `wait.error` set.
+        Any other wait belongs to a request, which must not wait. Its `then` is called in the next iteration of the
+        event loop, with `wait.error` set if all its segments are still missing.
         """
         self._wanted.update(dict.fromkeys(wait.segments))
         while len(self._wanted) > _WANTED_MAX:
@@ -263,18 +276,18 @@ class HistoryFetcher:
             self._loop.call_soon(self._resume_if_arrived)
         else:
             wait.is_over = True
-            if self._is_unmet(wait):
+            if self._are_all_missing(wait):
                 message = f"{self._describe()}, and this request needs a part that it lacks"
                 wait.error = HistoryMissingError(wait.segments[0], message)
             self._loop.call_soon(then)
-        if any(map(self._is_free, wait.segments)):
+        if any(map(self._may_download, wait.segments)):
             self.look()
 
-    def _is_unmet(self, wait: HistoryWait) -> bool:
+    def _are_all_missing(self, wait: HistoryWait) -> bool:
         return all(number in self._archive.sealed.missing for number in wait.segments)
 
     def _resume_if_arrived(self) -> None:
-        if self.applying_waits is not None and not self._is_unmet(self.applying_waits):
+        if self.applying_waits is not None and not self._are_all_missing(self.applying_waits):
             self._end_wait()
 
     def _end_wait(self) -> None:
@@ -288,7 +301,7 @@ class HistoryFetcher:
 
     # ---- choosing the next segment
 
-    def _is_free(self, number: int) -> bool:
+    def _may_download(self, number: int) -> bool:
         """Return whether a download may take this segment now."""
         if number not in self._archive.sealed.missing or number in self._in_progress:
             return False
@@ -296,25 +309,26 @@ class HistoryFetcher:
 
     def _next_urgent(self) -> int | None:
         for_next_entry = self.applying_waits.segments if self.applying_waits is not None else []
-        free = filter(self._is_free, [*for_next_entry, *self._wanted])
-        return next(free, None)
+        candidates = filter(self._may_download, [*for_next_entry, *self._wanted])
+        return next(candidates, None)
 
     @property
     def _is_fetching_wanted(self) -> bool:
         return not self._in_progress.isdisjoint(self._wanted)
 
     def _next_in_order(self) -> int | None:
+        """Choose the next older segment to download, wrapping around to the newest. None means that there is none."""
         missing = self._archive.sealed.missing
-        for end in (self._next, self._archive.segments):
+        for end in (self._resume_below, self._archive.segments):
             for number in missing.newest_first(range(end)):
-                if self._is_free(number):
-                    self._next = number
+                if self._may_download(number):
+                    self._resume_below = number
                     return number
         return None
 
-    async def _run(self, place: int) -> None:
-        """Fetch segments until none is free. The last of the downloads takes only those that requests have needed."""
-        is_urgent = place == _DOWNLOADS
+    async def _run(self, slot: int) -> None:
+        """Fetch segments until none may be downloaded now. The task in the extra slot takes only urgent ones."""
+        is_urgent = slot == _DOWNLOADS
         choose_next = self._next_urgent if is_urgent else self._next_in_order
         failures = 0
         try:
@@ -350,7 +364,11 @@ class HistoryFetcher:
             self._meter.add(number, size_bytes)
 
     def _ranked_sources(self, number: int) -> list[HistorySource]:
-        """Return all sources, with those first that have not failed. Followers are asked before the leader."""
+        """Return all sources, with those first that have not failed.
+
+        Among these, peers come before other sources. Peers that are known to lack history come after the other peers,
+        and otherwise followers are asked before the leader.
+        """
         raft = self._raft
         names = sorted(
             raft.files.connected(), key=lambda name: (raft.history.is_known_partial(name), name == raft.leader)
@@ -388,6 +406,11 @@ class HistoryFetcher:
         return False
 
     async def _fill(self, number: int, contents: Mapping[str, bytes], *, is_urgent: bool) -> StorageError | None:
+        """Have the background worker verify, store and index a segment. Return the error, or None.
+
+        `contents` has the downloaded files by name, and is empty if they are on disk already. An urgent segment is
+        queued at once. Others go one at a time, with a rest after each during which entries were applied.
+        """
         if is_urgent or number in self._wanted:
             return await self._background.finish(self._archive.fill(number, contents))
         async with self._storing_lock:
@@ -414,6 +437,7 @@ class HistoryFetcher:
         return error is None
 
     async def _finish(self) -> None:
+        """Mark the archive as complete once no segment is missing, and tell Raft and the listeners."""
         async with self._storing_lock:
             if not self._archive.is_partial:
                 return

@@ -1,5 +1,9 @@
 """The record of each recovery that may have lost acknowledged payments, and of how an operator has closed it.
 
+The server reads the losses from the ledger's epochs and its *settings*, a small replicated map of keys to bytes. It
+changes those settings by proposing the audit events that this module builds. A loss is named by the bootstrap id of the
+cluster that was lost.
+
 1. A loss begins when a ledger is opened under a new lineage. Its facts are those of that epoch (epochs.py), so nothing
    has to be written for it, and no crash can forget it.
 2. It is open until a setting says that it was reconciled or waived. If a later recovery loses that setting, it may
@@ -19,12 +23,15 @@ from raftpay.ledger import AuditEvent, SetSetting
 from raftpay.protocol.recovery import LossInfo, LossState
 from raftpay.replica.epochs import Epoch
 
-# Key prefixes in the ledger's settings. Skipped ids have their own, so they cannot use up the room for closing a loss.
-_CLOSED: Final = "loss/"
-_SKIPPED: Final = "loss-skipped/"
+# Key prefixes in the ledger's settings. The room for settings is limited by prefix. Skipped ids have a prefix of their
+# own, so that they cannot use up the room that is needed to close a loss.
+_CLOSED_PREFIX: Final = "loss/"
+_SKIPPED_PREFIX: Final = "loss-skipped/"
 
 
 class _Closing(Struct, frozen=True):
+    """The value of the setting that closes a loss: whether it was reconciled or waived, by whom, and why."""
+
     state: LossState
     by: str
     reason: str
@@ -33,20 +40,22 @@ class _Closing(Struct, frozen=True):
 def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
     """Return the recoveries that may have lost payments of this ledger, oldest first, without their skipped ids."""
     losses = list[LossInfo]()
-    # Track the last cluster that took payments. Standbys and restores that were never opened had none to lose.
+    # Walk through the epochs, oldest first. An epoch was *live* if it took payments: it is open, or was until a
+    # successor closed it. Standbys and restores that were never opened had no payments to lose, and are skipped.
+    # `lost_id` and `lineage` are the bootstrap id and the lineage of the last live epoch before the current one.
     lost_id = 0
     lineage = epoch.line[0].lineage
     was_live = False
     for ancestor in epoch.line:
         if was_live:
-            lost_id = ancestor.origin_id
+            lost_id = ancestor.origin_id  # An epoch's own bootstrap id is recorded only in the next epoch.
         was_live = ancestor.is_open or ancestor.successor != 0
         if not was_live or ancestor.is_copy:
             continue
         if ancestor.lineage != lineage:
             state: LossState = "open" if ancestor.tracks_loss else "untracked"
             loss = LossInfo(lost_id, ancestor.index, ancestor.time, lineage, state, bypassed_id=ancestor.bypassed_id)
-            if stored := settings.get(f"{_CLOSED}{lost_id:x}"):
+            if stored := settings.get(f"{_CLOSED_PREFIX}{lost_id:x}"):
                 closing = msgpack.decode(stored, type=_Closing)
                 loss = replace(loss, state=closing.state, closed_by=closing.by, reason=closing.reason)
             losses.append(loss)
@@ -55,7 +64,8 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
 
 
 def with_skipped(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
-    prefix = f"{_SKIPPED}{loss.bootstrap_id:x}/"
+    """Return the loss with `skipped` set to all ids that `skipping_event` has recorded for it."""
+    prefix = f"{_SKIPPED_PREFIX}{loss.bootstrap_id:x}/"
     ids = set[str]()
     for key, value in settings.items():
         if key.startswith(prefix):
@@ -68,11 +78,12 @@ def closing_event(by: str, bootstrap_id: int, state: LossState, reason: str) -> 
     action = "waive_loss" if state == "waived" else "close_loss"
     what = f"{action} {bootstrap_id:x} {reason}".rstrip()
     value = msgpack.encode(_Closing(state, by, reason))
-    return AuditEvent(by, what, SetSetting(f"{_CLOSED}{bootstrap_id:x}", value))
+    return AuditEvent(by, what, SetSetting(f"{_CLOSED_PREFIX}{bootstrap_id:x}", value))
 
 
 def skipping_event(by: str, bootstrap_id: int, ids: Sequence[str]) -> AuditEvent:
     """Return the audit event that makes `raftpay reconcile` skip these ids. Applying it twice changes nothing more."""
     value = msgpack.encode(ids)
-    key = f"{_SKIPPED}{bootstrap_id:x}/{blake2b(value, digest_size=12).hexdigest()}"
+    # Each list of ids gets a setting of its own, which is named after the list's hash.
+    key = f"{_SKIPPED_PREFIX}{bootstrap_id:x}/{blake2b(value, digest_size=12).hexdigest()}"
     return AuditEvent(by, f"skip_lost {bootstrap_id:x} {' '.join(ids)}", SetSetting(key, value))

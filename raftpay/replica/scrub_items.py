@@ -8,6 +8,9 @@
 | a file of sealed history | fetching a peer's copy, and verifying its digest |
 | a file derived from history | rebuilding it |
 
+A *table file* holds a part of a large ledger's accounts or holds, and several snapshots share it. A *derived* file,
+such as an index, only speeds up reads.
+
 A log entry is determined by its index and term, so any peer's copy is valid. A rewritten entry counts as durable only
 after an fsync. If no peer has the entry, a snapshot is taken and the log is compacted past it. If the entry may be
 uncommitted and is not in memory, no copy can be trusted, and the node stops.
@@ -43,6 +46,8 @@ _SYNC_POLL_S: Final = 0.01
 
 @dataclass(frozen=True, slots=True)
 class ScrubParts:
+    """The parts of a running replica that a scrub reads, and that it uses for repairs."""
+
     journal: Journal
     raft: RaftNode
     archive: Archive
@@ -64,7 +69,10 @@ class ScrubParts:
     async def fetch(
         self, name: str, size_max: int, take: Callable[[bytes, int], None], *, tried: Sequence[str]
     ) -> str | None:
-        """Fetch a file from any peer except those in `tried`. Return that peer, or None if none has the file."""
+        """Fetch a file from any peer except those in `tried`. Return that peer, or None if none has the file.
+
+        `take` is called with each chunk and its offset.
+        """
         future: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
         files = self.raft.files
         peers = [peer for peer in files.connected() if peer not in tried]
@@ -109,9 +117,10 @@ def state_items(parts: ScrubParts) -> Iterator[ScrubItem]:
 
 
 def history_items(parts: ScrubParts, segments: range | None = None, *, first: int = 0) -> Iterator[ScrubItem]:
-    """Yield the files of history and its indexes. `segments` limits them, and those before segment `first` come last.
+    """Yield the files of history and its indexes. `segments` limits them, and None means all segments.
 
-    If `first` is 0, a file comes before those derived from it.
+    The segments from `first` on come first, then the derived files that belong to no single segment, and then the
+    earlier segments. So a pass can resume at `first`. If `first` is 0, a file comes before those derived from it.
     """
     archive = parts.archive
     sealed = range(archive.segments)
@@ -130,6 +139,7 @@ def _segment_items(parts: ScrubParts, segments: Iterable[int]) -> Iterator[Scrub
 
 
 def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
+    """Return the items for the file `name`. The list is empty if the scrubber does not know such a file."""
     number = max(0, number_in(name))  # `number_in` gives -1 for a file that belongs to no segment.
     items = [*state_items(parts), *history_items(parts, range(number, number + 1))]
     return [item for item in items if item.name == name]
@@ -176,10 +186,10 @@ class JournalItem:
         is_first_entry_damaged = damage.entries[:1] == [reading.header.first_index]
         if damage.has_bad_header and not is_first_entry_damaged:
             journal.rewrite_header(self.number)
-        for run in _runs(damage.entries):
+        for run in _consecutive_runs(damage.entries):
             copies = [await self._payload(index, reading) for index in run]
             payloads = [payload for payload in copies if payload is not None]
-            if not self._is_as_read(run, reading):
+            if not self._is_unchanged_since_read(run, reading):
                 return None  # The segment was truncated or compacted meanwhile. The caller will read it again.
             if len(payloads) < len(run):
                 return self._compact_away(reading, "no peer has an intact copy")
@@ -188,6 +198,7 @@ class JournalItem:
         if reading.is_finished and self.number in journal.segment_numbers[:-1]:
             for start, stop in damage.dirty:
                 journal.erase_unused_end(self.number, start, stop)
+        # A rewrite marks entries as unsynced. Wait until the journal has synced them again.
         last_read_index = reading.header.first_index + len(reading.terms) - 1
         while journal.synced_index < min(last_read_index, journal.last_index) and self.is_current():
             await pause(_SYNC_POLL_S)
@@ -197,7 +208,7 @@ class JournalItem:
         """Return an intact copy of an entry's payload from memory or from a peer, or None if there is none."""
         journal = self.parts.journal
         term = reading.terms[index - reading.header.first_index]
-        if not self._is_as_read([index], reading):
+        if not self._is_unchanged_since_read([index], reading):
             return None
         if (in_memory := journal.payload_in_memory(index)) is not None:
             return in_memory
@@ -218,12 +229,13 @@ class JournalItem:
             peer = await self.parts.fetch(entry_name(index, term), size, take, tried=tried)
             if peer is None:
                 return None
+            # The entry is rewritten in place, so accept only a copy that gives a record of the old size.
             padding_bytes = -len(data) % 8  # Journal records are padded to a multiple of 8 bytes.
             if RECORD_HEADER_BYTES + len(data) + padding_bytes == size:
                 return bytes(data)
             tried.append(peer)
 
-    def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
+    def _is_unchanged_since_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
         """Return whether the journal still has the entries at the indexes in `run`, with the terms that we read."""
         journal = self.parts.journal
         first = reading.header.first_index
@@ -245,7 +257,7 @@ class JournalItem:
         return PendingRepair(f"{why}; the log will be compacted past it", lambda: not self.is_current())
 
 
-def _runs(indexes: Sequence[int]) -> Iterator[list[int]]:
+def _consecutive_runs(indexes: Sequence[int]) -> Iterator[list[int]]:
     """Split ascending indexes into runs of consecutive numbers."""
     run: list[int] = []
     for index in indexes:
@@ -315,6 +327,7 @@ class TableItem:
                 raise problem
             tried.append(peer)
         store.forget([copy])
+        # The ledger reads a file that is in use from the disk, so memory does not have its content for a new snapshot.
         if self.name in store.tables.in_use:
             return PendingRepair("no peer has an intact copy")
         if self.name not in store.tables.damaged:
@@ -359,6 +372,7 @@ class SealedItem:
             if not isinstance(problem, CorruptionError | DiskFullError):
                 raise problem
             tried.append(peer)
+        # The peer's copy has the same rows, but may have other bytes. The archive then no longer has `self.file`.
         if not self.is_current():
             self.parts.snapshots.request("a peer's copy of a file has another digest than the snapshot names")
         return None
@@ -381,6 +395,7 @@ class DerivedItem:
         archive = self.parts.archive
         background = self.parts.background
         problem = await background.finish(archive.rebuild_derived(self.name))
+        # A damaged file of an index is rebuilt by that index's own work, so run that until the file is repaired.
         index = archive.index_of(self.name)
         while problem is None and self.name in index.damaged:
             if not index.has_work:

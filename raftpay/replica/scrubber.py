@@ -1,5 +1,8 @@
 """Scrubs a replica's disk: slowly rereads all its files, again and again, to find corruption while it is repairable.
 
+One *pass* reads the *state files*, which are the journal and the snapshots, and then all sealed history. A long history
+takes days, so the pass returns to the state files whenever they are due again.
+
 The event loop decides what to read and judges the result, and `BackgroundWorker` does the reading. A file that seems
 corrupt is read a second time, because it may only have been truncated or compacted away meanwhile.
 
@@ -34,6 +37,7 @@ logger = logging.getLogger("raftpay.node")
 
 # The first scrub of the disk is delayed this long, because a starting node has enough to read already.
 _FIRST_DELAY_S: Final = 60.0
+# The shortest rest between two passes, unless the configured interval is shorter still.
 _REST_S_MIN: Final = 1.0
 # A pass over a long history takes days. It saves its position this often, so that a restart does not set it back.
 _SAVE_S: Final = 60.0
@@ -58,6 +62,7 @@ class Scrubber:
         # The checks that `check_soon` has started and that have not ended, by file name.
         self._checks: dict[str, asyncio.Task[None]] = {}
         self.report = ScrubInfo()
+        # This counts the damage that was found while the node started, in the same report.
         self.start_damage = StartDamage(parts.snapshots, self.report)
 
     @property
@@ -116,6 +121,7 @@ class Scrubber:
             self._raft.fail(error)
 
     async def _pass(self) -> None:
+        """Check every file once. The history begins at the segment that an interrupted pass has saved, if any."""
         background = self._parts.background
         report = self.report
         read_bytes_before = background.read_bytes
@@ -124,7 +130,7 @@ class Scrubber:
         saved_segment = read_scrub_position(self._disk)
         saved_s = self._loop.time()
         segment_count = self._parts.archive.segments
-        segment = saved_segment
+        segment = saved_segment  # The segment at which a restart should go on.
         for item in history_items(self._parts, first=saved_segment):
             if self._loop.time() >= state_due_s:
                 state_due_s = await self._scrub_state()
@@ -138,7 +144,8 @@ class Scrubber:
                 await self._check(item)
             self._record_finished_repairs()
             if isinstance(item, SealedItem) and segment == segment_count - 1:
-                # The indexes come next. If they take longer than the node runs, it must still get to the old segments.
+                # This is the newest segment, and the indexes come next. Let a restart go on at segment 0, or a node
+                # that never runs long enough to finish the indexes would never get back to the old segments.
                 segment = 0
         if saved_segment:
             await self._save_position(0)  # The next pass begins with the oldest segment.
@@ -155,7 +162,7 @@ class Scrubber:
         )
 
     async def _scrub_state(self) -> float:
-        """Check the files that a start needs, and return when they are due again, even if history takes weeks."""
+        """Check the state files, and return the event loop's time at which they are due again."""
         begun_s = self._loop.time()
         for item in state_items(self._parts):
             async with self._lock:
@@ -181,6 +188,7 @@ class Scrubber:
         if error is None or not item.is_current():
             self._note_intact(item)
             return
+        # Only a corrupt or missing file counts as damaged. Any other error says nothing about its content.
         if not isinstance(error, CorruptionError) and self._disk.exists(item.name):
             log_line(logger, logging.WARNING, "scrub: skipped, will retry in the next pass", error=str(error))
             return

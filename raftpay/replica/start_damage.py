@@ -1,6 +1,8 @@
-"""Reports the damage that a start has found, and replaces the snapshots that it had to pass over.
+"""Reports the damage that was found while a node started, and has its corrupt snapshots replaced.
 
-The scrubber would never meet those, because it reads only the snapshots in use.
+A node whose newest snapshot is corrupt starts from the previous one. The scrubber (scrubber.py) would never find the
+corrupt file, because it reads only the snapshots in use. So `Replica` calls `StartDamage.record` once, and then `tick`
+every second.
 """
 
 import logging
@@ -14,7 +16,7 @@ from raftpay.raft.io.snapshots import Snapshotter
 
 logger = logging.getLogger("raftpay.node")
 
-# A file with any other name belongs to somebody else.
+# A snapshot's name has the index and term of its last entry. A file with any other name is not ours, and is ignored.
 _SNAPSHOT_NAME: Final = re.compile(r"/([0-9]{20})-[0-9]{20}\.snap$")
 
 
@@ -30,6 +32,7 @@ class StartDamage:
     def __init__(self, snapshots: Snapshotter, report: ScrubInfo) -> None:
         self._snapshots = snapshots
         self._report = report
+        # The corrupt snapshots that have not been replaced yet.
         self._lost: list[_LostSnapshot] = []
         # The index of the snapshot from which the node has started.
         self._started_index = 0
@@ -46,13 +49,14 @@ class StartDamage:
 
     @property
     def damaged(self) -> list[str]:
+        """Return a line for the node's status about each corrupt snapshot that is not replaced yet."""
         return [f"{lost.reason}; a new snapshot will replace it" for lost in self._lost]
 
     def tick(self, applied_index: int) -> None:
         """Request a snapshot in place of the damaged ones, and count those as repaired once it is written.
 
-        A snapshot removes only those that are no further than itself. So the request waits until the node has applied
-        the last entry of every damaged snapshot.
+        A new snapshot removes only the snapshot files whose index is not higher than its own. So the request waits
+        until the node has applied the last entry of every damaged snapshot.
         """
         if not self._lost:
             return

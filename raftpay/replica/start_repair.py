@@ -1,10 +1,12 @@
-"""Fetches from peers what is damaged or missing, and keeps a node from starting. scrubber.py does so while it runs.
+"""Repairs a data directory that is too damaged for its node to start, by fetching what it lacks from peers.
 
-The repair takes a survey (repair/survey.py), and makes a plan (repair/plan.py, which has the table of cases). This
-module carries the plan out.
+server/node.py opens its replica through `StartRepair`. Damage that is found while the node runs is left to scrubber.py.
 
-No leader is needed, which matters if the damage is why there is none. The node serves what it has meanwhile, so all
-nodes may be in this state at once.
+The repair takes a survey of the damage (repair/survey.py), and makes a plan (repair/plan.py, which has the table of
+cases). This module carries the plan out, and then tries to open the replica again.
+
+No leader is needed, which matters if the damage is why the cluster has none. The node serves its own files to its peers
+meanwhile, so all nodes may be under repair at once.
 """
 
 import asyncio
@@ -55,6 +57,7 @@ class StartRepair:
     options: ReplicaOptions
     raft: RaftOptions
     is_stopping: Callable[[], bool]
+    # Creates the connections to the peers.
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     wait_s: float = PEERS_WAIT_S
     # Decodes the sealed files that peers send.
@@ -62,20 +65,20 @@ class StartRepair:
 
     async def open_replica(self) -> StoredReplica:
         """Open the replica as `StoredReplica.open` does, but first repair what can be repaired."""
-        repairs = list[list[str]]()
+        repairs = list[list[str]]()  # For each round so far, the names of what it has repaired.
         while True:
             try:
                 return StoredReplica.open(self.disk, self.options, repaired=chain.from_iterable(repairs))
             except CorruptionError as error:
                 repaired = await self.repair(error)
                 if repaired in repairs:
-                    raise  # The disk does not keep what is written to it.
+                    raise  # The same repair was needed twice, so the disk does not keep what is written to it.
                 repairs.append(repaired)
 
     async def repair(self, error: CorruptionError) -> list[str]:
-        """Repair something after `StoredReplica.open` has raised `error`, and name it.
+        """Do one round of repair after `StoredReplica.open` has raised `error`. Return the names of what was repaired.
 
-        Raises CorruptionError, or DiskFullError if there is no room for the repair.
+        Raises CorruptionError if no repair is possible, or DiskFullError if there is no room for it.
         """
         if isinstance(error, DivergedLedgerError):
             raise error
@@ -85,7 +88,7 @@ class StartRepair:
             raise CorruptionError(lost.found, advice=_LAST_ADVICE) from error
         plan = plan_repair(inventory.survey())
         if isinstance(plan, AskPeers):
-            peers = self._peers_of(inventory)
+            peers = self._create_file_peer(inventory)
             if peers.addresses:
                 log_line(logger, logging.WARNING, "asking the peers for damaged files", error=error.found)
                 plan = await self._ask_peers(inventory, peers, plan)
@@ -96,13 +99,16 @@ class StartRepair:
             raise CorruptionError(error.found, advice=_LAST_ADVICE) from error
         return _prepare_start(inventory, plan)
 
-    def _peers_of(self, inventory: Inventory) -> FilePeer:
-        # The log is only read, with the methods that the two kinds of journal share.
+    def _create_file_peer(self, inventory: Inventory) -> FilePeer:
+        """Return this node's `FilePeer`, which exchanges files and entries with the others but does not run Raft."""
+        # The cast is safe, because the log is only read, with the methods that `SalvagedJournal` shares with `Journal`.
         log = RaftLog(cast(Journal, inventory.journal), inventory.hard_state, inventory.store.newest, has_gaps=True)
         peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
+        # An *outline* says where the terms of a log begin. It reveals a peer whose log has forked from this node's.
         peers.outlines = intact_outlines(inventory.journal, inventory.store.newest, inventory.hard_state.term)
         if not inventory.snapshots:
-            # Without a snapshot the node may know only the founders, which can have been replaced long ago.
+            # Without a snapshot the node may know only the cluster's first members, which can have been replaced long
+            # ago. So ask the configured peers too.
             peers.addresses |= {name: address for name, address in self.raft.peers.items() if name != self.raft.name}
         return peers
 
@@ -113,6 +119,7 @@ class StartRepair:
         try:
             await peers.start()
             while isinstance(plan, AskPeers) and not self.is_stopping():
+                # Waiting helps only while a peer is down or under repair, and so may have more to give later.
                 is_last_round = peers.are_all_running or loop.time() > end_s
                 has_progressed = await self._ask_once(inventory, peers, plan)
                 plan = plan_repair(inventory.survey())
@@ -124,7 +131,7 @@ class StartRepair:
                     await peers.wait_for_news(_ASK_AGAIN_S)
         finally:
             await peers.stop()
-            self.segments.rest()
+            self.segments.rest()  # Free the memory of the Parquet reader.
         return plan
 
     async def _ask_once(self, inventory: Inventory, peers: FilePeer, plan: AskPeers) -> bool:
@@ -149,7 +156,7 @@ class StartRepair:
 
 
 def _prepare_start(inventory: Inventory, plan: Start) -> list[str]:
-    """Change the disk as the plan says, and name all that was repaired."""
+    """Change the disk as the plan says, and return the names of all that was repaired."""
     repaired = [*inventory.fetched, *plan.removed_history]
     if plan.writes_journal:
         inventory.journal.write(inventory.base)
@@ -173,7 +180,7 @@ def _advice(plan: AskPeers, peers: FilePeer) -> str:
     if absent := sorted(peers.addresses.keys() - peers.ever_reached):
         steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]
     names = [file.name for file in plan.files]
-    # Replaceable table files differ between nodes, so the advice to copy a file leaves them out.
+    # Table files with changing content, such as balances, differ between nodes. So the advice to copy leaves them out.
     replaceable = {name for name in filter(is_table_file, names) if is_replaceable(name)}
     shared = [name for name in names if name not in replaceable]
     if shared:

@@ -1,1 +1,4 @@
-"""The parts of the repair at a start: survey.py looks, plan.py decides, and the others fetch. See start_repair.py."""
+"""The parts with which start_repair.py repairs a data directory that is too damaged for its node to start.
+
+survey.py finds the damage, and plan.py decides what to do. files.py and entries.py fetch what is lacking from peers.
+"""

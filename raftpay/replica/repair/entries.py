@@ -1,9 +1,11 @@
 """Fills the gaps of a damaged journal from one peer, a range of entries at a time.
 
+start_repair.py runs this for each peer in turn, while the node cannot start.
+
 Say the journal has entry 10 of term 2 and entry 20 of term 4, and has lost those between. A peer's entry 15 of term 3
-need not be the lost one. It is if the peer also has entry 20 of term 4, because their logs then agree up to there (Raft
-paper 5.3). Such a *witness* is asked for before and after the range, since a new leader may change the peer's log
-meanwhile. storage/journal_salvage.py chooses the witnesses.
+need not be the lost one. But if the peer also has entry 20 of term 4, the two logs agree up to there (Raft paper 5.3),
+and so its entry 15 is right. Entry 20 is called a *witness*. The peer is asked for the witness both before and after
+the range is read, since a new leader may change its log meanwhile. storage/journal_salvage.py chooses the witnesses.
 """
 
 import logging
@@ -23,14 +25,21 @@ logger = logging.getLogger("raftpay.node")
 class PeerLogs(Protocol):
     """The part of `FilePeer` that reads the peers' logs."""
 
-    async def read_entries(self, peer: str, first: EntryId, count: int) -> list[bytes]: ...
+    async def read_entries(self, peer: str, first: EntryId, count: int) -> list[bytes]:
+        """Return the payloads of at most `count` entries of one term, or [] if the peer does not deliver the first."""
+        ...
 
-    async def list_snapshots(self, peer: str) -> list[EntryId]: ...
+    async def list_snapshots(self, peer: str) -> list[EntryId]:
+        """Return the last entry of each snapshot that the peer has."""
+        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EntryFetcher:
-    """Fetches what `journal` lacks after the snapshot `base`, up to the first entry that `peer` does not have."""
+    """Fetches what `journal` lacks after `base`, up to the first entry that `peer` does not have.
+
+    `base` is the last entry of the snapshot from which the node will start, and `current_term` is the node's own term.
+    """
 
     journal: SalvagedJournal
     base: EntryId
@@ -40,17 +49,21 @@ class EntryFetcher:
     is_stopping: Callable[[], bool]
 
     async def fill_gaps(self) -> None:
+        """Fill as many gaps as this peer can. The caller learns from the journal whether any are left."""
         last_synced = self.journal.last_synced
         if 0 < last_synced.term < self.current_term:
-            # The current term may have had no leader, and then no entry of it can be a witness.
+            # If the log's end is lost, the witness is normally an entry of the current term. But that term may have had
+            # no leader, and so no entries. So first fetch up to the last synced entry, with a witness of its term.
             gaps = self.journal.gaps(self.base, last_synced.term)
             await self._fill(takewhile(lambda gap: gap.index + gap.following_count <= last_synced.log_index, gaps))
         await self._fill(self.journal.gaps(self.base, self.current_term))
-        # The snapshot covers the lost entries before it, but only their sizes show where the journal ends.
+        # A gap that remains may only be damaged bytes of entries that the snapshot covers. The node does not need those
+        # entries, but fetches them too, because only their sizes show where the journal ends.
         if self.journal.last_surviving < self.base and self.journal.first_gap(self.base, self.current_term):
             await self._fill(self.journal.gaps(self.journal.last_surviving, self.current_term))
 
     async def _fill(self, gaps: Iterable[Gap]) -> None:
+        """Fill these gaps in order, and stop at the first for which the peer lacks the witnesses or the entries."""
         for gap in gaps:
             witnesses = list(gap.witnesses)
             if witnesses:
@@ -65,6 +78,10 @@ class EntryFetcher:
                     return
 
     async def _read_range(self, gap: Gap) -> list[Entry]:
+        """Return as many of the gap's entries as the peer has, from the first on.
+
+        A request must name the entry's term, which is unknown. So the possible terms are tried in rising order.
+        """
         entries = list[Entry]()
         wanted_count = 1 + gap.following_count
         term = gap.terms.start
@@ -84,7 +101,11 @@ class EntryFetcher:
         return entries
 
     async def _skip_older_terms(self, witness: EntryId, term: int) -> EntryId:
-        """Move a witness past the peer's older entries. A later entry of its term shows the same leader's log."""
+        """Return the witness, moved up to the first index at which the peer has no entry of an older term.
+
+        The older terms are tried from `term` on. A later entry of the witness's term serves just as well, because it
+        too shows that the peer has the log of that term's leader.
+        """
         index = witness.log_index
         while term < witness.term and not self.is_stopping():
             if payloads := await self.peers.read_entries(self.peer, EntryId(index, term), FOLLOWING_COUNT_MAX):
@@ -94,7 +115,10 @@ class EntryFetcher:
         return EntryId(index, witness.term)
 
     async def _peer_has(self, witnesses: list[EntryId]) -> bool:
-        """Return whether the peer's log has these entries. For the base before a gap, the same snapshot will do."""
+        """Return whether the peer's log has all these entries.
+
+        If the witness before a gap is `base`, it is enough that the peer has a snapshot which ends with that entry.
+        """
         for witness in witnesses:
             if await self.peers.read_entries(self.peer, witness, 1):
                 continue

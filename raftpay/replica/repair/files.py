@@ -1,4 +1,7 @@
-"""Fetches files and snapshots for a node that cannot start. Each is verified before it is put in place."""
+"""Fetches files and snapshots from peers, for the repair of a node that cannot start (start_repair.py).
+
+Each file is downloaded under a temporary name, where it is called a *part*, and is verified before it is put in place.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -29,12 +32,15 @@ from raftpay.storage.snapshots import (
 logger = logging.getLogger("raftpay.node")
 
 REPAIRED: Final = "repaired at the start"
+# A peer's list of snapshots gives neither sizes nor digests. So any size is accepted, and the part has a fixed name.
 _SNAPSHOT_BYTES_MAX: Final = 1 << 40
-_SNAPSHOT_PART: Final = part_name(b"")
+_SNAPSHOT_PART_NAME: Final = part_name(b"")
 
 
 class FileFetcher:
-    """Asks the connected peers, and tells `inventory` what has come. `segments` decodes sealed files.
+    """Fetches from the connected peers, and records in `inventory` what has arrived.
+
+    `segments` decodes files of sealed history, so that their rows can be checked.
 
     Its methods may raise DiskFullError.
     """
@@ -53,6 +59,8 @@ class FileFetcher:
         lacking = list(files)
         for peer in self._peers.reached:
             arrived = {file.name for file in lacking if await self._try_fetch(peer, file)}
+            # A history file with an unexpected digest may only be compressed differently. `adopt_other_copies` accepts
+            # each such copy whose rows are right, and adds its name to `arrived`.
             others = [file.name for file in lacking if file.name not in arrived]
             run_steps(adopt_other_copies(self._store.disk, self._segments, others, arrived))
             for file in lacking:
@@ -60,6 +68,7 @@ class FileFetcher:
                     self._inventory.note_fetched(file)
                     log_line(logger, logging.WARNING, REPAIRED, file=file.name, peer=peer)
             lacking = [file for file in lacking if file.name not in arrived]
+        # Remove what the failed downloads have left behind.
         self._store.forget(name for file in lacking for name in (part_name(file.digest), other_copy_name(file.name)))
         return lacking
 
@@ -74,29 +83,32 @@ class FileFetcher:
         return True
 
     async def fetch_snapshot_with(self, index: int) -> None:
-        """Fetch the peers' newest snapshot that covers entry `index`, if there is one whose files can be had."""
+        """Fetch the peers' newest snapshot that covers entry `index` and whose files can be fetched too, if any."""
         offers = [(last, peer) for peer in self._peers.reached for last in await self._peers.list_snapshots(peer)]
         for last, peer in sorted(offers, reverse=True):
-            # A newer state would hide from the node that its disk is an old copy, which has forgotten its votes.
+            # Fetch nothing if a peer knows that this disk was rolled back to an old copy. A newer snapshot would hide
+            # the rollback from the node, which may have forgotten its votes.
             if last.log_index < index or self._peers.is_old_copy:
                 return
             if await self._try_fetch_snapshot(peer, last):
                 return
 
     async def _try_fetch_snapshot(self, peer: str, last: EntryId) -> bool:
+        """Fetch and install the peer's snapshot that ends with the entry `last`. Return whether that has worked."""
         hard_state = self._inventory.hard_state
         written = SnapshotResult()
         log_line(logger, logging.INFO, "fetching a snapshot", peer=peer, index=last.log_index)
         with suppress(CorruptionError):
-            is_here = await self._try_download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART)
+            is_here = await self._try_download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART_NAME)
             if is_here and await self._try_fetch_named_files():
-                # A node has always reached the term that committed its entries. raft/outline.py relies on that.
+                # Raise this node's term before the snapshot is installed. raft/outline.py relies on a node's term being
+                # at least the term in which its entries were committed.
                 term = max(last.term, self._peers.term_of(peer))
                 if term > hard_state.term:
                     hard_state.save(term, None)  # This node has cast no vote in that term.
                     self._inventory.journal.record_vote_progress(hard_state.vote_progress)
-                run_steps(self._store.receive(_SNAPSHOT_PART, *last, written))
-        self._store.forget([_SNAPSHOT_PART])
+                run_steps(self._store.receive(_SNAPSHOT_PART_NAME, *last, written))
+        self._store.forget([_SNAPSHOT_PART_NAME])
         if written.info is None:
             return False
         self._inventory.note_snapshot(written.info)
@@ -104,14 +116,19 @@ class FileFetcher:
         return True
 
     async def _try_fetch_named_files(self) -> bool:
+        """Fetch the files that the downloaded snapshot names and this disk lacks. Return whether all have arrived.
+
+        This takes several rounds, because a fetched list file names further files.
+        """
         disk = self._store.disk
         fetched = set[StateFile]()
-        # A node that is still fetching its history goes on with that once it runs.
-        marked = expand_file_lists(disk, read_marker(disk) if is_partial(disk) else ())
-        postponed = {file.name for file, _ in marked if is_segment_file(file.name)}
+        # A node that was still fetching its history has a marker that lists it (history/missing.py). The segments in
+        # that list need not be fetched now, because the node goes on fetching them once it runs.
+        marker_files = expand_file_lists(disk, read_marker(disk) if is_partial(disk) else ())
+        postponed = {file.name for file, _ in marker_files if is_segment_file(file.name)}
         while True:
             lacking = list[StateFile]()
-            run_steps(self._store.lacking(_SNAPSHOT_PART, lacking))
+            run_steps(self._store.lacking(_SNAPSHOT_PART_NAME, lacking))
             lacking = [file for file in lacking if file.name not in postponed]
             if not lacking:
                 return True
@@ -126,6 +143,7 @@ class FileFetcher:
 
     async def _try_download(self, peer: str, name: str, size_max: int, part: str) -> bool:
         """Return whether the peer has delivered the file into `part`."""
+        # The transfer treats a DiskFullError from `take` like any failed download, so the error is noted here.
         errors: list[DiskFullError] = []
 
         def take(chunk: bytes, offset: int) -> None:

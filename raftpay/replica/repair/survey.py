@@ -1,4 +1,10 @@
-"""Finds out what a data directory lacks for a start, and keeps track of what the peers have given it since."""
+"""Finds out what a data directory lacks for a start, and keeps track of what the peers have given it since.
+
+start_repair.py creates an `Inventory` after a start has failed, and passes its `survey()` to plan.py for a decision.
+
+A snapshot *names* the files that it needs: those of sealed history, and *table files* with a large ledger's accounts
+and holds. The *hard state* is the file with the node's term and vote.
+"""
 
 from raftpay.errors import CorruptionError
 from raftpay.history.chain import lookup_of, number_in
@@ -29,17 +35,19 @@ class Inventory:
         self.store = SnapshotStore.open(disk, options.cluster_id)
         self.journal = SalvagedJournal(disk, self.store.cluster)
         self.hard_state.check_vote_progress(self.journal.vote_progress)
-        # Opening a journal that is gone would create an empty one.
+        # Try only a usable journal, because opening one that is gone would create an empty one.
         self._does_journal_open = self.journal.is_usable and _does_open(disk, options)
         self.snapshots = [info for info in (self.store.newest, self.store.previous) if info is not None]
+        # The names of the files and snapshots that have arrived from peers.
         self.fetched: list[str] = []
         self._files_in_error = error.files
+        # The needed files that are still damaged or missing, by name.
         self._damaged = _damaged_files(self.store, error.files)
 
     @property
     def base(self) -> EntryId:
         """Return the last entry of the newest snapshot that has the table files needed to load it."""
-        # A snapshot can be loaded without its `.details` files.
+        # A snapshot can be loaded without its `.details` files, which have only the accounts' references and metadata.
         lacking = {name for name in self._damaged if not name.endswith(".details")}
         base = EntryId(0, 0)  # Without such a snapshot, the log is needed from its start.
         for info in self.snapshots:
@@ -49,6 +57,7 @@ class Inventory:
 
     @property
     def first_gap(self) -> Gap | None:
+        """Return the first entry after `base` that the journal lacks, or None if it lacks none."""
         return self.journal.first_gap(self.base, self.hard_state.term)
 
     def survey(self) -> Survey:
@@ -89,7 +98,8 @@ class Inventory:
         unnamed = [name for name in damaged_segments if name not in named]
         if not unnamed:
             return ()
-        # A start trusts a catalog without looking for its segments, so the catalogs must go first.
+        # A *catalog* describes a group of segments, and a start trusts it without looking for their files. The files
+        # are removed in the order of this result, so the catalogs come first.
         return (*catalogs_from(disk, min(map(number_in, unnamed))), *filter(disk.exists, unnamed))
 
 
@@ -113,7 +123,7 @@ def _damaged_files(store: SnapshotStore, files_in_error: tuple[str, ...]) -> dic
     except CorruptionError:
         return {}  # No peer has this node's marker, so nothing that is fetched would let it start.
     # Such a node can start without the segments in its marker, but needs all later ones.
-    postponed_max = max((number_in(file.name) for file in marker_files), default=-1)  # Segments count from 0.
+    last_postponed_segment = max((number_in(file.name) for file in marker_files), default=-1)  # Segments count from 0.
     snapshots = [info for info in (store.newest, store.previous) if info]
     needed = [file for info in snapshots for file in info.header.files]
     needed += [file for file in marker_files if not is_segment_file(file.name)]
@@ -123,7 +133,7 @@ def _damaged_files(store: SnapshotStore, files_in_error: tuple[str, ...]) -> dic
             is_suspect = file.name in files_in_error or _is_read_at_start(disk, file.name)
             is_damaged = is_suspect and not is_intact(disk, file)
         else:
-            is_postponed = is_segment_file(file.name) and number_in(file.name) <= postponed_max
+            is_postponed = is_segment_file(file.name) and number_in(file.name) <= last_postponed_segment
             is_damaged = not is_postponed
         if is_damaged:
             damaged.setdefault(file.name, file)
@@ -131,6 +141,7 @@ def _damaged_files(store: SnapshotStore, files_in_error: tuple[str, ...]) -> dic
 
 
 def _is_read_at_start(disk: Disk, name: str) -> bool:
+    """Return whether a start reads this file. It reads a segment only to rebuild the lookup file derived from it."""
     if is_table_file(name):
         return True
     return is_segment_file(name) and try_read_lookup_header(disk, lookup_of(name)) is None
