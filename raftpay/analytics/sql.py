@@ -314,10 +314,16 @@ def _rows(
 
 
 def _unique_names(names: Sequence[str]) -> list[str]:
-    """Make column names unique: a second `id` becomes `id_2`."""
-    seen: dict[str, int] = {}
-    distinct: list[str] = []
+    """Make column names unique: a second `id` becomes `id_2`, or `id_3` if the query has an `id_2` of its own."""
+    unique: list[str] = []
+    taken = set(names)
     for name in names:
-        seen[name] = seen.get(name, 0) + 1
-        distinct.append(name if seen[name] == 1 else f"{name}_{seen[name]}")
-    return distinct
+        if name not in unique:
+            unique.append(name)
+            continue
+        number = 2
+        while f"{name}_{number}" in taken:
+            number += 1
+        unique.append(f"{name}_{number}")
+        taken.add(unique[-1])
+    return unique

@@ -317,6 +317,7 @@ def test_columns_of_one_name_are_told_apart(sealed: Sealed) -> None:
     manifests = ChainReader(RealDisk(sealed.path), STORE).manifests(CLUSTER)
 
     assert run_sql(sealed.path, manifests, "SELECT 1 AS a, 2 AS b, 3 AS a").columns == ["a", "b", "a_2"]
+    assert run_sql(sealed.path, manifests, "SELECT 1 AS a, 2 AS a, 3 AS a_2").columns == ["a", "a_3", "a_2"]
 
 
 def raftpay(*words: str) -> Any:
