@@ -383,3 +383,13 @@ async def test_a_handover_whose_reply_is_lost_is_sent_again() -> None:
         node.script.extend([hang_up_after, lambda arrival: arrival.answer_with(7)])
 
         assert await client.hand_over("n2") == 7
+
+
+async def test_a_wait_for_the_backup_keeps_a_rejection_that_follows_a_lost_answer() -> None:
+    async with peers() as (node,), AsyncClient([node.address]) as client:
+        node.script.extend([hang_up_after, refuse("forbidden/token")])
+
+        with pytest.raises(OutcomeUnknown, match=r"not known to be in the backup.*Correct that first") as unknown:
+            await client.wait_for_backup()
+
+    assert unknown.value.rejection.code == "token"

@@ -394,8 +394,10 @@ class WriteMethods(ClientCore):
 
 
 def _cause_of(error: ClientError) -> ClientError:
-    """Return the Rejected that has caused `error`, if there is one, or else `error` itself."""
-    return error.__cause__ if isinstance(error.__cause__, Rejected) else error
+    """Return the Rejected that has ended the retries of a call in doubt, if there is one, or else `error` itself."""
+    if isinstance(error, OutcomeUnknown) and error.rejection is not None:
+        return error.rejection
+    return error
 
 
 def _not_backed_up(cause: ClientError) -> OutcomeUnknown:
