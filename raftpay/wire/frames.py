@@ -1,8 +1,16 @@
 """Frames the messages between Raft peers, and sends urgent ones first. It handles only bytes, and has no sockets.
 
-A frame is a u32 (four bits of flags, then the length), a crc32c over the flags and the bytes, and the bytes. Numbers
-are big-endian. A long payload travels in several frames, and frames of another priority may come between them, so that
-urgent messages never wait for megabytes. Payloads of one priority keep their order.
+raft/io/transport.py uses it on each connection between two nodes. A *payload* is one encoded message. A long payload
+travels in several frames, and frames of another priority may come between them, so that urgent messages never wait for
+megabytes. Payloads of one priority keep their order. A frame consists of these fields, with big-endian numbers:
+
+    4 bits    flags: a zero bit, a bit that says "more frames follow", and two bits of priority
+    28 bits   the length of the body
+    32 bits   the crc32c of the body, with the flags as its initial value, so that it covers them too
+    the body  a whole payload, or a piece of one
+
+For example, a payload of 40 KiB with the priority ENTRIES (1) becomes a frame of 32 KiB with the flags 0b0101, and a
+frame of 8 KiB with the flags 0b0001.
 
 A frame that is too long or has a wrong crc ends the connection, because the start of the next frame can no longer be
 trusted.
@@ -22,11 +30,12 @@ _HEADER: Final = struct.Struct(">II")
 HEADER_BYTES: Final = _HEADER.size
 # Long payloads are split into frames of this size. An urgent message waits for one such frame: 13 ms at 20 Mbit/s.
 PIECE_BYTES: Final = 32 * 1024
+# The first word of a header has the flags from this bit up, and the length below them. _LENGTH masks the length.
 _FLAGS_SHIFT: Final = 28
 _LENGTH: Final = (1 << _FLAGS_SHIFT) - 1
 # The two low flag bits are the priority. The next bit is set if the payload continues in another frame.
-_PRIORITY: Final = 3
-_MORE: Final = 4
+_PRIORITY_MASK: Final = 3
+_MORE_FOLLOWS: Final = 4
 
 
 class FramePriority(IntEnum):
@@ -43,12 +52,13 @@ def encode_frame(payload: bytes | memoryview, flags: int = 0) -> bytes:
 
 
 def encode_frames(payload: bytes, priority: FramePriority) -> list[bytes]:
+    """Split a payload into frames of at most PIECE_BYTES. All but the last have the flag _MORE_FOLLOWS."""
     if len(payload) <= PIECE_BYTES:
         return [encode_frame(payload, priority)]
     view = memoryview(payload)
     starts = range(0, len(payload), PIECE_BYTES)
     return [
-        encode_frame(view[start : start + PIECE_BYTES], priority | (_MORE if start < starts[-1] else 0))
+        encode_frame(view[start : start + PIECE_BYTES], priority | (_MORE_FOLLOWS if start < starts[-1] else 0))
         for start in starts
     ]
 
@@ -67,9 +77,9 @@ class Outbox:
 
     def take(self) -> bytes | None:
         """Remove and return the most urgent frame, or None if the queue is empty."""
-        for priority in self._queues:
-            if priority:
-                frame = priority.popleft()
+        for queue in self._queues:
+            if queue:
+                frame = queue.popleft()
                 self.size_bytes -= len(frame)
                 return frame
         return None
@@ -96,7 +106,8 @@ class FrameDecoder:
         Raises FrameError for a length over the limit or a wrong crc; the caller closes the connection.
         """
         if not self.has_partial_payload and (length := len(data) - HEADER_BYTES) >= 0:
-            # Usually the data is exactly one intact frame with a whole payload.
+            # This is a fast path for the usual case, in which the data is exactly one intact frame with a whole
+            # payload. The flags are then just a valid priority. `_split` handles all other cases, and reports errors.
             word, crc = _HEADER.unpack_from(data)
             if word & _LENGTH == length <= self.frame_bytes_max and (flags := word >> _FLAGS_SHIFT) < len(self._begun):
                 payload = data[HEADER_BYTES:]
@@ -107,6 +118,7 @@ class FrameDecoder:
         return payloads
 
     def _split(self, data: bytes) -> list[bytes]:
+        """Decode all whole frames in the buffer and `data`, and buffer the rest. Return the completed payloads."""
         received: bytes | bytearray = data
         if self._buffer:
             self._buffer += data
@@ -114,22 +126,22 @@ class FrameDecoder:
         payloads: list[bytes] = []
         position = 0
         size = len(received)
-        while (start := position + HEADER_BYTES) <= size:
-            word, crc = _HEADER.unpack_from(received, position)
-            flags = word >> _FLAGS_SHIFT
-            length = word & _LENGTH
-            begun = self._continued(flags, length)
-            if start + length > size:
+        while (body_start := position + HEADER_BYTES) <= size:
+            flags_and_length, crc = _HEADER.unpack_from(received, position)
+            flags = flags_and_length >> _FLAGS_SHIFT
+            length = flags_and_length & _LENGTH
+            earlier_pieces = self._check_header(flags, length)
+            if body_start + length > size:
                 break
-            position = start + length
-            piece = data[start:position] if received is data else bytes(memoryview(received)[start:position])
+            position = body_start + length
+            piece = data[body_start:position] if received is data else bytes(memoryview(received)[body_start:position])
             if crc32c(piece, flags) != crc:
                 raise FrameError(f"a frame of {length} bytes has a wrong crc: it was damaged in transit")
-            if flags & _MORE:
-                begun.append(piece)
-            elif begun:
-                payloads.append(b"".join([*begun, piece]))
-                begun.clear()
+            if flags & _MORE_FOLLOWS:
+                earlier_pieces.append(piece)
+            elif earlier_pieces:
+                payloads.append(b"".join([*earlier_pieces, piece]))
+                earlier_pieces.clear()
             else:
                 payloads.append(piece)
         if self._buffer:
@@ -138,20 +150,20 @@ class FrameDecoder:
             self._buffer += data[position:]
         return payloads
 
-    def _continued(self, flags: int, length: int) -> list[bytes]:
+    def _check_header(self, flags: int, length: int) -> list[bytes]:
         """Validate a frame's header, and return the earlier parts of its payload. Raises FrameError if invalid."""
-        priority = flags & _PRIORITY
-        is_empty_part = length == 0 and flags & _MORE
-        if flags > _MORE | _PRIORITY or priority >= len(self._begun) or is_empty_part:
+        priority = flags & _PRIORITY_MASK
+        is_empty_part = length == 0 and flags & _MORE_FOLLOWS
+        if flags > _MORE_FOLLOWS | _PRIORITY_MASK or priority >= len(self._begun) or is_empty_part:
             raise FrameError(
                 f"a frame begins with {flags << _FLAGS_SHIFT | length:#010x}, which no frame does: "
                 "the other side is not a raftpay node"
             )
-        begun = self._begun[priority]
-        whole = length + sum(map(len, begun)) if begun else length
-        if whole > self.frame_bytes_max:
+        earlier_pieces = self._begun[priority]
+        payload_bytes = length + sum(map(len, earlier_pieces)) if earlier_pieces else length
+        if payload_bytes > self.frame_bytes_max:
             raise FrameError(
-                f"a frame claims {whole} bytes, at most {self.frame_bytes_max} are accepted: "
+                f"a frame claims {payload_bytes} bytes, at most {self.frame_bytes_max} are accepted: "
                 "the other side is not a raftpay node, or has had a larger message_bytes_max or append_bytes_max"
             )
-        return begun
+        return earlier_pieces

@@ -3,6 +3,10 @@
 A node that cannot open its next journal segment must stop. So the process's limit of open files is divided up, and
 connections never get the descriptors that the node needs itself. `LogThrottle` and `ThrottledLog` keep clients from
 flooding the log.
+
+For example, a node with TLS that may open 4,096 files keeps 192 descriptors for itself, and 3 * 256 for connections
+that have not authenticated yet. That leaves room for 3,136 clients. Descriptors that clients are not allowed to use
+keep more of the ledger's files open (`spare_files`).
 """
 
 import asyncio
@@ -15,6 +19,7 @@ from typing import Final
 from raftpay.errors import ConfigError
 from raftpay.log import log_line
 
+# A node refuses to start if it may open fewer files than this.
 FILES_MIN: Final = 256
 # A node warns if fewer clients than this fit.
 USUAL_CLIENTS: Final = 1000
@@ -23,28 +28,30 @@ USUAL_CLIENTS: Final = 1000
 _OWN_FILES: Final = 192
 # With TLS, descriptors are set aside for three kinds of unauthenticated connection: a handshake on the peer port, a
 # handshake on the client port, and a client that has not logged in yet.
-_CALLER_KINDS: Final = 3
-_CALLER_SHARE: Final = 16
+_UNAUTHENTICATED_KINDS: Final = 3
+# Each of those kinds gets at most the limit of open files divided by this number.
+_UNAUTHENTICATED_DIVISOR: Final = 16
 # By default, more than USUAL_CLIENTS may connect only once this many more history index files can stay open.
 _SPARE_FILES_MIN: Final = 960
 # These limits on open files are tried if the system refuses its own hard limit. macOS reports an infinite hard limit,
 # but refuses values above kern.maxfilesperproc.
-_FALLBACKS: Final = (65_536, 24_576, 10_240)
+_FALLBACK_LIMITS: Final = (65_536, 24_576, 10_240)
 
 
 def raise_file_limit() -> int:
     """Raise the process's limit of open files as far as the system allows, and return the new limit."""
-    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (most, *(number for number in _FALLBACKS if number > allowed)):
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for wanted in (hard_limit, *(number for number in _FALLBACK_LIMITS if number > soft_limit)):
         with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard_limit))
             return _number(wanted)
-    return _number(allowed)
+    return _number(soft_limit)
 
 
 def unauthenticated_max(wanted: int) -> int:
     """Return how many unauthenticated connections of one kind to allow: `wanted`, or fewer if descriptors are few."""
-    return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _CALLER_SHARE)
+    # `getrlimit` returns the soft limit and the hard limit.
+    return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _UNAUTHENTICATED_DIVISOR)
 
 
 def clients_max(files_max: int, *, has_tls: bool) -> int:
@@ -57,12 +64,17 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
             f"this process may open {files_max} files, and a node needs at least {FILES_MIN}. Raise the hard limit: "
             "LimitNOFILE=65536 under systemd, --ulimit nofile=65536 for a container, `ulimit -n 65536` in a shell"
         )
-    callers = _CALLER_KINDS * unauthenticated_max(files_max // _CALLER_SHARE) if has_tls else 0
-    return files_max - _OWN_FILES - callers
+    reserved = _UNAUTHENTICATED_KINDS * unauthenticated_max(files_max // _UNAUTHENTICATED_DIVISOR) if has_tls else 0
+    return files_max - _OWN_FILES - reserved
 
 
 def default_clients_max(room: int) -> int:
-    """Return how many clients to allow by default, of the `room` that would fit. History files come before a fleet."""
+    """Return how many clients to allow by default, of the `room` that would fit.
+
+    The first USUAL_CLIENTS descriptors go to clients. The next 2 * _SPARE_FILES_MIN are kept back, because
+    `spare_files` gives half of the unused descriptors to history index files. Any further descriptors go to clients
+    again.
+    """
     return max(min(room, USUAL_CLIENTS), room - 2 * _SPARE_FILES_MIN)
 
 
@@ -76,6 +88,7 @@ def spare_files(connections_max: int) -> int:
 
 
 def _number(limit: int) -> int:
+    """Return a resource limit as a plain number, with a very large one in place of RLIM_INFINITY."""
     return 2**31 if limit == resource.RLIM_INFINITY else limit
 
 
@@ -86,6 +99,7 @@ class LogThrottle:
     """Rate-limits one kind of log line: the first event is logged at once, and later events are only counted."""
 
     def __init__(self) -> None:
+        # The earliest time for the next log line, and the number of events that were not logged since the last line.
         self._next_s = float("-inf")
         self._suppressed = 0
 
@@ -131,8 +145,10 @@ class ThrottledLog:
             self._suppressed += 1
             return
         self._sources.add(source)
-        cut = {key: value[:_FIELD_LENGTH_MAX] if isinstance(value, str) else value for key, value in fields.items()}
-        log_line(self._logger, logging.WARNING, self._message, **cut)
+        shortened = {
+            key: value[:_FIELD_LENGTH_MAX] if isinstance(value, str) else value for key, value in fields.items()
+        }
+        log_line(self._logger, logging.WARNING, self._message, **shortened)
 
     def _end_period(self) -> None:
         if self._suppressed:

@@ -34,7 +34,10 @@ def patched_by() -> Literal["gevent", "eventlet", ""]:
 
 
 def is_in_hub() -> bool:
-    """Return whether this is the scheduler greenlet, which cannot yield. A signal handler may run there."""
+    """Return whether the caller runs in the *hub*, the greenlet in which gevent or eventlet schedules all others.
+
+    Code in the hub cannot yield to other greenlets. A signal handler may run there.
+    """
     library = patched_by()
     if not library:
         return False
@@ -43,6 +46,7 @@ def is_in_hub() -> bool:
 
 
 def _original(name: str) -> Any:
+    """Return a function of the `_thread` module as it was before any monkey-patching."""
     if patched_by() == "gevent":
         return sys.modules["gevent.monkey"].get_original("_thread", name)
     module = sys.modules["eventlet.patcher"].original("_thread") if patched_by() else import_module("_thread")
@@ -61,6 +65,7 @@ def start_thread(name: str, target: Callable[[Join], None]) -> None:
         thread = threading.Thread(target=lambda: target(threading.current_thread().join), name=name, daemon=True)
         thread.start()
         return
+    # A raw thread cannot be joined. Instead, this lock is held until the thread ends.
     ended = real_lock()
     ended.acquire()
 
@@ -83,6 +88,8 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 class _Loop(_BaseLoop):
+    """An event loop that also frees what gevent or eventlet has created for its thread."""
+
     def close(self) -> None:
         super().close()
         # gevent and eventlet create a hub (their own event loop) per thread. Destroy it, or its descriptors would leak.

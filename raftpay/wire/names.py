@@ -2,11 +2,12 @@
 
 1. Each dial asks the system again, because a host may move. Dials share a lookup that is in progress.
 2. A lookup runs to its end, and its answer counts even if nobody waits for it any more.
-3. While lookups are slow or fail, the last answer is used. That includes "no such name", which glibc also reports
-   for a timeout if another module follows `dns` in nsswitch.conf. Certificates keep a stale address from doing harm.
+3. While lookups are slow or fail, the last known addresses are used. Even "no such name" counts as such a failure,
+   because glibc also reports it for a timeout if another module follows `dns` in nsswitch.conf. A stale address does no
+   harm with TLS, because a wrong host lacks the right certificate.
 
-A lookup has a thread of its own. asyncio's pool may consist of greenlets, and delays the interpreter's exit. libuv's
-pool crashes a forked child when the child exits.
+Each lookup runs on a thread of its own, because the usual thread pools do not fit. asyncio's pool may consist of
+greenlets, and delays the interpreter's exit. libuv's pool crashes a forked child when the child exits.
 """
 
 import _socket
@@ -23,7 +24,7 @@ from raftpay.wire.loop_thread import Join, patched_by, real_lock, start_thread
 
 # Once a lookup has taken this long, dials use the last answer.
 FRESH_ANSWER_S: Final = 0.25
-# If there is none, `resolve` raises DnsPendingError after this long, so that its caller can say what it waits for.
+# Without an earlier answer, `resolve` raises DnsPendingError after this long, so that its caller can report the wait.
 FIRST_ANSWER_S: Final = 0.5
 # `watch` looks a name up at most this often, and reports a lookup that takes longer than this.
 WATCH_S: Final = 1.0
@@ -34,32 +35,40 @@ class DnsPendingError(socket.gaierror):
 
 
 class DnsTrouble(NamedTuple):
+    """Says that the lookups of a name are slow or fail."""
+
     message: str
     # Whether a dial can go on all the same, with a late answer or an earlier one.
     has_addresses: bool
 
 
 class _NameLookup:
-    """One call of the system's resolver. It knows the addresses of the lookup before it until it has its own."""
+    """One call of the system's resolver, on a thread of its own.
 
-    def __init__(self, host: str, before: "_NameLookup | None") -> None:
+    Until it succeeds, `addresses` holds the result of the previous lookup of the name, or [] if there is none.
+    """
+
+    def __init__(self, host: str, previous: "_NameLookup | None") -> None:
         self._host = host
-        self.addresses: list[str] = [] if before is None else before.addresses
+        self.addresses: list[str] = [] if previous is None else previous.addresses
         # Why the latest lookup that has ended was slow or has failed, or None.
-        self._complaint: str | None = None if before is None else before._complaint
+        self._last_problem: str | None = None if previous is None else previous._last_problem
         self._process = os.getpid()
         self._began_s = time.monotonic()
         self._error: Exception | None = None
         self._has_ended = False
-        # These are called in the lookup's thread. Add one first, and then check `is_running`.
+        # These callbacks are called in the lookup's thread when it ends. Add a callback before checking `is_running`,
+        # or the end may be missed.
         self.on_end: Final[set[Callable[[], object]]] = set()
 
     @property
     def is_running(self) -> bool:
+        # A forked child inherits this object, but not its thread.
         return not self._has_ended and self._process == os.getpid()
 
     @property
     def patience_s(self) -> float:
+        """How long a dial should wait for this lookup, from now."""
         return max(0.0, self._began_s + FRESH_ANSWER_S - time.monotonic()) if self.addresses else FIRST_ANSWER_S
 
     @property
@@ -68,11 +77,11 @@ class _NameLookup:
 
     @property
     def trouble(self) -> DnsTrouble | None:
-        complaint = self._complaint or (self._slowness if self.is_running else None)
-        return None if complaint is None else DnsTrouble(complaint, bool(self.addresses))
+        problem = self._last_problem or (self._slowness_message if self.is_running else None)
+        return None if problem is None else DnsTrouble(problem, bool(self.addresses))
 
     @property
-    def _slowness(self) -> str | None:
+    def _slowness_message(self) -> str | None:
         return f"DNS takes over {WATCH_S:g} s for {self._host}" if self.age_s > WATCH_S else None
 
     def start(self) -> None:
@@ -84,18 +93,21 @@ class _NameLookup:
 
     def _run(self, _: Join) -> None:
         try:
+            # gevent and eventlet replace `socket.getaddrinfo`, so use the C function under them.
             rows = (_socket if patched_by() else socket).getaddrinfo(self._host, None, 0, socket.SOCK_STREAM)
+            # Item 4 of each row is a socket address, which begins with the IP address. Duplicates are dropped.
             self.addresses = list(dict.fromkeys(str(row[4][0]) for row in rows))
-            self._complaint = self._slowness
+            self._last_problem = self._slowness_message
         except (OSError, ValueError) as error:
             self._error = error.with_traceback(None)
-            self._complaint = f"DNS cannot resolve {self._host}: {error}"
+            self._last_problem = f"DNS cannot resolve {self._host}: {error}"
         finally:
             self._has_ended = True
         for notify in self.on_end.copy():
             notify()
 
     def answer(self) -> list[str]:
+        """Return the best known addresses without waiting, or raise an OSError that says why there are none."""
         if addresses := self.addresses:
             return addresses
         if self._error is None:
@@ -110,6 +122,7 @@ _lookups: Final[dict[str, _NameLookup]] = {}
 
 
 def is_name(host: str) -> bool:
+    """Return whether `host` is a name that must be resolved, and not an IP address."""
     try:
         ip_address(host)
     except ValueError:
@@ -154,14 +167,16 @@ def resolve_blocking(host: str) -> list[str]:
     lookup = _begin(host)
     lookup.on_end.add(ended.release)
     if lookup.is_running:
+        # A timeout of -1 waits without limit.
         ended.acquire(timeout=lookup.patience_s if lookup.addresses else -1)
     return lookup.answer()
 
 
 def watch(host: str) -> DnsTrouble | None:
-    """Keep the addresses of a name at hand, for a library that resolves it itself. Call this before each request.
+    """Keep a name's addresses fresh, and return what is wrong with DNS for this name, or None.
 
-    It returns what is wrong with DNS for this name, if anything, and waits only while no address is known.
+    This serves a library that resolves the name itself, so that there are addresses to fall back on when DNS fails
+    (backup/stores/name_proxy.py). Call it before each request. It blocks only while no address is known.
     """
     lookup = _lookups.get(host)
     if lookup is None or lookup.age_s > WATCH_S:
@@ -173,13 +188,14 @@ def watch(host: str) -> DnsTrouble | None:
 
 
 def dns_problem(address: str) -> str:
-    """Return what was wrong with DNS when this process last dialled "host:port", or "". This asks nothing anew."""
+    """Return what was wrong with DNS when this process last dialled "host:port", or "". It starts no lookup."""
     lookup = _lookups.get(address.rpartition(":")[0])
     trouble = None if lookup is None else lookup.trouble
     return "" if trouble is None else trouble.message
 
 
 def _begin(host: str) -> _NameLookup:
+    """Return the lookup of this name that is in progress, after starting one if there is none."""
     lookup = _lookups.get(host)
     if lookup is None or not lookup.is_running:
         lookup = _NameLookup(host, lookup)

@@ -37,8 +37,9 @@ _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 
 
 # If a name has further addresses, one that accepts no connection within this time is passed over.
 NEXT_ADDRESS_S: Final = 0.3
-# How often each "name:port" was dialled. Each dial begins with another of its addresses, because one may accept
-# connections and then stay silent, or be too far away for NEXT_ADDRESS_S.
+# How often each "name:port" was dialled. The count rotates the name's IP addresses, so that each dial begins with the
+# next one. Otherwise every dial could get stuck on an address that accepts connections and then stays silent, or could
+# pass over one that is too far away to answer within NEXT_ADDRESS_S.
 _dial_counts: Final[Counter[str]] = Counter()
 
 # The kernel ignores connections beyond this many unaccepted ones, and their clients try again only after a second.
@@ -66,10 +67,10 @@ async def listen(
     """
     host, port = split_address(address)
     handshakes = None if tls is None else Handshakes(make_protocol, tls, is_expected)
-    begin = make_protocol if handshakes is None else handshakes.begin
+    protocol_factory = make_protocol if handshakes is None else handshakes.begin
     loop = asyncio.get_running_loop()
     try:
-        server = await loop.create_server(begin, host, port, backlog=_BACKLOG)
+        server = await loop.create_server(protocol_factory, host, port, backlog=_BACKLOG)
     except OSError as error:
         raise ConfigError(
             f"cannot listen for {key}s on {address}: {error.strerror or error}. "
@@ -78,11 +79,11 @@ async def listen(
     # Turn on TCP keepalive for the listening sockets. Accepted connections inherit these options.
     for listener in server.sockets:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        _tune(listener, _TCP_KEEPIDLE, IDLE_S_MAX)
-        _tune(listener, socket.TCP_KEEPINTVL, 10)
-        _tune(listener, socket.TCP_KEEPCNT, 6)
+        _set_tcp_option(listener, _TCP_KEEPIDLE, IDLE_S_MAX)
+        _set_tcp_option(listener, socket.TCP_KEEPINTVL, 10)
+        _set_tcp_option(listener, socket.TCP_KEEPCNT, 6)
     copies = [listener.dup() for listener in server.sockets for _ in range(1, accepts_per_turn)]
-    servers = [server, *[await loop.create_server(begin, sock=copy, backlog=_BACKLOG) for copy in copies]]
+    servers = [server, *[await loop.create_server(protocol_factory, sock=copy, backlog=_BACKLOG) for copy in copies]]
     return Listener(servers, handshakes)
 
 
@@ -110,34 +111,37 @@ async def dial(
 ) -> P:
     """Connect to "host:port", complete the TLS handshake if `tls` is given, and return the connection's protocol.
 
-    `from_host` is the local address to connect from. Every failure raises OSError, including a refused certificate
-    (TlsError). There is no timeout, so the caller must set one.
+    `from_host` is the local address to connect from. It is used only if both hosts are IPv4 addresses. Every failure
+    raises OSError, including a refused certificate (TlsError). There is no timeout, so the caller must set one.
     """
     host, port = split_address(address)
     own_end = None
     if from_host is not None and _is_ipv4(from_host) and _is_ipv4(host):
-        own_end = (from_host, 0)
-    # The simulator's network knows its hosts by name.
+        own_end = (from_host, 0)  # Port 0 lets the kernel choose.
+    # An IP address needs no lookup. Nor does a name in the simulator, whose network knows its hosts by name.
     if not is_name(host) or getattr(asyncio.get_running_loop(), "knows_names", False):
-        return await _dial_one(make_protocol(), host, port, tls, own_end=own_end)
-    hosts = await resolve(host)
-    first = _dial_counts[address] % len(hosts)
+        return await _dial_host(make_protocol(), host, port, tls, own_end=own_end)
+    ip_addresses = await resolve(host)
+    # Try each of the name's IP addresses once, in rotated order. Only the last one may take any time to accept.
+    first_index = _dial_counts[address] % len(ip_addresses)
     _dial_counts[address] += 1
-    last = hosts[first - 1]
-    refusal: str | None = None
-    for one in hosts[first:] + hosts[:first]:
+    last_address = ip_addresses[first_index - 1]
+    tls_refusal: str | None = None
+    for ip_address in ip_addresses[first_index:] + ip_addresses[:first_index]:
         try:
-            return await _dial_one(make_protocol(), one, port, tls, accept_s=None if one == last else NEXT_ADDRESS_S)
+            return await _dial_host(
+                make_protocol(), ip_address, port, tls, accept_s=None if ip_address == last_address else NEXT_ADDRESS_S
+            )
         except TlsError as error:
-            # This says more than that nothing listens at another of the addresses.
-            refusal = str(error)
+            # If all addresses fail, report this error. It is more useful than a failure to connect to another address.
+            tls_refusal = str(error)
         except OSError:
-            if one == last and refusal is None:
+            if ip_address == last_address and tls_refusal is None:
                 raise
-    raise TlsError(refusal)
+    raise TlsError(tls_refusal)
 
 
-async def _dial_one(
+async def _dial_host(
     protocol: P,
     host: str,
     port: int,
@@ -146,6 +150,10 @@ async def _dial_one(
     own_end: tuple[str, int] | None = None,
     accept_s: float | None = None,
 ) -> P:
+    """Connect `protocol` to one host, and return it once the TLS handshake, if any, has succeeded.
+
+    `own_end` is the local address to bind. `accept_s` is the timeout for the TCP connection alone, or None for none.
+    """
     loop = asyncio.get_running_loop()
     handshake: asyncio.Future[OSError | None] = loop.create_future()
 
@@ -153,22 +161,22 @@ async def _dial_one(
         if not handshake.done():
             handshake.set_result(error)
 
-    def make() -> asyncio.Protocol:
+    def make_socket_protocol() -> asyncio.Protocol:
         if tls is None:
             return protocol
         return TlsTransport(lambda: protocol, tls.context, on_handshake_done, server_name=tls.name)
 
     async with asyncio.timeout(accept_s):
-        transport, _ = await loop.create_connection(make, host, port, local_addr=own_end)
+        transport, _ = await loop.create_connection(make_socket_protocol, host, port, local_addr=own_end)
     if tls is not None:
         try:
-            refusal = await handshake
+            handshake_error = await handshake
         except asyncio.CancelledError:
             transport.abort()
             raise
-        if refusal is not None:
+        if handshake_error is not None:
             # Raise a copy, because the original exception would form a reference cycle with this frame.
-            raise type(refusal)(*refusal.args)
+            raise type(handshake_error)(*handshake_error.args)
     return protocol
 
 
@@ -188,17 +196,19 @@ def connect(address: str, *, timeout_s: float, tls: OutgoingTls | None = None) -
 
 
 def _connect_any(host: str, port: int, timeout_s: float) -> socket.socket:
+    """Return a blocking connection to the first of the host's IP addresses that accepts one. Raises OSError."""
     *others, last = resolve_blocking(host) if is_name(host) else [host]
     if others:
         # Each address gets a short try first, so that silent ones do not use up the caller's time.
-        for one in (*others, last):
+        for ip_address in (*others, last):
             with suppress(OSError):
-                connection = socket.create_connection((one, port), timeout=min(NEXT_ADDRESS_S, timeout_s))
+                connection = socket.create_connection((ip_address, port), timeout=min(NEXT_ADDRESS_S, timeout_s))
                 connection.settimeout(timeout_s)
                 return connection
-    for one in others:
+    # Now each address gets the whole timeout. Only the error of the last one is raised.
+    for ip_address in others:
         with suppress(OSError):
-            return socket.create_connection((one, port), timeout=timeout_s)
+            return socket.create_connection((ip_address, port), timeout=timeout_s)
     return socket.create_connection((last, port), timeout=timeout_s)
 
 
@@ -207,30 +217,31 @@ def try_reserve_port(host: str, port: int) -> socket.socket | None:
 
     Port 0 lets the kernel choose.
     """
-    held = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    reservation = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
         # Count the port as free even if closed connections still linger on it, as a real server would.
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind((host, port))
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind((host, port))
         # Listen as well, because otherwise another socket with SO_REUSEADDR could still bind the port.
-        held.listen(1)
+        reservation.listen(1)
     except OSError:
-        held.close()
+        reservation.close()
         return None
-    return held
+    return reservation
 
 
 class SendBuffer:
     """Keeps a connection's kernel send buffer small, so that urgent messages can overtake long ones."""
 
     def __init__(self, transport: asyncio.BaseTransport) -> None:
-        raw = transport.get_extra_info("socket")
+        raw_socket = transport.get_extra_info("socket")
+        # This stays None if the transport has no TCP socket, and then there is nothing to adjust.
         self._socket: socket.socket | None = None
-        if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
-            _tune(raw, socket.TCP_NODELAY, 1)
-            _tune(raw, _TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
-            _tune(raw, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
-            self._socket = raw
+        if raw_socket is not None and raw_socket.family in (socket.AF_INET, socket.AF_INET6):
+            _set_tcp_option(raw_socket, socket.TCP_NODELAY, 1)
+            _set_tcp_option(raw_socket, _TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
+            _set_tcp_option(raw_socket, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
+            self._socket = raw_socket
 
     def adapt_to_link(self) -> None:
         """Resize the send buffer to what the link carries in UNSENT_S seconds. Call this when the buffer is full."""
@@ -238,14 +249,14 @@ class SendBuffer:
             return
         rate_bytes_s = tcp_info(self._socket).delivery_rate_bytes_s
         unsent = min(max(UNSENT_BYTES_MIN, int(rate_bytes_s * UNSENT_S)), UNSENT_BYTES_MAX)
-        _tune(self._socket, _TCP_NOTSENT_LOWAT, unsent)
+        _set_tcp_option(self._socket, _TCP_NOTSENT_LOWAT, unsent)
 
     def retransmits(self) -> int:
         """Return how many TCP segments the kernel has retransmitted, or 0 if it cannot tell."""
         return 0 if self._socket is None else tcp_info(self._socket).retransmits
 
 
-def _tune(connection: socket.socket, option: int | None, value: int) -> None:
+def _set_tcp_option(connection: socket.socket, option: int | None, value: int) -> None:
     """Set a TCP option if the system has it. Errors are ignored, because macOS raises one on a reset connection."""
     if option is not None:
         with suppress(OSError):

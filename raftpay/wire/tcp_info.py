@@ -1,4 +1,8 @@
-"""Asks Linux about a TCP socket. Where the system does not tell, every connection seems new and established."""
+"""Reads the kernel's statistics of a TCP socket, with Linux's TCP_INFO option.
+
+Servers use them to notice clients that gave up while they waited, and nodes to size their send buffers. On other
+systems, or if the call fails, the defaults of `TcpInfo` describe a new, established connection.
+"""
 
 import contextlib
 import socket
@@ -6,28 +10,30 @@ import struct
 import sys
 from typing import Final, NamedTuple
 
-# Of struct tcp_info: tcpi_state, tcpi_unacked, tcpi_last_data_sent, tcpi_total_retrans and tcpi_delivery_rate.
+# Picks five fields out of `struct tcp_info` in linux/tcp.h, and skips the bytes between them: tcpi_state, tcpi_unacked,
+# tcpi_last_data_sent, tcpi_total_retrans and tcpi_delivery_rate. They become the fields of `TcpInfo`, in that order.
 _TCP_INFO: Final = struct.Struct("=B23xI16xI52xI56xQ")
+# Linux's numbers for two TCP states. In CLOSE_WAIT, the other side has closed its end.
 ESTABLISHED: Final = 1
 CLOSE_WAIT: Final = 8
 
 
 class TcpInfo(NamedTuple):
     state: int = ESTABLISHED
-    # Of a listening socket: how many connections wait to be accepted.
+    # Only for a listening socket: how many connections wait to be accepted. Linux reports that in tcpi_unacked.
     queued: int = 0
-    # Of a connection on which we have sent nothing: how long ago it was made.
+    # The time since we last sent data. If we have sent nothing yet, that is the age of the connection.
     age_s: float = 0.0
     retransmits: int = 0
     delivery_rate_bytes_s: int = 0
 
 
-def tcp_info(of: socket.socket) -> TcpInfo:
+def tcp_info(tcp_socket: socket.socket) -> TcpInfo:
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         with contextlib.suppress(OSError):
-            answer = of.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            raw_info = tcp_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             # Older kernels lack the later fields, and QEMU returns only four bytes.
-            state, queued, age_ms, retransmits, rate_bytes_s = _TCP_INFO.unpack(answer.ljust(_TCP_INFO.size, b"\0"))
-            # No state has the number 0.
+            state, queued, age_ms, retransmits, rate_bytes_s = _TCP_INFO.unpack(raw_info.ljust(_TCP_INFO.size, b"\0"))
+            # No TCP state has the number 0, so 0 means that the system has not filled in the field.
             return TcpInfo(state or ESTABLISHED, queued, age_ms / 1000, retransmits, rate_bytes_s)
     return TcpInfo()
