@@ -7,12 +7,21 @@ names of the blocks alone tell which entries a backup has, and whether they belo
     log-CLUSTER-BOOTSTRAP_ID/FIRST-LAST-TIME-SHA256                          format 1, no longer written
     log-CLUSTER-BOOTSTRAP_ID.tail/SHARDS/…                                   the tail, named as in format 2
 
-BEFORE and AFTER are the log's chain hashes before and after the block. They are in the name because nodes cannot
-decrypt what they upload. Names sort by their last entry, in subfolders (SHARDS) of at most a thousand names. So a
-listing can begin at any entry, however long the log is.
+FIRST and LAST are the indexes of the block's first and last entry. BEFORE and AFTER are the log's *chain hashes* before
+and after the block. A chain hash, called a *link* in the code, is a short fingerprint of the log at one entry (see
+`link_after`). Two different links for one entry reveal a *fork*: two clusters have written different logs. The links
+are in the name because nodes cannot decrypt what they upload. Format 1 had none, so its blocks are called *unchained*,
+and those of format 2 *chained*.
+
+Names of format 2 sort by their last entry, in subfolders (SHARDS) of at most a thousand names. So a listing can begin
+at any entry, however long the log is.
 
 The tail consists of the many small blocks that a synchronous backup writes (tail_shipper.py). Ordinary blocks repeat
 the same entries a moment later, so readers list only the part of the tail that follows the last ordinary block.
+
+A `BackupHistory` holds one cluster's states and blocks, and makes a `RestoreRecipe` from them. For example, take a
+state with a snapshot of entry 100, and blocks with the entries 90-120, 110-130, 121-150 and 161-170. The recipe for
+entry 140 is that snapshot with the blocks 90-120 and 121-150. Entry 165 cannot be restored, because of the gap.
 """
 
 import hashlib
@@ -39,8 +48,9 @@ from raftpay.storage.journal import Entry, Journal
 UNKNOWN_LINK: Final = "0" * 16
 _NUMBER: Final = "([0-9]{20})"
 _LINK: Final = "([0-9a-f]{16})"
-_CHAINED: Final = re.compile(f"[0-9/]+/{_NUMBER}-{_NUMBER}-{_NUMBER}-{_LINK}-{_LINK}-[0-9a-f]{{64}}")
-_UNCHAINED: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64}}")
+_CHAINED_NAME: Final = re.compile(f"[0-9/]+/{_NUMBER}-{_NUMBER}-{_NUMBER}-{_LINK}-{_LINK}-[0-9a-f]{{64}}")
+_UNCHAINED_NAME: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64}}")
+# A search that goes back from an index first goes back by this many entries.
 _LOOK_BACK_MIN: Final = 64
 # A pass over the whole log keeps this many blocks in memory. A year of backups can have sixty million.
 _BLOCKS_AT_ONCE: Final = 10_000
@@ -87,6 +97,7 @@ def link_after(before: str, entries: Sequence[Entry]) -> str:
 
 def _place_of_last_command(entries: Sequence[Entry]) -> int | None:
     for place in reversed(range(len(entries))):
+        # The first byte of a payload is the entry's kind. A REGULAR entry holds a ledger command.
         if entries[place].payload[:1] == REGULAR:
             return place
     return None
@@ -102,12 +113,12 @@ def _extend_link(link: str, entries: Sequence[Entry]) -> str:
 
 def link_at(journal: Journal, index: int) -> str:
     """Return the chain hash of a node's log after the committed entry `index`. Raises DamagedFileError."""
-    tail: list[Entry] = []
+    since_last_command: list[Entry] = []
     for earlier_index in range(index, journal.first_index - 1, -1):
-        tail.insert(0, journal.entry(earlier_index))
-        if tail[0].payload[:1] == REGULAR:
+        since_last_command.insert(0, journal.entry(earlier_index))
+        if since_last_command[0].payload[:1] == REGULAR:
             break
-    return link_after(UNKNOWN_LINK, tail)
+    return link_after(UNKNOWN_LINK, since_last_command)
 
 
 def links_agree(link: str, other: str) -> bool:
@@ -118,35 +129,36 @@ def links_agree(link: str, other: str) -> bool:
 class BackupLog:
     """Lists the log blocks in one cluster's backup. All methods raise StorageError.
 
-    Blocks may overlap, and there may be gaps between them. Every listing begins near the blocks that it needs: in a
-    versioned bucket, expiry leaves millions of delete markers at the start of a folder, and S3 scans them slowly.
+    Blocks may overlap, and there may be gaps between them. Every listing begins near the blocks that it needs. The
+    reason is that a versioned bucket keeps a *delete marker* for each removed object. Expiry leaves millions of them at
+    the start of a folder, and S3 scans them slowly.
     """
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
         self._store = store
-        self._unchained = f"log-{cluster_id}-{bootstrap_id:x}"
-        self._chained = f"{self._unchained}.2"
-        self._tail = f"{self._unchained}.tail"
+        self._unchained_folder = f"log-{cluster_id}-{bootstrap_id:x}"
+        self._chained_folder = f"{self._unchained_folder}.2"
+        self._tail = f"{self._unchained_folder}.tail"
 
     @property
     def folders(self) -> tuple[str, ...]:
-        return self._unchained, self._chained, self._tail
+        return self._unchained_folder, self._chained_folder, self._tail
 
     def prefix(self, first: int, last: int, time_ns: int, *, before: str, after: str, is_tail: bool = False) -> str:
         """Return the object name for a new block, without the content hash that ends the name."""
-        folder = self._tail if is_tail else self._chained
+        folder = self._tail if is_tail else self._chained_folder
         return f"{folder}/{_sharded(last)}-{first:020d}-{time_ns:020d}-{before}-{after}-"
 
     def chained(self, index: int) -> Iterator[LogBlock]:
         """Yield the format 2 blocks that end at `index` or later, ordered by last entry. The store is listed lazily."""
-        return self._blocks(self._chained, index)
+        return self._blocks(self._chained_folder, index)
 
     def tail(self, index: int) -> Iterator[LogBlock]:
         """Yield the blocks in the `.tail` folder that end at `index` or later, ordered by last entry."""
         return self._blocks(self._tail, index)
 
     def _blocks(self, folder: str, index: int) -> Iterator[LogBlock]:
-        for match, size in self._names(folder, _sharded(index), _CHAINED):
+        for match, size in self._names(folder, _sharded(index), _CHAINED_NAME):
             last, first, time_ns, before, after = match.groups()
             yield LogBlock(int(first), int(last), int(time_ns), f"{folder}/{match.string}", before, after, size)
 
@@ -164,9 +176,9 @@ class BackupLog:
 
     def unchained(self, index: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks that begin at `index` or later, ordered by first entry."""
-        for match, size in self._names(self._unchained, _padded(index), _UNCHAINED):
+        for match, size in self._names(self._unchained_folder, _padded(index), _UNCHAINED_NAME):
             first, last, time_ns = map(int, match.groups())
-            yield LogBlock(first, last, time_ns, f"{self._unchained}/{match.string}", size_bytes=size)
+            yield LogBlock(first, last, time_ns, f"{self._unchained_folder}/{match.string}", size_bytes=size)
 
     def since(self, index: int, limit: int | None = None, *, is_chained: bool = False) -> list[LogBlock]:
         """Return the blocks that end at `index` or later, ordered by first entry.
@@ -174,19 +186,21 @@ class BackupLog:
         At most `limit` blocks of each backup format (1 and 2) are returned. With `is_chained`, the old format 1 is
         listed only if the blocks of format 2 leave a gap.
         """
-        new = sort_blocks(islice(self.chained(index), limit))
-        is_enough = bool(new) and not gaps(new, index)
-        if is_enough and is_chained:
-            return new
-        nearby = self._unchained_around(index, _OVERLAP_MAX if is_enough else _BLOCK_ENTRIES_MAX)
-        old = (block for block in nearby if block.last >= index)
-        return sort_blocks([*new, *islice(old, limit)])
+        chained_blocks = sort_blocks(islice(self.chained(index), limit))
+        is_gapless = bool(chained_blocks) and not gaps(chained_blocks, index)
+        if is_gapless and is_chained:
+            return chained_blocks
+        # Names of format 1 sort by first entry, so the search for a block that contains `index` must begin earlier.
+        nearby = self._unchained_around(index, _OVERLAP_MAX if is_gapless else _BLOCK_ENTRIES_MAX)
+        unchained_blocks = (block for block in nearby if block.last >= index)
+        return sort_blocks([*chained_blocks, *islice(unchained_blocks, limit)])
 
     def between(self, index: int, last: int) -> list[LogBlock]:
         """Return `since(index)` with the tail, but stop listing soon after the blocks have reached entry `last`."""
         limit = PAGE_NAMES
         while len(blocks := self.since(index, limit)) >= limit:
             end = reach_of(blocks, index)
+            # If the listing has gone further beyond a gap than any block is long, no later block can fill that gap.
             is_past_gap = blocks[limit - 1].last > end + _BLOCK_ENTRIES_MAX
             if end >= last or is_past_gap:
                 return blocks
@@ -195,20 +209,28 @@ class BackupLog:
 
     def whole_tail(self, oldest: int, end: int) -> Iterator[LogBlock]:
         """Yield the tail from its oldest block on. The log is kept from entry `oldest`, and reaches to about `end`."""
+        # If the tail has recent blocks, search for its start back from the log's end. Otherwise search from `oldest`.
         is_growing = self._store.list(self._tail, after=_sharded(max(0, end - _STEP_ENTRIES)), limit=1)
         near = end if is_growing else oldest
-        return self.tail(self._beginning(self._tail, _sharded, near))
+        return self.tail(self._find_folder_start(self._tail, _sharded, near))
 
     def has_expired_start(self, oldest: int) -> bool:
-        """Return whether the log's first entries are gone. `oldest` is the index of the oldest snapshot."""
-        beginning = self._beginning(self._chained, _sharded, oldest)
-        return self._beginning(self._unchained, _padded, beginning) > _YOUNG_ENTRIES_MAX
+        """Return whether so many of the log's first entries have expired that it should not be listed from its start.
 
-    def _beginning(self, folder: str, name_of: Callable[[int], str], near: int) -> int:
-        """Return an index shortly before the folder's oldest block, going back from `near` until a step finds none."""
+        `oldest` is the index of the oldest snapshot.
+        """
+        beginning = self._find_folder_start(self._chained_folder, _sharded, oldest)
+        return self._find_folder_start(self._unchained_folder, _padded, beginning) > _YOUNG_ENTRIES_MAX
+
+    def _find_folder_start(self, folder: str, name_of: Callable[[int], str], near: int) -> int:
+        """Return an index shortly before the folder's oldest block, going back from `near` until a step finds no block.
+
+        `name_of` turns an index into the start of an object name in this folder.
+        """
         while near > 0:
             earlier = max(0, near - _STEP_ENTRIES)
             next_names = self._store.list(folder, after=name_of(earlier), limit=1)
+            # `next_names` has at most one name. Stop unless it lies between `earlier` and `near`.
             if all(name >= name_of(near) for name in next_names):
                 break
             near = earlier
@@ -220,31 +242,36 @@ class BackupLog:
         `oldest` is the index of the oldest snapshot. The blocks that lead up to it are included.
         """
         blocks = heapq.merge(
-            self.unchained(self._beginning(self._unchained, _padded, oldest + 1)),
-            self.chained(self._beginning(self._chained, _sharded, oldest)),
+            self.unchained(self._find_folder_start(self._unchained_folder, _padded, oldest + 1)),
+            self.chained(self._find_folder_start(self._chained_folder, _sharded, oldest)),
             key=lambda block: block.last,
         )
         while page := sort_blocks(islice(blocks, _BLOCKS_AT_ONCE)):
             yield page
 
     def _unchained_around(self, index: int, distance_max: int) -> Iterator[LogBlock]:
-        """Yield the format 1 blocks, starting early enough to include a block that contains entry `index`."""
-        if self._store.list(self._unchained, after=_padded(max(0, index - distance_max)), limit=1):
-            for start in _backwards(index, _LOOK_BACK_MIN):
+        """Yield the format 1 blocks, starting early enough to include a block that contains entry `index`.
+
+        The search goes back in growing steps, until it finds a block that begins at `index` or before, or has gone back
+        by `distance_max` entries.
+        """
+        # One short listing shows whether there are any such blocks at all.
+        if self._store.list(self._unchained_folder, after=_padded(max(0, index - distance_max)), limit=1):
+            for start in _indexes_going_back(index, _LOOK_BACK_MIN):
                 blocks = self.unchained(start)
-                first = next(blocks, None)
-                if first is not None and first.first <= index:
-                    return chain([first], blocks)
+                first_block = next(blocks, None)
+                if first_block is not None and first_block.first <= index:
+                    return chain([first_block], blocks)
                 if start == 0 or index - start >= distance_max:
-                    return chain([] if first is None else [first], blocks)
+                    return chain([] if first_block is None else [first_block], blocks)
         return iter(())
 
     def head(self, near: int) -> LogBlock | None:
         """Return the backup's last log block, or None. The search is fastest if it ends close to the index `near`."""
-        for start in _backwards(near, distance=0):
-            new, old = parallel_map(list, [self.chained(start), self.unchained(start)])
-            if new or old:
-                return max([*new, *old], key=lambda block: (block.last, block.time_ns))
+        for start in _indexes_going_back(near, distance=0):
+            chained_blocks, unchained_blocks = parallel_map(list, [self.chained(start), self.unchained(start)])
+            if chained_blocks or unchained_blocks:
+                return max([*chained_blocks, *unchained_blocks], key=lambda block: (block.last, block.time_ns))
         return None
 
     def _names(self, folder: str, after: str, pattern: re.Pattern[str]) -> Iterator[tuple[re.Match[str], int]]:
@@ -254,7 +281,10 @@ class BackupLog:
 
 
 def list_paged(store: ObjectStore, folder: str, after: str = "", page: int = PAGE_NAMES) -> Iterator[tuple[str, int]]:
-    """Yield the name and size of each object in a folder. Only `page` are listed unless the caller takes more."""
+    """Yield the name and size of each object in a folder whose name sorts after `after`.
+
+    The first request lists only `page` names. The rest is listed only if the caller iterates beyond those.
+    """
     first_page = store.list(folder, after=after, limit=page)
     yield from first_page.items()
     if len(first_page) == page:
@@ -271,6 +301,8 @@ def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
     `blocks` must be sorted by first entry.
     """
     chosen: list[LogBlock] = []
+    # Among the blocks that begin by entry `index + 1`, this one reaches furthest. It is chosen as soon as a block
+    # begins later than that. If that block does not follow the chosen one either, there is a gap.
     longest: LogBlock | None = None
     for block in blocks:
         if block.first > index + 1 and longest is not None:
@@ -330,13 +362,16 @@ def _padded(index: int) -> str:
 
 
 def _sharded(index: int) -> str:
-    """Return the index below three levels of subfolders: its billions, its millions and its thousands."""
+    """Return the index below three levels of subfolders: its billions, its millions and its thousands.
+
+    For example, 1,234,567 becomes "00000000000/001/234/00000000000001234567".
+    """
     digits = _padded(index)
     return f"{digits[:11]}/{digits[11:14]}/{digits[14:17]}/{digits}"
 
 
-def _backwards(index: int, distance: int) -> Iterator[int]:
-    """Yield log indexes at exponentially growing distances before `index`, ending with 0."""
+def _indexes_going_back(index: int, distance: int) -> Iterator[int]:
+    """Yield `index - distance`, then indexes at exponentially growing distances before `index`, and finally 0."""
     while distance < index:
         yield index - distance
         distance = max(_LOOK_BACK_MIN, 4 * distance)
@@ -347,6 +382,7 @@ FORMAT_VERSION: Final = 2
 STATES: Final = "states"
 # This value stands for a successor whose bootstrap id cannot be read from the backup.
 DAMAGED_SUCCESSOR: Final = -1
+# A state's name has this number minus its log index, so that newer states sort first.
 _INDEX_MAX: Final = 10**20 - 1
 
 
@@ -525,7 +561,8 @@ class BackupHistory:
     def reach_from(self, start_max: int, last: int) -> RestoreRecipe:
         """Return a recipe from the newest snapshot at or before `start_max`, or from an empty ledger if there is none.
 
-        It goes on until the first gap in the log. It may end earlier, but not before entry `last`.
+        `last` is the last entry that the caller needs. The recipe ends before that entry only at a gap in the log. It
+        may go beyond it, as far as the loaded blocks reach.
         """
         newest = self.newest_snapshot
         is_loaded = newest is None or newest.index <= start_max
@@ -577,6 +614,7 @@ def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
     last = max(candidates, key=lambda history: history.last_ns)
     # `first_ns` may read the store, and a single candidate has no rival to compare it with.
     began_ns = last.first_ns if len(candidates) > 1 else 0
+    # A rival is a cluster that was still backing up after the last one had begun.
     rivals = [history for history in candidates if history is not last and history.last_ns > began_ns]
     if rivals:
         raise Rejected(

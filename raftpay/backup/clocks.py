@@ -1,4 +1,8 @@
-"""Gives the readings of a node's two clocks different types, so that mypy refuses to measure one against the other."""
+"""Gives the readings of a node's two clocks different types, so that mypy refuses to measure one against the other.
+
+A lease (failover/fence.py) must run out even while the machine is suspended, so it is timed by the *lease clock*.
+Ordinary waits and timeouts use the event loop's clock.
+"""
 
 import asyncio
 from typing import NewType
@@ -6,7 +10,7 @@ from typing import NewType
 from raftpay.lease_clock import LeaseClock
 
 # A reading of the lease clock, which keeps counting while the machine is suspended, and may run ahead. It measures how
-# old a piece of evidence is.
+# long ago the node learned something, such as that the backup target named no successor.
 LeaseTime = NewType("LeaseTime", float)
 # A reading of the event loop's monotonic clock, which may stand still. It measures how long this node has waited.
 LoopTime = NewType("LoopTime", float)

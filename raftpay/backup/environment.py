@@ -32,7 +32,8 @@ class BackupEnvironment:
     # Creates a thread for blocking calls to a store.
     threads: StepRunnerFactory = StepThread
     clock_ns: Callable[[], int] = time.time_ns
-    # Tries to connect to "host:port". Returns True on success, False if the host refuses, and None if it is silent.
+    # Tests whether anything listens at "host:port". Returns True if a connection succeeds, False if the host refuses
+    # it, and None after any other failure, such as a timeout. A takeover uses it to look for the old cluster's nodes.
     knock: Callable[[str], bool | None] = _knock
     # Creates a clock that keeps counting while the machine is suspended.
     lease_clock: Callable[[], LeaseClock] = system_lease_clock

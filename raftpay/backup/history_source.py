@@ -1,5 +1,8 @@
 """Reads the history that a data directory lacks from a backup, for a running node or for a command.
 
+A lazy restore starts its nodes before they have the ledger's sealed history. A running node then downloads those files
+through `BackupSource`. Recovery commands, which read the directory of a stopped node, use `MissingHistory`.
+
 `raftpay restore --lazy` leaves the backup's URL and its decryption key in the data directory (storage/marker_files.py).
 The node removes both as soon as its history is complete, or at its next start if it is killed in between. Without them,
 it uses the backup that its cluster file names. It takes the store's credentials from its environment, and only reads,
@@ -39,7 +42,8 @@ from raftpay.storage.snapshots import StateFile
 
 logger = logging.getLogger("raftpay.node")
 
-# A download is given up after this time, so that a peer can be asked. The time then doubles, so that a slow one ends.
+# A download is given up after this time at first, so that a peer can be asked instead. The limit grows to twice the
+# longest download so far, so that a download that is always slow still ends.
 _PATIENCE_S: Final = 20.0
 _DAMAGE_ADVICE: Final = (
     "Put that object back from a copy or an earlier version of the backup, or copy {name} from a disk of the old "
@@ -94,6 +98,7 @@ class MissingHistory:
 
 
 def _keys(disk: Disk, identity: Path | None) -> BackupKeys:
+    """Load the decryption key that a lazy restore has left in the data directory, or else the file `identity`."""
     key = read_history_key(disk)
     return BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(identity)
 
@@ -130,7 +135,10 @@ class BackupSource:
         return f"the backup in {self._url}"
 
     def start(self) -> None:
-        """Offer this source to the fetcher. An empty node lacks history only later, once it has a snapshot."""
+        """Offer this source to the node's history fetcher.
+
+        That is done even if no history is missing now, because an empty node lacks history once it receives a snapshot.
+        """
         fetcher = self._replica.fetcher
         fetcher.sources.append(self)
         fetcher.on_complete.append(self._forget_restore_source)
@@ -190,6 +198,10 @@ class BackupSource:
         return BackupObjects(store, _keys(disk, self._identity))
 
     def _forget_restore_source(self) -> None:
+        """Remove the URL and the key that a lazy restore has left in the data directory, now that history is complete.
+
+        From then on, this source reads the backup that the cluster file names, or is withdrawn if that names none.
+        """
         fetcher = self._replica.fetcher
         if not self._configured_url and self in fetcher.sources:
             fetcher.sources.remove(self)

@@ -2,6 +2,9 @@
 
 Each check goes through what a restore needs, not through what the target happens to have. It raises CorruptionError or
 Rejected if something is missing or damaged. Any other StorageError means that it could not tell.
+
+A `BackupHistory` describes one cluster's backup, and its *saved states* are the records that name its snapshots
+(catalog.py). An expiry (retention.py) may remove objects during a check, which must not be reported as damage.
 """
 
 from collections.abc import Callable
@@ -37,7 +40,9 @@ class BackupFinding(NamedTuple):
 def inspect(
     backups: BackupRepository, history: BackupHistory, check: Callable[[BackupHistory], str | None]
 ) -> BackupFinding | None:
-    """Run `check`, which returns what it could not look at. Returns None if the whole backup expires meanwhile.
+    """Run `check` on one cluster's backup, and return the result, or None if the whole backup expires meanwhile.
+
+    `check` raises if it finds a problem. Otherwise it returns a message about what it could not look at, or None.
 
     Expiry removes saved states before their snapshots and log. So if the check fails and the oldest state has gone
     since, the failure may be due to an expiry, and the check is repeated on what is left.
@@ -67,13 +72,20 @@ def inspect(
 
 
 def _is_expiring(history: BackupHistory, successor: BackupHistory | None) -> bool:
-    """Return whether this looks like a replaced ledger that expires as a whole, and keeps one state until the end."""
+    """Return whether this looks like the backup of a replaced cluster that expiry is removing as a whole.
+
+    Expiry keeps a single saved state of such a backup until everything else is gone.
+    """
     return successor is not None and len(history.states) == 1 and history.last_ns < successor.last_ns - _DAY_NS
 
 
 def check_present(backups: BackupRepository, history: BackupHistory) -> str | None:
-    """Check that the target has each object that a restore of the last entry needs, and its oldest snapshot."""
+    """Check that the target has each object that a restore of the last entry needs, and its oldest snapshot.
+
+    Returns None, or a message if the snapshot's files could not be checked because it cannot be decrypted.
+    """
     recipe = _last_recipe(history)
+    # This loop runs at most once, for the oldest state.
     for state in backups.state_list(history).oldest(1)[:1]:
         # An expiry removes a state before its snapshot. So a snapshot is lost only if its state is still there.
         is_missing = state.snapshot is not None and not backups.store.has(_snapshot_object(history, state.snapshot))
@@ -87,10 +99,13 @@ def check_present(backups: BackupRepository, history: BackupHistory) -> str | No
         files = list(backups.snapshot_header(history, recipe.snapshot, reads_all=False).files)
     except NoIdentityError:
         return "the files that its encrypted snapshot names were not looked for. Add --identity for that"
+    # Some of the snapshot's files are lists of further files.
     for file in [file for file in files if file.name.endswith(LIST_SUFFIX)]:
         files += decode_list(file.name, b"".join(backups.file(recipe, file.name, file.digest.hex())))
     needed = {backups.object_of(recipe, file.name, file.digest.hex()): file for file in files}
-    needed[snapshot_object] = StateFile(snapshot_object, 0, b"")  # Its pieces were checked above.
+    # `stored_pieces` expects the snapshot itself as the last item. Its pieces were checked above, so its size and
+    # digest do not matter here.
+    needed[snapshot_object] = StateFile(snapshot_object, 0, b"")
     if missing := incomplete_files(backups.objects, needed, stored_pieces(backups, needed), is_thorough=False):
         raise CorruptionError(f"the backup lacks {len(missing):,} of its snapshot's files, first {missing[0]}")
     return None
@@ -108,6 +123,7 @@ def check_restorable(backups: BackupRepository, history: BackupHistory) -> None:
 
 
 def _last_recipe(history: BackupHistory) -> RestoreRecipe:
+    """Return the recipe for the backup's last entry. Raises Rejected if a gap in the log cuts off later entries."""
     if history.cut_off and history.states:
         raise Rejected(f"{history.cut_off}. Take a backup now: raftpay backup now")
     return history.recipe(history.end)

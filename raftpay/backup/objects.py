@@ -1,8 +1,18 @@
 """Stores files and signed records as objects in a backup, and verifies them when they are read.
 
-Every name ends with the SHA-256 of the content, so damage and mix-ups are noticed. Files are split into pieces of
-limited size, because they may be larger than memory or than one request to a store. Records carry a signature of their
-name. A piece begins with a hash of its stored bytes, so that a node can verify the piece without decrypting it.
+Every name ends with the SHA-256 of the content, so damage and mix-ups are noticed. There are two kinds of object:
+
+- A *record* is a small object, such as a log block or a saved state. It consists of a signature of its name, and its
+  content.
+- A *piece* holds up to PIECE_BYTES of a file, *packed*, which means compressed and perhaps encrypted. Files are split
+  because they may be larger than memory or than one request to a store. A piece begins with a hash of its stored bytes,
+  so that a node can verify the piece without decrypting it.
+
+The last piece has the file's own name, and lists the earlier pieces. For example, a file of 20 MiB is stored as:
+
+    NAME.HASH1   marker, hash of what follows, the first 8 MiB packed
+    NAME.HASH2   marker, hash of what follows, the second 8 MiB packed
+    NAME         marker, hash of what follows, the count 2, HASH1, HASH2, the last 4 MiB packed
 """
 
 import hashlib
@@ -22,8 +32,8 @@ _HASH_BYTES: Final = 32
 _HASH_HEX_DIGITS: Final = 2 * _HASH_BYTES
 # Each stored piece of a file begins with this marker and a hash. In backup format 1, pieces had neither, and began with
 # the header of their encryption (age) or compression (zstd).
-_MARK: Final = b"raftpay2"
-_PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
+_PIECE_MARKER: Final = b"raftpay2"
+_PACKED_PREFIXES: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
 _WRONG_KEY: Final = (
     "Most likely the key file belongs to other backups, as after a change of keys. Keep every object and every key "
     "file. Try each backup.identity with `raftpay backup list --from URL --identity FILE`, which only reads"
@@ -54,24 +64,24 @@ class BackupObjects:
         If the content does not match that hash, no object gets that name, and CorruptionError is raised. `what`
         describes the file in the error message.
         """
-        # `earlier` collects the hashes of all pieces but the last. Each of those is stored as `name` plus its hash. The
-        # last piece is stored last, as `name` itself, and lists those hashes.
-        earlier = b""
-        rest = bytearray()
+        # Each piece but the last is stored as `name` plus its hash. The last piece is stored after them, as `name`
+        # itself, and lists those hashes.
+        earlier_hashes = b""
+        unstored = bytearray()
         error_start = f"{what} was not backed up: it"
-        for part in _checked(parts, name[-_HASH_HEX_DIGITS:], error_start):
-            rest += part
+        for part in _verify_parts(parts, name[-_HASH_HEX_DIGITS:], error_start):
+            unstored += part
             # The size is fixed, so that every writer produces the same pieces.
-            while len(rest) > PIECE_BYTES:
-                with memoryview(rest)[:PIECE_BYTES] as piece:
+            while len(unstored) > PIECE_BYTES:
+                with memoryview(unstored)[:PIECE_BYTES] as piece:
                     digest = hashlib.sha256(piece)
-                    self.store.put_new(f"{name}.{digest.hexdigest()}", _wrapped(self.keys.pack(piece)))
-                earlier += digest.digest()
-                del rest[:PIECE_BYTES]
-        count = len(earlier) // _HASH_BYTES
-        listing = count.to_bytes(_COUNT_BYTES) + earlier
-        self.store.put_new(name, _wrapped(listing + self.keys.pack(memoryview(rest))))
-        self._remember_pieces(name, listing)
+                    self.store.put_new(f"{name}.{digest.hexdigest()}", _with_marker_and_hash(self.keys.pack(piece)))
+                earlier_hashes += digest.digest()
+                del unstored[:PIECE_BYTES]
+        count = len(earlier_hashes) // _HASH_BYTES
+        piece_list = count.to_bytes(_COUNT_BYTES) + earlier_hashes
+        self.store.put_new(name, _with_marker_and_hash(piece_list + self.keys.pack(memoryview(unstored))))
+        self._remember_pieces(name, piece_list)
 
     def read_piece_list(self, name: str) -> None:
         """Download a file's last piece, and add the others to `known_pieces`. Raises CorruptionError."""
@@ -86,7 +96,7 @@ class BackupObjects:
 
     def file(self, name: str) -> Iterator[bytes]:
         """Yield a stored file in parts. Raises CorruptionError, possibly at the end, if it is damaged or missing."""
-        return _checked(self._file(name), name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
+        return _verify_parts(self._file(name), name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
 
     def _file(self, name: str) -> Iterator[bytes]:
         data = self.piece(name)
@@ -97,12 +107,12 @@ class BackupObjects:
     def check_piece(self, name: str, listed: Container[str]) -> None:
         """Raise CorruptionError if a piece is damaged, or if it is a file's last piece and names one that is missing.
 
-        `listed` has the pieces that are known to exist. Their count proves little, because the failed upload of a
-        damaged file leaves pieces that nothing names.
+        `listed` has the pieces that are known to exist, which need not be looked up. The pieces are checked by name and
+        not counted, because the failed upload of a damaged file leaves stray pieces behind.
         """
         data = self.piece(name)
         if PIECE.search(name):
-            return
+            return  # It is not a last piece, so it names no others.
         for piece in _earlier_pieces(name, data):
             if piece not in listed and not self.store.has(piece):
                 raise CorruptionError(f"{name} in the backup is incomplete (its piece {piece} is missing)")
@@ -111,12 +121,12 @@ class BackupObjects:
     def piece(self, name: str) -> bytes:
         """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if damaged or missing."""
         data = self._get(name)
-        if data.startswith(_MARK):
-            start = len(_MARK) + _HASH_BYTES
-            digest = data[len(_MARK) : start].hex()
-            return _checked_bytes(data[start:], digest, f"{name} in the backup")
+        if data.startswith(_PIECE_MARKER):
+            start = len(_PIECE_MARKER) + _HASH_BYTES
+            digest = data[len(_PIECE_MARKER) : start].hex()
+            return _verify_bytes(data[start:], digest, f"{name} in the backup")
         # In format 1, the packed data begins at once, or in a file's last piece after the list of hashes.
-        is_format_1 = data.startswith(_PACKED) or data.startswith(_PACKED, _packed_offset(data))
+        is_format_1 = data.startswith(_PACKED_PREFIXES) or data.startswith(_PACKED_PREFIXES, _packed_offset(data))
         if not is_format_1:
             raise CorruptionError(f"{name} in the backup is damaged: it does not begin as an object of raftpay does")
         return data
@@ -130,7 +140,7 @@ class BackupObjects:
     def record(self, name: str) -> bytes:
         """Return a record's content. Raises CorruptionError if it is damaged, missing, or signed with another key."""
         stored = self._get(name)
-        data = _checked_bytes(stored[SIGNATURE_BYTES:], name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
+        data = _verify_bytes(stored[SIGNATURE_BYTES:], name[-_HASH_HEX_DIGITS:], f"{name} in the backup")
         try:
             self.keys.check(name, stored[:SIGNATURE_BYTES])
         except OtherKeyError as error:
@@ -146,7 +156,11 @@ class BackupObjects:
             raise self.key_error(error.found) from error
 
     def key_error(self, found: str) -> OtherKeyError:
-        """Return the error for an object of another key, with the advice that fits what has been read so far."""
+        """Return the error for an object that does not fit our key. `found` says which object, and how it failed.
+
+        If another record has fitted the key, the target mixes two keys. Otherwise the key file is probably the wrong
+        one.
+        """
         return OtherKeyError(found, advice=_TWO_KEYS if self._has_verified else _WRONG_KEY)
 
     def _get(self, name: str) -> bytes:
@@ -157,12 +171,13 @@ class BackupObjects:
 
 
 def piece_count(size_bytes: int) -> int:
+    """Return the number of pieces in which a file of this size is stored. An empty file has one."""
     rounded_up = (size_bytes + PIECE_BYTES - 1) // PIECE_BYTES
     return max(1, rounded_up)
 
 
-def _wrapped(body: bytes) -> bytes:
-    return _MARK + hashlib.sha256(body).digest() + body
+def _with_marker_and_hash(body: bytes) -> bytes:
+    return _PIECE_MARKER + hashlib.sha256(body).digest() + body
 
 
 def _packed_offset(data: bytes) -> int:
@@ -176,12 +191,12 @@ def _earlier_pieces(name: str, last_piece: bytes) -> Iterator[str]:
         yield f"{name}.{last_piece[place : place + _HASH_BYTES].hex()}"
 
 
-def _checked_bytes(data: bytes, digest: str, what: str) -> bytes:
+def _verify_bytes(data: bytes, digest: str, what: str) -> bytes:
     """Return `data`, or raise CorruptionError if its SHA-256 differs from `digest`."""
-    return b"".join(_checked([data], digest, what))
+    return b"".join(_verify_parts([data], digest, what))
 
 
-def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:
+def _verify_parts(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:
     """Yield the parts unchanged, and raise CorruptionError at the end if their SHA-256 differs from `digest`."""
     actual = hashlib.sha256()
     for part in parts:

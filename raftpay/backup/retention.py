@@ -1,5 +1,8 @@
 """Removes the backup objects that are not needed to restore any point in time within the retention period.
 
+A node calls `expire` once a day (snapshot_shipper.py), and `raftpay backup expire` calls it on demand. A *saved state*
+is the record that makes a snapshot and the log after it restorable (catalog.py). Its `start` is the snapshot's index.
+
 The period begins at the *cutoff*, which is `keep_days` before the ledger's newest backup. For example, take snapshots
 of 1, 8 and 15 March, and a cutoff of 10 March. The snapshot of 8 March and all later log stay, because a restore to 10
 March starts there. The snapshot of 1 March and the log up to 8 March are removed.
@@ -116,7 +119,8 @@ def _obsolete_groups(
     wanted_backups = [backup for backup in all_backups if backup.bootstrap_id != unwanted]
     for backup in all_backups:
         # The retention period counts back from the ledger's newest backup, not from now. Otherwise the last backups
-        # would expire whenever backing up stalls or a clock runs ahead.
+        # would expire whenever backing up stalls or a clock runs ahead. For a replaced cluster, that is its last
+        # successor's newest backup, unless a reconciliation may still need the replaced cluster's own.
         if backup.bootstrap_id in unreconciled:
             period_end_ns = min(now_ns, backup.last_ns)
         else:
@@ -128,6 +132,7 @@ def _obsolete_groups(
 
 
 def _check_removable(all_backups: Sequence[BackupHistory], bootstrap_id: int, now_ns: int) -> None:
+    """Raise Rejected unless the backup with this bootstrap id exists, and may be removed as a whole."""
     named = next((backup for backup in all_backups if backup.bootstrap_id == bootstrap_id), None)
     if named is None:
         known_ids = ", ".join(f"{backup.bootstrap_id:x}" for backup in all_backups) or "none"
@@ -168,7 +173,8 @@ def _groups_of(
     except StorageError as error:
         failures.append(detached(error))
         return
-    # This holds only for a replaced or unwanted cluster. For any other, the cutoff counts back from its own `last_ns`.
+    # Only the backup of a replaced or unwanted cluster can be wholly older than the cutoff. For any other, the cutoff
+    # counts back from its own `last_ns`.
     expires_whole = backup.last_ns < cutoff_ns
     # An interrupted expiry may have left gaps in the log. Unlike `end`, `last_index` counts the blocks beyond a gap.
     keep_from_index = backup.last_index + 1 if expires_whole else _oldest_needed_index(backup, cutoff_ns)
@@ -176,6 +182,7 @@ def _groups_of(
     earlier_failure_count = len(failures)
 
     yield _until_failure(_obsolete_tail(repository, recent_part, tail_cutoff_ns, expires_whole=expires_whole), failures)
+    # A backup that expires as a whole keeps its last state until the end (rule 4).
     yield iter(states[:-1] if expires_whole else states)
     yield _until_failure(_obsolete_snapshots(repository, backup, keep_from_index), failures)
     yield _until_failure(_obsolete_tables(repository, backup, keep_from_index), failures)
@@ -234,7 +241,7 @@ def _obsolete_tables(repository: BackupRepository, backup: BackupHistory, keep_f
 def _obsolete_blocks(repository: BackupRepository, backup: BackupHistory, keep_from_index: int) -> _Objects:
     """Yield the log blocks that end at `keep_from_index` or before, and the duplicates among the later blocks."""
     oldest_start = min(state.start for state in backup.states)
-    # The blocks that stay from the earlier pages have every entry after `keep_from_index`, up to this one.
+    # The blocks kept from earlier pages cover every entry after `keep_from_index`, up to `kept_end`.
     kept_end = keep_from_index
     for page in repository.log(backup.cluster_id, backup.bootstrap_id).pages(oldest_start):
         kept_blocks = contiguous_blocks(page, kept_end)

@@ -1,7 +1,12 @@
 """Ships snapshots to the backup target, and keeps the backup restorable.
 
-The node that ships the log also ships a snapshot now and then. It checks repeatedly that the target still has
-everything from that snapshot on, and ships missing or damaged objects again.
+The node that ships the log (log_shipper.py) also ships a snapshot now and then, followed by a *saved state*: the record
+that names the snapshot, a later log entry, and the ledger's digest after that entry (catalog.py). It checks repeatedly
+that the target still has everything from that snapshot on, and ships missing or damaged objects again.
+
+The backup is *broken* while this node has reason to think that a restore might fail. It is *proven* while this node
+ships the log, has saved a state, and the backup is not broken. Two smaller jobs run beside the shipper:
+`_Preflight` tests that the node could write to the target, and `_Expiry` removes old backups.
 """
 
 import asyncio
@@ -34,7 +39,8 @@ logger = logging.getLogger("raftpay.node")
 # Replaying 32 MiB takes about five seconds. If the snapshot is larger, its size replaces the limit in bytes.
 _STATE_INTERVAL_S: Final = 600.0
 _STATE_LOG_BYTES: Final = 32 << 20
-# The digest reads all balances. So the limit in bytes is also at least this share of the size of their table files.
+# Computing the digest reads all balances, which is costly in a large ledger. So the limit in bytes is also at least
+# this share of the size of the snapshot's replaceable table files, which hold the balances.
 _TABLES_SHARE: Final = 1 / 4
 # The backup is checked for missing objects at this interval, plus one second for each thousand objects.
 _CHECK_INTERVAL_S: Final = 10.0
@@ -59,6 +65,7 @@ class LogShipperProgress:
     next: int = 0
     # The time since which this node has been shipping the log, or None if it is not shipping.
     since_s: float | None = None
+    # True if this node ships in place of the node whose turn it is.
     is_standing_in: bool = False
     # The bytes of log that this node has shipped since it last saved a state.
     log_bytes: int = 0
@@ -193,6 +200,7 @@ class _Preflight:
     async def _round(self) -> None:
         target = self._target
         tls = self._raft.options.tls
+        # A node that does not back up yet, such as a standby's, only tests that its key file can be read.
         if not target.is_used:
             if target.config.key is not None and not self._machine.epoch.is_copy:
                 await self.worker.run(partial(BackupKeys.load, target.config.key))
@@ -281,10 +289,12 @@ class SnapshotShipper:
 
     @property
     def failure(self) -> str:
+        """Return why shipping snapshots or the preflight test has been failing for several seconds, or ""."""
         return self._worker.lasting_problem or self._preflight.worker.lasting_problem
 
     @property
     def problem(self) -> str:
+        """Return what is wrong at present with the snapshots or with expiry, or ""."""
         if self._worker.problem:
             return self._worker.problem
         if self.broken_for_s > _SETTLED_S:
@@ -316,6 +326,7 @@ class SnapshotShipper:
         self._broken.begin()
 
     def _is_active_shipper(self) -> bool:
+        """Return whether this node ships the log. A node that stands in for another counts only after _SETTLED_S."""
         since_s = self._progress.since_s
         if since_s is None:
             return False
@@ -340,6 +351,7 @@ class SnapshotShipper:
         self._failing.end()
 
     def _is_state_due(self) -> bool:
+        """Return whether a new state is due: by the schedule, or because much log was shipped since the last one."""
         snapshot = self._replica.snapshots.newest
         due_bytes: float = _STATE_LOG_BYTES
         if snapshot is not None and self._progress.log_bytes >= due_bytes:
@@ -354,10 +366,12 @@ class SnapshotShipper:
         target = self._target
         raft = self._replica.raft
         snapshot = self._replica.snapshots.newest
-        start = 0 if snapshot is None else snapshot.index
+        snapshot_index = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = 0
         self._schedule.make_state_due()  # It stays due if this attempt fails, although `log_bytes` was reset.
-        if self._replica.is_snapshot_foreign and raft.applied_index > start:
+        # A *foreign* snapshot came from another node, and names that node's copies of sealed files, whose bytes differ
+        # from ours. So its files cannot be uploaded from here.
+        if self._replica.is_snapshot_foreign and raft.applied_index > snapshot_index:
             self._broken.begin()
             return  # The node is about to replace this snapshot.
         with self._replica.snapshots.holding(snapshot):
@@ -367,9 +381,10 @@ class SnapshotShipper:
         index = raft.applied_index
         link = link_at(self._replica.journal, raft.applied_index)
         digest = await self._digest()
+        # Wait until the log shipper has shipped the state's entry.
         while self._progress.next <= index:
             await pause(target.config.interval_s)
-        if self._log_findings.has_skipped_after(start) or await self._repair_log(start) is None:
+        if self._log_findings.has_skipped_after(snapshot_index) or await self._repair_log(snapshot_index) is None:
             # The journal has dropped unshipped entries that follow this snapshot, so a newer snapshot is needed.
             self._broken.begin()
             return
@@ -381,7 +396,7 @@ class SnapshotShipper:
             taken_ns=target.time_ns(),
             index=index,
             digest=digest,
-            snapshot=None if snapshot is None else SnapshotObject(start, snapshot.term, snapshot.digest.hex()),
+            snapshot=None if snapshot is None else SnapshotObject(snapshot_index, snapshot.term, snapshot.digest.hex()),
             link=link,
             peers={name: member.peer for name, member in sorted(raft.members.items())},
             lease_s=target.config.lease_s or 0.0,
@@ -389,7 +404,7 @@ class SnapshotShipper:
         await self._worker.run(lambda: target.open_to_write().add(state))
         self._state = state
         self._upload = upload
-        if not self._log_findings.has_skipped_after(start):
+        if not self._log_findings.has_skipped_after(snapshot_index):
             self._broken.end()
             self._schedule.record_state()
 
@@ -398,6 +413,7 @@ class SnapshotShipper:
         return bool(states)
 
     def _put_files(self, snapshot: SnapshotInfo | None) -> _SnapshotUpload:
+        """Upload the snapshot's missing files. `snapshot` is None if the node has none yet. This blocks."""
         backups = self._target.open_to_write()
         disk = self._replica.disk
         backups.bind_key()
@@ -408,11 +424,13 @@ class SnapshotShipper:
         files = snapshot_files(disk, *cluster, snapshot, tables)
         # A new snapshot must not wait for a download of all large files. `_scrub_some` gets to each of them in turn.
         put_files(disk, backups, files, is_thorough=False)
+        # Forget the piece lists of the files that only the previous snapshot needed.
         for name in self._upload.files.keys() - files.keys():
             backups.objects.known_pieces.pop(name, None)
         return _SnapshotUpload(files, usage_record)
 
     async def _digest(self) -> str:
+        """Compute the ledger's digest in slices, between which the event loop does other work."""
         slices = self._replica.ledger.state_digest_in_slices()
         while True:
             try:
@@ -450,6 +468,7 @@ class SnapshotShipper:
             self._broken.begin()
 
     def _records(self, state: SavedState) -> list[str]:
+        """Return the object names of the state, and of the record that lists its snapshot's table files, if any."""
         usage_record = self._upload.usage_record
         return [state.name, usage_record] if usage_record else [state.name]
 
@@ -467,8 +486,9 @@ class SnapshotShipper:
     def _scrub_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """Download and verify the next few objects. Return the name of the first damaged one, or "".
 
-        If that object is a piece of a file, it is removed, so that it can be uploaded again. If this node has yet to
-        fetch the file, the object may be its only copy. It then stays, and StorageError is raised.
+        `sizes` has all objects to choose from. Those in `pieces` are pieces of files (objects.py), and the others are
+        signed records. A damaged piece is removed, so that it can be uploaded again. But if this node has yet to fetch
+        the file, the piece may be its only copy. It then stays, and StorageError is raised.
         """
         backups = self._target.open()
         for name in self._read_back.begin_check(sizes):
@@ -503,25 +523,26 @@ class SnapshotShipper:
     def _is_unfetched(self, name: str) -> bool:
         return is_segment_file(name) and is_partial(self._replica.disk) and not self._replica.disk.exists(name)
 
-    async def _repair_log(self, start: int) -> list[LogBlock] | None:
-        """Ship the entries after `start` that the target lacks, and return the blocks found after `start`.
+    async def _repair_log(self, snapshot_index: int) -> list[LogBlock] | None:
+        """Ship the entries after the snapshot that the target lacks, and return the blocks found after the snapshot.
 
-        Returns None if the journal no longer has a missing entry. Entries before `start` are checked too if no earlier
-        call has checked them, because a standby needs every entry even if a snapshot covers it.
+        Returns None if the journal no longer has a missing entry. Entries before `snapshot_index` are checked too if no
+        earlier call has checked them, because a standby needs every entry even if a snapshot covers it.
         """
         journal = self._replica.journal
         last = self._progress.next - 1
-        checked_or_compacted = max(self._log_findings.checked_index or start, journal.first_index - 1)
-        begin = min(start, checked_or_compacted)
-        listed = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
+        # The first call, for which `checked_index` is 0, checks nothing before the snapshot.
+        checked_or_compacted = max(self._log_findings.checked_index or snapshot_index, journal.first_index - 1)
+        check_after = min(snapshot_index, checked_or_compacted)
+        listed = await self._worker.run(lambda: list(self._target.log().chained(check_after + 1)))
         self._log_findings.forget_unlisted(listed)
         blocks = sort_blocks(block for block in listed if not self._log_findings.is_damaged(block))
-        after_snapshot = [block for block in blocks if block.last > start]
+        after_snapshot = [block for block in blocks if block.last > snapshot_index]
         fork_index = last_fork(after_snapshot)
-        if fork_index and fork_index >= start:
+        if fork_index and fork_index >= snapshot_index:
             self._report_fork(fork_index)
-        for gap_first, gap_last in gaps(blocks, begin, last):
-            if not await self._try_fill_gap(gap_first, min(gap_last, last), snapshot_index=start):
+        for gap_first, gap_last in gaps(blocks, check_after, last):
+            if not await self._try_fill_gap(gap_first, min(gap_last, last), snapshot_index=snapshot_index):
                 return None
         self._log_findings.checked_index = last
         return after_snapshot
@@ -530,7 +551,8 @@ class SnapshotShipper:
         """Ship these entries. Returns False if the journal has dropped one that the snapshot does not cover."""
         journal = self._replica.journal
         while True:
-            # The journal may be compacted during each upload.
+            # Skip the entries that the journal has dropped, as far as the snapshot covers them. This is repeated
+            # because the journal may be compacted during each upload.
             first_needed = min(journal.first_index, snapshot_index + 1)
             first = max(first, first_needed)
             if first > last:

@@ -1,4 +1,10 @@
-"""Searches one cluster's saved states without reading them all. A year of backups has fifty thousand."""
+"""Searches one cluster's saved states without reading them all. A year of backups has fifty thousand.
+
+A *saved state* (`SavedState` in catalog.py) is a small record that names a log entry, the ledger's digest after it, and
+a snapshot from which to rebuild that ledger. A restore to an earlier point uses this list to find the snapshot to start
+from. In backup format 2, the states' names sort newest first, so they can be listed bit by bit. The names of the older
+format 1 are mere hashes, so the caller has read all of those states already.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count, islice
@@ -16,7 +22,7 @@ class StateList:
     def __init__(
         self, names: Iterator[str], read: Callable[[Sequence[str]], list[SavedState]], old: Sequence[SavedState]
     ) -> None:
-        self._unlisted = names
+        self._remaining_names = names
         self._read = read
         self._old = sorted(old, key=lambda state: state.index, reverse=True)
         self._names: list[str] = []
@@ -38,14 +44,16 @@ class StateList:
     def first(self, is_old_enough: Callable[[SavedState], bool], near: int = 0) -> int:
         """Return the first place whose state passes the test, or the place after the oldest state if none does.
 
-        All older states must pass too. The search is fastest if its result is close to the place `near`.
+        If a state passes, all older states must pass too, because this is a binary search. It is fastest if its result
+        is close to the place `near`.
         """
 
         def passes(place: int) -> bool:
             state = self.at(place)
             return state is None or is_old_enough(state)
 
-        # The place `low` fails the test or is -1, and the place `high` passes it.
+        # The first two loops move away from `near` in doubling steps, until the place `high` passes the test, and the
+        # place `low` fails it or is -1. The third loop then bisects between them.
         low = near - 1
         high = near
         step = 1
@@ -73,7 +81,7 @@ class StateList:
 
     def oldest(self, count: int) -> list[SavedState]:
         """Return the readable ones among the oldest `count` states of format 2, and all states of format 1."""
-        self._names += self._unlisted
+        self._names += self._remaining_names
         return [*self._read(self._names[-count:]), *self._old]
 
     def of_entries(self, first: int, last: int) -> list[SavedState]:
@@ -88,5 +96,5 @@ class StateList:
 
     def _try_list_to(self, place: int) -> bool:
         """List the names up to this place, and return whether there are so many."""
-        self._names += islice(self._unlisted, max(0, place + 1 - len(self._names)))
+        self._names += islice(self._remaining_names, max(0, place + 1 - len(self._names)))
         return place < len(self._names)

@@ -1,6 +1,10 @@
 """Names the backup objects of the table files that later snapshots replace, and finds the ones that can expire.
 
-Such an object is named `INDEX-SHA256` after the snapshot for which it was uploaded. A *usage record*, `INDEX-uses-...`,
+A *table file* (storage/table_files.py) is an immutable part of the ledger's state, which many snapshots share. It is
+*replaceable* if later snapshots may no longer need it. Such a file is uploaded only once, so it can be removed only
+when no snapshot that is kept uses it.
+
+Its object is named `INDEX-SHA256` after the snapshot for which it was uploaded. A *usage record*, `INDEX-uses-...`,
 lists the objects that one snapshot needs. It is signed but not encrypted, so a node can expire objects although it
 cannot read snapshots. Each index has a subfolder of its own, so a snapshot's objects are found without listing others.
 
@@ -24,6 +28,8 @@ from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, StorageError
 
 _HASH: Final = "[0-9a-f]{64}"
+# SUBFOLDERS/INDEX-SHA256 for a file, with one more hash for each piece but the last (objects.py), or
+# SUBFOLDERS/INDEX-uses-SNAPSHOT_SHA256-SHA256 for a usage record.
 _OBJECT: Final = re.compile(rf"[0-9/]+/[0-9]{{20}}-(uses-{_HASH}-)?{_HASH}(\.{_HASH})?")
 _USES: Final = "-uses-"
 _decode_names: Final = msgspec.json.Decoder(list[str]).decode
@@ -65,6 +71,7 @@ class TableObjects:
 
         Returns the record's name, and the object name for each digest.
         """
+        # An earlier attempt may have stored a record already. Use it if it is intact, and remove it if it is damaged.
         for record in self._records(snapshot):
             if (names := self._try_named_in(record)) is not None:
                 return record, _by_digest(names)
@@ -74,6 +81,7 @@ class TableObjects:
                 raise StorageError(
                     f"{record} is damaged. Move it out of the target, and it is stored again: {error}"
                 ) from error
+        # The files that the newest saved snapshot has too keep their objects (rule 2).
         reusable: dict[str, str] = {}
         if newest is not None:
             for record in self._records(newest):
@@ -107,15 +115,20 @@ class TableObjects:
         return {name: size for name, size in old.items() if PIECE.sub("", name) not in needed}
 
     def _path(self, name: str) -> str:
-        """Return the whole name of an object or record. No folder on the way has more than a thousand subfolders."""
+        """Return the whole name of an object or record, given its base name, which begins with a 20-digit index.
+
+        The index is split into four levels of subfolders, so that no folder has more than a thousand of them.
+        """
         return f"{self.folder}/{name[:11]}/{name[11:14]}/{name[14:17]}/{name[17:20]}/{name}"
 
     def _records(self, snapshot: SnapshotObject) -> list[str]:
+        """Return the names of the snapshot's usage records. Two uploads of one snapshot may each have written one."""
         prefix = self._path(_record_prefix(snapshot))
         own = (name for name in sizes_near(self._store, [prefix]) if name.startswith(prefix))
         return [name for name in own if _OBJECT.fullmatch(name.partition("/")[2])]
 
     def _named_in(self, record: str) -> list[str]:
+        """Return the names of the objects that a usage record lists. Raises CorruptionError."""
         return [self._path(name) for name in _decode_names(self._objects.record(record))]
 
     def _try_named_in(self, record: str) -> list[str] | None:

@@ -7,7 +7,10 @@ The leader releases an entry for applying (raft/rules/release_gate.py) when both
    successor records itself before it reads the log, so either it finds the entry or the listing shows the successor. No
    clock is involved.
 
-That listing also renews the lease (failover/fence.py), so that a released entry can be acknowledged.
+A *saved state* is the record that makes a snapshot and the log after it restorable (catalog.py). The *marker* is an
+empty object which says that the backup became synchronous in this very target (takeover_records.py).
+
+The listing of rule 2 also renews the lease (failover/fence.py), so that a released entry can be acknowledged.
 
 The entries go into small blocks in the log's `.tail` folder (catalog.py). Once they are applied, log_shipper.py ships
 them again in far fewer blocks. After any failure, and in each new term, this module first lists what the target has.
@@ -38,8 +41,9 @@ logger = logging.getLogger("raftpay.node")
 # At most this many log blocks are uploaded at once.
 BLOCKS_IN_FLIGHT_MAX: Final = 4
 _RETRY_S: Final = 0.2
-# An entry waits for a free worker, its upload and a listing. Each worker is busy for two round trips.
-_ROUND_TRIPS: Final = 4
+# An entry usually waits for this many round trips to the target: two until a worker is free, one for its upload, and
+# one for the listing.
+_ROUND_TRIPS_PER_ENTRY: Final = 4
 
 
 class _NoSnapshotError(StorageError):
@@ -61,9 +65,11 @@ class _Session:
     mode_term: int
     # The index of the next entry to upload, or 0 until the target has been listed.
     next: int = 0
-    # The entries up to this index are in the target, so the next listing without a successor releases them.
+    # The entries up to this index are in the target, without a gap. They may be released once a later listing has shown
+    # no successor.
     safe_index: int = 0
-    # Maps the first to the last index of each log block that was stored while an earlier upload was still running.
+    # The stored blocks that `safe_index` does not include yet, as a map from first to last index. Uploads run in
+    # parallel, so a block may have to wait here for an earlier one.
     early: dict[int, int] = field(default_factory=dict)
 
     def absorb_early_blocks(self) -> None:
@@ -83,14 +89,14 @@ class TailShipper:
         self._now_s = asyncio.get_running_loop().time
         self._workers = [target.new_worker() for _ in range(BLOCKS_IN_FLIGHT_MAX)]
         self._idle = list(self._workers)
-        self._marking = target.new_worker()
+        self._marker_worker = target.new_worker()
         # The running tasks, as an ordered set.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._session: _Session | None = None
         self._retry_at_s = 0.0
         # Why the last upload failed, or "" if it succeeded.
         self.problem = ""
-        # True if that is because the target's log is not this cluster's, which no waiting can cure.
+        # True if `problem` is that the target's log is not this cluster's, which no waiting can cure.
         self.has_found_fork = False
         # True if this node's last attempt to store a block failed.
         self.has_failed_to_store = False
@@ -99,13 +105,14 @@ class TailShipper:
 
     @property
     def usual_wait_s(self) -> float:
-        return _ROUND_TRIPS * self._target.round_trip_s
+        """Return how long a committed entry usually waits for its release, at the target's present speed."""
+        return _ROUND_TRIPS_PER_ENTRY * self._target.round_trip_s
 
     async def stop(self) -> None:
         self._retry_at_s = float("inf")  # No session may start any more.
         self._session = None
         await cancel_and_wait(*self._tasks)
-        for worker in (*self._workers, self._marking):
+        for worker in (*self._workers, self._marker_worker):
             await worker.stop()
 
     async def mark_target(self, term: int) -> None:
@@ -116,7 +123,7 @@ class TailShipper:
             self._target.open_to_write()
             self._target.succession().mark_synchronous(term, self._target.config.target)
 
-        await self._marking.run(mark)
+        await self._marker_worker.run(mark)
 
     def ship(self) -> None:
         """Start a task that uploads the committed entries. The Raft engine calls this method, so it must not block."""
@@ -132,7 +139,7 @@ class TailShipper:
         # that earlier leaders have uploaded.
         elif self._now_s() >= self._retry_at_s and self._replica.journal.term_at(raft.commit_index) == raft.term:
             self._session = _Session(raft.term, self._replica.machine.synchronous_term)
-            self._begin(self._survey, self._session)
+            self._begin(self._start_session, self._session)
 
     def _is_current(self, session: _Session) -> bool:
         return (
@@ -143,6 +150,7 @@ class TailShipper:
         )
 
     def _begin(self, work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]], session: _Session) -> None:
+        """Run `work` as a task on an idle worker. `_run` makes the worker idle again."""
         task = asyncio.create_task(self._run(work, self._idle.pop(), session))
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -153,6 +161,7 @@ class TailShipper:
         worker: StoreWorker,
         session: _Session,
     ) -> None:
+        """Run `work`. If the target fails, record the problem and end the session, so that `ship` starts a new one."""
         try:
             await work(worker, session)
         except StorageError as error:
@@ -176,10 +185,15 @@ class TailShipper:
 
     # ---- finding the end of the target's log
 
-    async def _survey(self, worker: StoreWorker, session: _Session) -> None:
+    async def _start_session(self, worker: StoreWorker, session: _Session) -> None:
+        """Find where the target's unbroken log ends, check that it is this cluster's log, and ship from there on.
+
+        Raises _ForkError if the target has entries that this log lacks. Raises _NoSnapshotError if the target has no
+        saved state, or lacks entries that the journal has dropped.
+        """
         journal = self._replica.journal
         try:
-            start, blocks = await worker.run(self._list)
+            state_index, blocks = await worker.run(self._list)
         except _NoSnapshotError:
             head = await worker.run(partial(self._find_head, self._raft.commit_index))
             self._admit_applied(session, head)
@@ -187,31 +201,33 @@ class TailShipper:
         ordinary = [block for block in blocks if not block.is_in_tail]
         head = max(ordinary, key=lambda block: block.last, default=None)
         if head is None:
-            head = await worker.run(partial(self._find_head, start))
+            head = await worker.run(partial(self._find_head, state_index))
         self._admit_applied(session, head)
         if not self._is_current(session):
             return
-        chain = contiguous_blocks(blocks, start)
-        if chain:
-            self._check_is_own(chain[-1])
+        contiguous = contiguous_blocks(blocks, state_index)
+        if contiguous:
+            self._check_is_own(contiguous[-1])
         if blocks:
             furthest = sorted(blocks, key=lambda block: block.last)[-1]
             self._check_is_own(furthest)
-        end = chain[-1].last if chain else start
+        end = contiguous[-1].last if contiguous else state_index
         if end > self._raft.commit_index:
             raise _ForkError(end)
         if end + 1 < journal.first_index:
             raise _NoSnapshotError
         session.next = end + 1
         session.safe_index = end
+        # If the target has every committed entry already, no upload will follow to release them, so do that here.
         if end == self._raft.commit_index and await self._try_confirm_release(worker, session):
             self._release(session)
         await self._ship_waiting(worker, session)
 
     def _admit_applied(self, session: _Session, head: LogBlock | None) -> None:
-        """Let this node apply the entries up to the last ordinary block, because those contain only applied entries.
+        """Let this node apply the entries up to `head`, the last block outside the tail, without waiting for a release.
 
-        After a restart, the node cannot repair the target until it has applied them.
+        That is safe because such blocks contain only entries that some node has applied already. It is necessary
+        because after a restart, the node cannot repair the target until it has applied them.
         """
         if head is not None and self._is_current(session):
             self._check_is_own(head)
@@ -241,6 +257,7 @@ class TailShipper:
     # ---- shipping and releasing
 
     async def _ship_waiting(self, worker: StoreWorker, session: _Session) -> None:
+        """Upload committed entries block by block, and release each block, until none is left or the session ends."""
         journal = self._replica.journal
         while self._is_current(session) and session.next <= self._raft.commit_index:
             if session.next < journal.first_index:
@@ -272,6 +289,7 @@ class TailShipper:
             promises = await worker.run(partial(self._look, session))
             if promises is None:
                 return False
+            # The listing renews a lease only if it shows the lease's record, which a successor would then see too.
             if lease_s is None or not promises.has_lease(lease_s):
                 break
             self.listed_at = began_at if self.listed_at is None else max(self.listed_at, began_at)
@@ -286,6 +304,7 @@ class TailShipper:
         return promises if record.may_release(promises, session.mode_term, self._target.config.target) else None
 
     def _release(self, session: _Session) -> None:
+        """Let Raft apply the entries that the target has without a gap."""
         session.absorb_early_blocks()
         assert self._raft.role == LEADER
         assert self._raft.term == session.term, "a release ends with its term"

@@ -8,11 +8,17 @@
 
 A cluster has at most one successor, because only one writer can create the object that names it. Leaders poll the
 `end-` folder, and stop acknowledging N seconds after their last successful poll. `lease-0` means that they never stop.
+So a successor records itself, reads the leases, and waits for them to run out before it takes payments.
 
-PLACE is a hash of the target's location. It keeps the `synchronous-` marker from being valid in a copy of the target,
+In a *synchronous* backup, a leader *releases* an entry for applying only once the target has it (tail_shipper.py). The
+`synchronous-` *marker* identifies that target. A successor needs it to conclude that no acknowledged payment is
+missing there. PLACE is a hash of the target's location. It keeps the marker from being valid in a copy of the target,
 because a copy may lag. A marker with TERM 0 is valid for every term. An operator writes one when replacing a lost
-target. A bucket gets two markers. Leaders need the one for its URL, so payments never depend on how a node spells the
-endpoint. A successor needs the one that includes the endpoint's host, because a replica may have the same URL.
+target.
+
+A bucket gets two markers. Leaders need the one whose PLACE covers only the bucket's URL, so that payments never depend
+on how a node spells the endpoint. A successor needs the one whose PLACE also covers the endpoint's host, because a
+replica of the bucket may have the same URL.
 
 A standby reads the `trust-` records to tell whether it would accept the certificates of the primary's clients. They are
 not signed, because they never grant access to anything.
@@ -34,6 +40,7 @@ _SUCCESSOR: Final = "heir"
 _LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")
 _MARKER: Final = "synchronous-"
 _ANCHOR: Final = "anchor"
+# The TERM of a marker that is valid for every term.
 ANY_TERM: Final = 0
 # The monotonic clocks of two machines are assumed to differ in speed by at most this factor.
 CLOCK_RATE_MAX: Final = 1.05
@@ -53,7 +60,10 @@ class Promises:
         return float(f"{lease_s:g}") in self.leases_s
 
     def is_synchronous(self, term: int, place: str) -> bool:
-        """Return whether a marker says that the backup at `place` became synchronous in Raft term `term` (0: never)."""
+        """Return whether a marker says that the backup at `place` became synchronous in Raft term `term`.
+
+        A `term` of 0 is how the ledger says that its backup is not synchronous, so the result is then False.
+        """
         if term <= 0:
             return False
         return _marker(term, place) in self.markers or _marker(ANY_TERM, place) in self.markers
@@ -126,6 +136,7 @@ class SuccessorRecord:
         return self.promises().leases_s
 
     def promises(self) -> Promises:
+        """List the cluster's `end-` folder once, and return what it shows."""
         names = self._store.list(self.folder)
         leases_s = [float(match[1]) for match in map(_LEASE.fullmatch, names) if match]
         markers = [name for name in names if name.startswith(_MARKER)]
@@ -140,13 +151,16 @@ class SuccessorRecord:
         return self._place(url, self._store.endpoint_host())
 
     def _place(self, url: str, host: str) -> str:
+        """Return the PLACE of a marker: a hash of the folder's identity, or of a bucket's URL and `host`."""
         location = self._store.folder_identity(self.folder) or url.rstrip("/")
         return hashlib.sha256(f"{location} {host}".rstrip().encode()).hexdigest()[:16]
 
     def mark_synchronous(self, term: int, url: str) -> None:
+        """Store the markers which say that the backup at `url` became synchronous in this Raft term."""
         if self._store.folder_identity(self.folder):
             # A folder's inode is final only once it has a file, because another writer may replace an empty folder.
             self._store.put_new(f"{self.folder}/{_ANCHOR}", b"")
+        # For a folder, the two places are the same, and one marker is written.
         for place in dict.fromkeys((self.successor_place(url), self.leader_place(url))):
             self._store.put_new(f"{self.folder}/{_marker(term, place)}", b"")
 
@@ -184,9 +198,11 @@ def arming_folder(cluster_id: str) -> str:
 
 
 def with_checksum(name: bytes) -> bytes:
+    """Return the content of a small record: `name`, a space, and the CRC-32 of `name` in hex."""
     return b"%s %08x" % (name, crc32(name))
 
 
+# The name of a trust record: NUMBER-FINGERPRINT.
 _NOTE: Final = re.compile("([0-9]{10})-([0-9a-f]{64})")
 
 
@@ -198,6 +214,7 @@ class TrustRecord:
         self.folder = f"trust-{cluster_id}-{bootstrap_id:x}"
 
     def note(self, fingerprint: str) -> None:
+        """Record this fingerprint under the next number, unless it is the newest record already."""
         number, last = self._last()
         if last != fingerprint:
             self._store.put_new(f"{self.folder}/{number + 1:010d}-{fingerprint}", b"")

@@ -1,4 +1,8 @@
-"""Gives a running node access to its backup target. The log shipper, the snapshot shipper and the fence share it."""
+"""Gives a running node access to its backup target. The log shipper, the snapshot shipper and the fence share it.
+
+A target that is a folder may be on a mounted volume, and an unmounted volume leaves an empty folder at the same path.
+So each use compares the folder's *identity*, which is its inode number, with the one that the node has seen before.
+"""
 
 import threading
 from collections import deque
@@ -42,12 +46,16 @@ class BackupTarget:
         self.environment = environment
         self.clocks = Clocks(environment.lease_clock())
         self._backups: BackupRepository | None = None
+        # True once `open_to_write` has checked that the store never overwrites, and that it fits this node's key.
         self._may_write = False
         # The identity of the folder that was accepted last. It stays "" for a bucket, which has none.
         self._identity = ""
+        # The majority's time minus this machine's, as last measured on the event loop.
         self._clock_correction_ns = 0
-        self._noting = threading.Lock()
+        self._identity_lock = threading.Lock()
+        # The durations of the last few requests that were timed. It begins with 0, so that there is always a median.
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
+        # Times the calls of all workers from `new_worker`. A node with a hung call is unfit to lead.
         self.payment_calls = CallTimes()
 
     def new_worker(self) -> StoreWorker:
@@ -64,13 +72,17 @@ class BackupTarget:
 
     @property
     def is_used(self) -> bool:
-        """Return whether this node should use the target. Test copies and ledgers that were never opened must not."""
+        """Return whether this node should use the target.
+
+        A test copy (`raftpay restore --copy`) must not, nor may a standby or a restored cluster that was never opened.
+        """
         raft = self.replica.raft
         epoch = self.replica.machine.epoch
         is_member = raft.is_voter or raft.is_spare
         # Exclude a node that is still fetching its data. It has applied only the first log entry, so its ledger looks
         # open although it is not yet the cluster's ledger.
         has_data = raft.applied_index > BOOTSTRAP_INDEX
+        # A cluster that has been replaced is no longer open, but it still ships the end of its log.
         was_opened = epoch.is_open or epoch.successor != 0
         return is_member and has_data and was_opened and not epoch.is_copy
 
@@ -79,10 +91,11 @@ class BackupTarget:
         return self.replica.raft.agreed_ns or self.environment.clock_ns()
 
     def _corrected_clock_ns(self) -> int:
-        """Return `time_ns` in a thread, which must not read the clock of the event loop."""
+        """Return about the same as `time_ns`, for a worker's thread, which must not read the event loop's clock."""
         return self.environment.clock_ns() + self._clock_correction_ns
 
     def open(self) -> BackupRepository:
+        """Return the repository for reading, after checking that the target is still the same folder."""
         if self._backups is None:
             environment = replace(self.environment, clock_ns=self._corrected_clock_ns)
             self._backups = open_backups(self.config.target, self.config.key, environment)
@@ -91,6 +104,7 @@ class BackupTarget:
         return self._backups
 
     def open_to_write(self) -> BackupRepository:
+        """Return the repository for writing. The first call also checks the store and the key."""
         backups = self.open()
         if not self._may_write:
             checked = open_to_write(self.config.target, self.config.key, self.environment)
@@ -118,7 +132,10 @@ class BackupTarget:
         return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
     async def put(self, worker: StoreWorker, entries: Sequence[Entry], *, is_tail: bool = False) -> LogBlock:
-        """Ship journal entries to the target as one log block. Raises StorageError."""
+        """Ship journal entries to the target as one log block. Raises StorageError.
+
+        `is_tail` is for a synchronous backup (tail_shipper.py), which ships entries that are committed but not applied.
+        """
         size_bytes = sum(len(entry.payload) for entry in entries)
         return await worker.run(self._block_writer(entries, is_tail=is_tail), size_bytes=size_bytes)
 
@@ -148,11 +165,11 @@ class BackupTarget:
         disk = self.replica.disk
         url = self.config.target
         note = f"{url}\n{identity}\n".encode()
-        with self._noting:
+        with self._identity_lock:
             saved = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""
             if saved != note:
-                is_known = saved.startswith(f"{url}\n".encode())
-                if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, count=1):
+                is_same_url = saved.startswith(f"{url}\n".encode())
+                if is_same_url and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, count=1):
                     raise StorageError(
                         f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "
                         f"that was replaced, and no other cluster has taken over, run `raftpay backup now --to {url}`"

@@ -1,8 +1,11 @@
 """Uploads a backup from the data directory of a running node. snapshot_shipper.py shares the code that uploads files.
 
-Another process can do this without burdening the node. Sealed history files and snapshots never change, and the journal
-is read as at a node's start. Only entries that the node has applied are included, because only those are surely
-committed.
+`raftpay backup now` calls `take_backup` in its own process, so the node is not burdened. That is possible because
+sealed history files and snapshots never change, and the journal is read as at a node's start. Only entries that the
+node has applied are included, because only those are surely committed.
+
+The log is uploaded first, then the snapshot with its files, and last the *saved state*, the record that makes them
+available for restores (catalog.py). Files are stored in *pieces* (objects.py), and only missing files are uploaded.
 """
 
 import time
@@ -86,6 +89,7 @@ def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], App
 def _take_once(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
     cluster_id, node = read_identity(path)
     backups.mark_ends(cluster_id, applied.bootstrap_id)
+    # Opening a journal may write to it. The overlay keeps such writes away from the running node's files.
     disk = OverlayDisk(path)
     with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
         snapshots = SnapshotStore.open(disk, cluster_id)
@@ -121,9 +125,9 @@ def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, appli
     stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
     comparable = [block for block in stored if block.last <= applied.index]
     if comparable:
-        head = comparable[-1]
-        if not links_agree(head.after, link_at(journal, head.last)):
-            raise Rejected(f"no backup was made: {fork_message(head.last)}")
+        last_comparable = comparable[-1]
+        if not links_agree(last_comparable.after, link_at(journal, last_comparable.last)):
+            raise Rejected(f"no backup was made: {fork_message(last_comparable.last)}")
     for index, gap_last in gaps(sort_blocks(stored), journal.first_index - 1, applied.index):
         last = min(gap_last, applied.index)
         while index <= last:
@@ -181,7 +185,8 @@ def snapshot_files(
 
 def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> dict[str, int]:
     """Return the name and size of each piece of these files in the backup. `files` comes from `snapshot_files`."""
-    *sealed, snapshot = files
+    # The last name is that of the snapshot itself. The others are the files that it names.
+    *named_files, snapshot = files
     folder, _, snapshot_name = snapshot.partition("/")
     # A listing begins after the given name, so give one that sorts just before the snapshot's pieces.
     prefix = snapshot_name[:-1]
@@ -190,9 +195,10 @@ def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> 
         if not name.startswith(prefix):
             break
         sizes[f"{folder}/{name}"] = size
-    if sealed:
+    if named_files:
         sizes |= {f"{HISTORY}/{name}": size for name, size in list_paged(backups.store, HISTORY)}
     sizes |= sizes_near(backups.store, [name for name, file in files.items() if is_replaceable(file.name)])
+    # Without its suffix, the name of a piece is the name of its file.
     return {name: size for name, size in sizes.items() if PIECE.sub("", name) in files}
 
 
@@ -201,8 +207,9 @@ def incomplete_files(
 ) -> list[str]:
     """Return the object names of the files for which `pieces` does not contain every piece.
 
-    A count can include the stray pieces of a failed upload, so a large file is compared with the list in its last
-    piece. Only `is_thorough` downloads the lists that `objects` does not know yet, and may raise CorruptionError.
+    Counting a file's pieces is not proof, because a failed upload may have left stray ones. So a file of several pieces
+    is also compared with the list in its last piece, if `objects` knows that list. With `is_thorough`, the unknown
+    lists are downloaded first, which may raise CorruptionError.
     """
     if is_thorough:
         large = [name for name, file in files.items() if piece_count(file.size_bytes) > 1]
@@ -222,9 +229,9 @@ def put_files(
 ) -> None:
     """Upload the files that are missing or incomplete in the backup. Raises DamagedFileError and StorageError.
 
-    Raises HistoryMissingError if the backup lacks a file that this node has not fetched yet. The segments that it has
-    are uploaded first, so that the backup becomes complete soon after the node does. `is_thorough` is as for
-    `incomplete_files`.
+    A node that began from a snapshot may still be fetching its history. HistoryMissingError is raised if the backup
+    lacks a file that this node has not fetched yet. The segments that the node has are uploaded before that, so that
+    the backup becomes complete soon after the node does. `is_thorough` is as for `incomplete_files`.
     """
     names = incomplete_files(backups.objects, files, stored_pieces(backups, files), is_thorough=is_thorough)
     # The path of each segment file that the backup needs and this node has not fetched, by its object's name.
@@ -248,7 +255,11 @@ def put_files(
 
 
 def _has_own_encoding(disk: Disk, named: StateFile) -> bool:
-    """Return whether this node's sealed file is intact, and `named` describes another node's encoding of its rows."""
+    """Return whether a file differs from what the snapshot expects (`named`) although it is not damaged.
+
+    Two nodes may encode the same sealed rows in different bytes. A snapshot that came from another node then has the
+    digest of that node's copy, while this node's copy is intact by its own records.
+    """
     if named.name.endswith(LIST_SUFFIX):
         _, is_sound = next(expand_file_lists(disk, [named]))
         return is_sound and not is_intact(disk, named)
@@ -257,8 +268,8 @@ def _has_own_encoding(disk: Disk, named: StateFile) -> bool:
     header = try_read_lookup_header(disk, lookup_of(named.name))
     if header is None:
         return False
-    namesakes = [own for own in header.files if own.name == named.name]
-    return any(own != named and is_intact(disk, own) for own in namesakes)
+    same_name = [own for own in header.files if own.name == named.name]
+    return any(own != named and is_intact(disk, own) for own in same_name)
 
 
 def put_snapshot(

@@ -24,33 +24,33 @@ END_MARKER: Final = "zz/.end"
 # The status of an `S3ReplyError` that has no HTTP status, usually because no reply came.
 NO_STATUS: Final = 0
 # This object never exists. Reading it must give NoSuchKey, which shows that the server really speaks S3.
-_ABSENT: Final = "parts/absent"
+_ABSENT_OBJECT: Final = "parts/absent"
 # An upload is retried after each of these pauses when S3 answers 409 Conflict.
 _CONFLICT_PAUSES_S: Final = (0.05, 0.2, 0.8)
 _POLICY: Final = "the bucket policy in docs/operate/backups.md"
-_KEYS: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
-_REGION: Final = "Set AWS_REGION to the bucket's region"
+_KEYS_ADVICE: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
+_REGION_ADVICE: Final = "Set AWS_REGION to the bucket's region"
 NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"
 # The advice that is added to an error message, keyed by S3's error code or by the HTTP status.
 _ADVICE: Final[Mapping[str | int, str]] = {
     "NoSuchBucket": "Check the bucket's name, AWS_REGION and AWS_ENDPOINT_URL. raftpay does not create buckets",
-    "InvalidAccessKeyId": _KEYS,
-    "SignatureDoesNotMatch": _KEYS,
+    "InvalidAccessKeyId": _KEYS_ADVICE,
+    "SignatureDoesNotMatch": _KEYS_ADVICE,
     "ExpiredToken": "Renew AWS_SESSION_TOKEN and restart, or use a role: its credentials renew themselves",
     "RequestTimeTooSkewed": "Correct this machine's clock",
-    "AuthorizationHeaderMalformed": _REGION,
+    "AuthorizationHeaderMalformed": _REGION_ADVICE,
     "InvalidObjectState": (
         "The object is in an archive storage class. Copy it back to a class that can be read at once, and remove the "
         "lifecycle rule that moved it"
     ),
-    HTTPStatus.MOVED_PERMANENTLY: _REGION,
+    HTTPStatus.MOVED_PERMANENTLY: _REGION_ADVICE,
     HTTPStatus.OK: NOT_S3,
     HTTPStatus.NOT_FOUND: NOT_S3,
     HTTPStatus.CONFLICT: "Other requests for the same object kept interfering. Try again",
     HTTPStatus.NOT_IMPLEMENTED: "The store must support `If-None-Match: *` on PUT: upgrade it, or use another",
 }
 # The permission that each kind of request needs, for the error message when access is denied.
-_NEEDS: Final = {
+_NEEDED_PERMISSIONS: Final = {
     "writing": "Writing needs s3:PutObject",
     "reading": "Reading needs s3:GetObject, and s3:ListBucket: without it a missing object is denied too",
     "listing": "Listing needs s3:ListBucket",
@@ -76,6 +76,7 @@ class S3ReplyError(StorageError):
     @property
     def is_answer(self) -> bool:
         """Whether the reply tells if the object exists."""
+        # 412 answers a write of an object that exists. 416 answers a read of the first byte of an empty object.
         exists = self.status in (HTTPStatus.PRECONDITION_FAILED, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
         return exists or self.is_no_such_key
 
@@ -109,7 +110,10 @@ class BucketRequests(Protocol):
 
 
 class BucketStore:
-    """Stores objects below a prefix of an S3 bucket. `url` appears in errors, and `pause` sleeps between retries."""
+    """Stores objects below a prefix of an S3 bucket.
+
+    `url` appears in errors, `pause` sleeps between retries, and `host` is what `endpoint_host` returns.
+    """
 
     def __init__(
         self, requests: BucketRequests, url: str, pause: Callable[[float], None] = time.sleep, *, host: str = ""
@@ -118,18 +122,20 @@ class BucketStore:
         self._url = url
         self._pause = pause
         self._host = host
+        # Whether uploads carry a checksum header. `_put` learns which the store accepts.
         self._has_checksum = True
         # The folders that had an end marker when they were last looked at.
         self._marked: set[str] = set()
 
     def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
-        with self._explained("writing", name):
+        with self._explain_errors("writing", name):
             pauses_s = iter(_CONFLICT_PAUSES_S)
             while True:
                 try:
                     self._put(name, data)
                 except S3ReplyError as error:
                     if error.status == HTTPStatus.PRECONDITION_FAILED:
+                        # The object exists. If the request was repeated, our own first attempt may have created it.
                         return if_unsure and error.is_repeated
                     pause_s = next(pauses_s, None)
                     if error.status != HTTPStatus.CONFLICT or pause_s is None:
@@ -156,16 +162,17 @@ class BucketStore:
             try:
                 self._requests.put(name, data, has_checksum=not has_checksum)
             except S3ReplyError as again:
+                # If both forms are refused, the header was not the cause, so report the first error.
                 raise (error if _is_refused(again) else again) from None
             self._has_checksum = not has_checksum
 
     def get(self, name: str) -> bytes | None:
-        with self._explained("reading", name), _unless_missing():
+        with self._explain_errors("reading", name), _suppress_no_such_key():
             return self._requests.get(name)
         return None
 
     def has(self, name: str) -> bool:
-        with self._explained("reading", name), _unless_missing():
+        with self._explain_errors("reading", name), _suppress_no_such_key():
             self._requests.peek(name)
             return True
         return False
@@ -174,7 +181,11 @@ class BucketStore:
         return self._list(folder, {}, after, limit)
 
     def _list(self, folder: str, known: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
-        """List a folder, in which an earlier listing has shown the objects `known`."""
+        """List a folder as `list` does, and make sure that the listing has not ended early (rule 3).
+
+        `known` has objects that an earlier listing has shown after `after`. They help to recognise a false, empty
+        reply.
+        """
         sizes, is_whole = self._list_once(folder, after, limit)
         # A subfolder has no marker. It holds the files of one snapshot, whose record says if any are missing.
         is_filled_subfolder = bool(sizes) and "/" in folder
@@ -185,8 +196,9 @@ class BucketStore:
     def _list_once(self, folder: str, after: str, limit: int | None) -> tuple[dict[str, int], bool]:
         """Return what one listing shows, and whether it has reached the limit or the end marker."""
         sizes = dict[str, int]()
+        # A listing that begins at or after the end marker cannot show it.
         has_ended = after >= END_MARKER
-        with self._explained("listing", folder):
+        with self._explain_errors("listing", folder):
             for page in self._requests.pages(folder, after):
                 for path, size in page.items():
                     name = path[len(folder) + 1 :]
@@ -200,9 +212,11 @@ class BucketStore:
         return sizes, has_ended
 
     def _confirm_end(self, folder: str, sizes: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
-        """Return the whole of a listing that has shown `sizes` and no end marker, or raise StorageError.
+        """Complete a listing that has shown the objects `sizes` but no end marker, and return all its objects.
 
-        The rest is listed again. That begins before the last name found, so that a true reply cannot be empty.
+        The rest of the folder is listed again, from just before the last name found, so that a true reply cannot be
+        empty. StorageError is raised if the folder has a marker that this listing does not show either, or if the reply
+        is empty although the last object found still exists.
         """
         has_marker = self.has(f"{folder}/{END_MARKER}")
         if not has_marker:
@@ -246,16 +260,18 @@ class BucketStore:
             yield from ((name, size) for name, size in sizes.items() if name > last_yielded)
             if len(sizes) < PAGE_NAMES:
                 return
+            # Continue after the second last name, so that the next page repeats the last one.
             *_, after, last = sizes
             overlap = {last: sizes[last]}
 
     def remove(self, name: str) -> None:
-        with self._explained("removing", name), _unless_missing():
+        with self._explain_errors("removing", name), _suppress_no_such_key():
             self._requests.delete(name)
 
     def check(self) -> None:
-        if self.has(_ABSENT):
-            raise StorageError(f"{self._url} has an object {_ABSENT}, which raftpay never writes. {NOT_S3}")
+        # `has` itself raises StorageError unless the server answers as S3 does.
+        if self.has(_ABSENT_OBJECT):
+            raise StorageError(f"{self._url} has an object {_ABSENT_OBJECT}, which raftpay never writes. {NOT_S3}")
 
     def identity(self) -> str:
         return ""
@@ -267,19 +283,20 @@ class BucketStore:
         return self._host
 
     @contextmanager
-    def _explained(self, doing: str, name: str) -> Iterator[None]:
+    def _explain_errors(self, doing: str, name: str) -> Iterator[None]:
+        """Turn an S3ReplyError into a StorageError with advice. `doing` is a key of _NEEDED_PERMISSIONS."""
         try:
             yield
         except S3ReplyError as error:
             advice = _ADVICE.get(error.code) or _ADVICE.get(error.status)
             if advice is None and (error.status == HTTPStatus.FORBIDDEN or error.code == "AccessDenied"):
-                advice = f"{_NEEDS[doing]}. See {_POLICY}"
+                advice = f"{_NEEDED_PERMISSIONS[doing]}. See {_POLICY}"
             reason = f"{str(error).rstrip('.')}. {advice}" if advice else str(error)
             raise StorageError(f"{doing} {name} in {self._url}: {reason}") from error
 
 
 @contextmanager
-def _unless_missing() -> Iterator[None]:
+def _suppress_no_such_key() -> Iterator[None]:
     try:
         yield
     except S3ReplyError as error:

@@ -1,8 +1,9 @@
 """Keeps the S3 library working while DNS is slow or down.
 
 The library resolves names itself, within the timeout of a request, and forgets each answer. So while DNS is in trouble,
-its connections go through an HTTP proxy in this process, which dials as all other parts do (wire/names.py). The proxy
-only copies bytes, so TLS still ends at the store. It listens on loopback, and needs a password that only we know.
+s3.py sends its connections through an HTTP proxy in this process. The proxy resolves names with wire/names.py, which
+falls back on the last known addresses. It only copies bytes, so TLS still ends at the store. It listens on loopback,
+and needs a random password that only this process knows.
 """
 
 import hmac
@@ -22,11 +23,13 @@ from urllib.request import getproxies, proxy_bypass
 from raftpay.wire.names import DnsTrouble, is_name, watch
 from raftpay.wire.sockets import connect
 
-# The library connects to IP addresses directly, such as that of a machine's credentials.
+# These ranges cover all IP addresses. They need no DNS, so the library connects to them directly. An example is the
+# address from which a cloud machine gets its credentials.
 NOT_PROXIED: Final = "0.0.0.0/0,::/0"
 # The timeout for connecting to each address of a name. The library gives up after four seconds in all.
 _CONNECT_S: Final = 1.5
-_HEAD_S: Final = 5.0
+# The *head* of a request is its request line and its headers.
+_HEAD_TIMEOUT_S: Final = 5.0
 _HEAD_BYTES_MAX: Final = 64 << 10
 _PIECE_BYTES: Final = 256 << 10
 _REQUEST_LINE: Final = re.compile(rb"([A-Z]+) (?:http://)?([^/ ]+)\S* HTTP/1\.1\r\n")
@@ -35,12 +38,16 @@ _LENGTH_LINE: Final = re.compile(rb"\r\ncontent-length: ([0-9]+)\r\n", re.IGNORE
 
 
 class StoreNames:
-    """The names that the S3 library dials for these URLs, except those that it leaves to a proxy of the user's."""
+    """Watches DNS for the host names in the URLs that the S3 library dials.
+
+    Hosts that the library reaches through the user's own proxy (HTTPS_PROXY and the like) are left out.
+    """
 
     def __init__(self, urls: list[str]) -> None:
         proxies = getproxies()
         self._hosts: list[str] = []
-        # The library takes one proxy for all its requests, so ours would replace the user's.
+        # True if any URL goes through the user's proxy. Our proxy cannot be used then: the library takes one proxy for
+        # all its requests, so ours would replace the user's.
         self.needs_users_proxy = False
         for parts in map(urlsplit, urls):
             host = parts.hostname or ""
@@ -76,7 +83,7 @@ class _Tunnel(StreamRequestHandler):
     """Joins one connection of the library to the host that its first request names. Any failure closes it."""
 
     server: _Proxy
-    timeout = _HEAD_S
+    timeout = _HEAD_TIMEOUT_S
     disable_nagle_algorithm = True
 
     def handle(self) -> None:
@@ -86,8 +93,9 @@ class _Tunnel(StreamRequestHandler):
             password = _PASSWORD_LINE.search(head)
             expected = b64encode(self.server.login.encode())
             if request and password and hmac.compare_digest(password[1], expected):
+                # The authority is "host" or "host:port". An https URL gives a CONNECT, and an http URL a plain request.
                 method, authority = request.groups()
-                self._join(authority.decode(), plain_head=b"" if method == b"CONNECT" else head)
+                self._relay(authority.decode(), plain_head=b"" if method == b"CONNECT" else head)
 
     def _read_head(self) -> bytes:
         head = b""
@@ -95,7 +103,7 @@ class _Tunnel(StreamRequestHandler):
             head += line
         return head
 
-    def _join(self, authority: str, plain_head: bytes) -> None:
+    def _relay(self, authority: str, plain_head: bytes) -> None:
         """Copy bytes both ways. `plain_head` is the head of the first request without TLS, or b"" after CONNECT."""
         with connect(authority if ":" in authority else f"{authority}:80", timeout_s=_CONNECT_S) as store:
             store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -104,14 +112,20 @@ class _Tunnel(StreamRequestHandler):
             # From here on the library's timeouts apply. It closes a connection that is silent or idle for too long.
             store.settimeout(None)
             self.connection.settimeout(None)
-            replies = threading.Thread(target=_copy, args=(_pieces(store.recv), store, self.connection), daemon=True)
+            replies = threading.Thread(
+                target=_copy, args=(_read_until_eof(store.recv), store, self.connection), daemon=True
+            )
             replies.start()
-            requests = self._without_password(plain_head) if plain_head else _pieces(self.rfile.read1)
+            requests = self._without_password(plain_head) if plain_head else _read_until_eof(self.rfile.read1)
             _copy(requests, self.connection, store)
             replies.join()
 
     def _without_password(self, head: bytes) -> Iterator[bytes]:
-        """Yield each request of a connection without TLS. The library gives all of them the password and a length."""
+        """Yield each request of a connection without TLS, with our password removed so that the store never sees it.
+
+        `head` is that of the first request. The library sends the password with every request, and states the length of
+        every body.
+        """
         while head.endswith(b"\r\n\r\n"):
             length = _LENGTH_LINE.search(head)
             body = self.rfile.read(int(length[1]) if length else 0)
@@ -119,7 +133,7 @@ class _Tunnel(StreamRequestHandler):
             head = self._read_head()
 
 
-def _pieces(read: Callable[[int], bytes]) -> Iterator[bytes]:
+def _read_until_eof(read: Callable[[int], bytes]) -> Iterator[bytes]:
     while piece := read(_PIECE_BYTES):
         yield piece
 

@@ -24,16 +24,18 @@ from raftpay.errors import detached
 _ATTEMPTS_MAX: Final = 3
 # An attempt that fails later than this after the first one began is not repeated. That allows for one read timeout.
 _RETRY_WINDOW_S: Final = 6.0
-# The pauses before the second and the third attempt. Each is up to half as long again, so that nodes drift apart.
+# The pauses before the second and the third attempt. Each is stretched by up to 50% at random, so that nodes
+# do not repeat their requests in step.
 _PAUSES_S: Final = (0.1, 0.2)
-# The same after a 429. R2 takes one write of an object a second.
+# The pauses after a 429 (Too Many Requests). Cloudflare R2 accepts only one write of an object per second.
 _THROTTLED_PAUSES_S: Final = (0.2, 1.0)
 # An answer is late after this many times the median of the recent ones, but never before _LATE_S_MIN.
 _LATE_FACTOR: Final = 3
 _LATE_S_MIN: Final = 0.25
-_TIMES_MIN: Final = 5
-_TIMES_MAX: Final = 15
-# An endless wait can miss a Ctrl-C.
+# The median is taken over the last _SAMPLES_MAX answers, once there are at least _SAMPLES_MIN.
+_SAMPLES_MIN: Final = 5
+_SAMPLES_MAX: Final = 15
+# The caller waits in steps of this length, because an endless wait can miss a Ctrl-C.
 _WAIT_S: Final = 0.05
 
 _Answer = TypeVar("_Answer")
@@ -43,7 +45,7 @@ class AnswerTimes:
     """Learns how long the store takes to answer requests of one kind. It is thread-safe."""
 
     def __init__(self) -> None:
-        self._times_s: deque[float] = deque(maxlen=_TIMES_MAX)
+        self._times_s: deque[float] = deque(maxlen=_SAMPLES_MAX)
 
     def note(self, took_s: float) -> None:
         self._times_s.append(took_s)
@@ -51,7 +53,7 @@ class AnswerTimes:
     def late_s(self) -> float | None:
         """Return after how long an answer is late, or None while too few requests have been timed."""
         times_s = self._times_s.copy()
-        return max(_LATE_S_MIN, _LATE_FACTOR * median(times_s)) if len(times_s) >= _TIMES_MIN else None
+        return max(_LATE_S_MIN, _LATE_FACTOR * median(times_s)) if len(times_s) >= _SAMPLES_MIN else None
 
 
 class RepeatedRequest(Generic[_Answer]):
@@ -75,7 +77,7 @@ class RepeatedRequest(Generic[_Answer]):
             self._replied_s = time.monotonic()
 
     def send(self, attempt: Callable[[], _Answer]) -> _Answer:
-        """Return the first answer, or raise S3ReplyError. Attempts that are still under way are left to themselves."""
+        """Return the first answer, or raise S3ReplyError. Attempts that are still under way are abandoned."""
         self._start(attempt)
         if self._times is not None and (late_s := self._times.late_s()) is not None:
             self._due_s = self._began_s + late_s
@@ -87,6 +89,7 @@ class RepeatedRequest(Generic[_Answer]):
                 self._times.note(answered_s - self._began_s)
 
     def _wait(self, attempt: Callable[[], _Answer]) -> _Answer:
+        """Wait for an answer, and start each repeat when it is due. Fail once no attempt is under way or planned."""
         while len(self._failures) < self._attempt_count or self._due_s is not None:
             try:
                 outcome = self._outcomes.get(timeout=_WAIT_S)
@@ -104,14 +107,15 @@ class RepeatedRequest(Generic[_Answer]):
             self._failures.append(outcome)
             self._due_s = self._retry_time_s(outcome)
         # Prefer a permanent error to a transient one, which the repeat itself may have caused.
-        lasting = [failure for failure in self._failures if not failure.is_transient]
-        raise detached((lasting or self._failures)[-1])
+        permanent = [failure for failure in self._failures if not failure.is_transient]
+        raise detached((permanent or self._failures)[-1])
 
     def _is_repeat_due(self) -> bool:
         is_downloading = self._replied_s is not None and not self._failures
         return self._due_s is not None and time.monotonic() >= self._due_s and not is_downloading
 
     def _retry_time_s(self, failure: S3ReplyError) -> float | None:
+        """Return when to start the next attempt after this failure, or None if there is to be none."""
         now_s = time.monotonic()
         if not failure.is_transient or self._attempt_count == _ATTEMPTS_MAX or now_s - self._began_s > _RETRY_WINDOW_S:
             return None

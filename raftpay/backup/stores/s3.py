@@ -32,8 +32,10 @@ _CONNECT_TIMEOUT_S: Final = 5
 # A request fails if the store sends nothing for this long. Large uploads are exempt, because the store sends nothing
 # while they are being transmitted.
 _READ_TIMEOUT: Final = "4s"
+# An upload above this size counts as large.
 _SMALL_BYTES_MAX: Final = 256 << 10
 _PAGE_KEYS: Final = 1000
+# A page size that no listing reaches.
 _ALL_KEYS: Final = 1 << 40
 _REASON_CHARACTERS_MAX: Final = 300
 _BUCKET: Final = re.compile(r"[A-Za-z0-9._:-]+")
@@ -50,6 +52,7 @@ _PORT_MAX: Final = 65_535
 # 409 and 412. A message that does not match is treated as an error, never as "missing" or "stored".
 _REPLY: Final = re.compile(r"non-2xx status code: ((\d{3})[^:]*): ?(.*?)(?:\n\nDebug source:|\Z)", re.DOTALL)
 _NOT_DELETED: Final = re.compile(r"DeleteObjects request failed for key .* \(code: (\w+)\)")
+# The library's words for a redirect from a wrong region, and for a server that has ignored a range request.
 _NO_REGION: Final = "Received redirect without LOCATION"
 _NO_RANGE: Final = "Received non-partial response when range requested"
 _TIMED_OUT: Final = "The store did not answer in time. If it is only slow, allow it more, such as AWS_READ_TIMEOUT=30s"
@@ -69,18 +72,21 @@ _Answer = TypeVar("_Answer")
 
 
 class _ClientKind(NamedTuple):
-    """What obstore can set only for a whole client, and not for one request."""
+    """The settings that obstore has only for a whole client, not for a request. Each combination gets a client."""
 
+    # For large uploads, which have no read timeout.
     is_large: bool = False
+    # Uploads carry a SHA-256 checksum header.
     has_checksum: bool = True
+    # Connections go through name_proxy.py, because DNS is in trouble.
     is_proxied: bool = False
 
 
-_USUAL: Final = _ClientKind()
+_DEFAULT_KIND: Final = _ClientKind()
 
 
 class S3Requests:
-    """Sends the real S3 requests for the objects below a prefix of a bucket."""
+    """Implements `BucketRequests` with real S3 requests, for the objects below a prefix of a bucket."""
 
     def __init__(self, bucket: str, prefix: str) -> None:
         """Create the S3 client. Raises ConfigError if the bucket name or the AWS variables are invalid."""
@@ -89,7 +95,7 @@ class S3Requests:
         self._prefix = prefix
         self._names = StoreNames(_dialled_urls(bucket))
         self._clients: dict[_ClientKind, S3Store] = {}
-        self._client(_USUAL)
+        self._client(_DEFAULT_KIND)  # Create one client now, so that invalid settings are reported at once.
         self._puts = AnswerTimes()
         self._gets = AnswerTimes()
         self._listings = AnswerTimes()
@@ -113,7 +119,7 @@ class S3Requests:
             request.note_reply()
             return _body(response)
 
-        return request.send(partial(self._attempt, download, _USUAL))
+        return request.send(partial(self._attempt, download, _DEFAULT_KIND))
 
     def peek(self, name: str) -> None:
         try:
@@ -136,7 +142,10 @@ class S3Requests:
             after = last_path.removeprefix(f"{folder}/")
 
     def _page(self, folder: str, after: str, size: int, client: S3Store) -> list[tuple[str, int]]:
-        """List one page. Each has a listing of its own, because the library's stream cannot repeat a request."""
+        """Return the path and size of each object on the first page after the name `after`, or [] at the end.
+
+        Each page starts a new listing, because the library's stream of pages cannot repeat a failed request.
+        """
         offset = f"{folder}/{_listing_offset(after)}" if after else None
         for page in obstore.list(client, folder, offset=offset, chunk_size=size):
             # A store that ignores the offset sends the earlier pages first.
@@ -148,7 +157,7 @@ class S3Requests:
         self._send(lambda client: obstore.delete(client, name))
 
     def _send(
-        self, request: Callable[[S3Store], _Answer], times: AnswerTimes | None = None, kind: _ClientKind = _USUAL
+        self, request: Callable[[S3Store], _Answer], times: AnswerTimes | None = None, kind: _ClientKind = _DEFAULT_KIND
     ) -> _Answer:
         """Return the request's answer, after repeats if necessary. Raises S3ReplyError.
 
@@ -157,6 +166,7 @@ class S3Requests:
         return RepeatedRequest[_Answer](times).send(partial(self._attempt, request, kind))
 
     def _attempt(self, request: Callable[[S3Store], _Answer], kind: _ClientKind) -> _Answer:
+        """Send the request once. If no reply comes while DNS is in trouble, the error says so."""
         trouble = self._names.look_for_trouble()
         is_proxied = trouble is not None and trouble.has_addresses and not self._names.needs_users_proxy
         try:
@@ -172,6 +182,7 @@ class S3Requests:
             raise S3ReplyError(NO_STATUS, message=f"{trouble.message}. Check the name servers. {error}") from error
 
     def _client(self, kind: _ClientKind) -> S3Store:
+        """Return the client of this kind, which is created on first use. Raises ConfigError."""
         if kind not in self._clients:
             options: ClientConfig = {
                 "allow_http": os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
@@ -244,7 +255,7 @@ def _check_settings(bucket: str) -> None:
         if variable in os.environ:
             value = os.environ[variable]
             match = _ENDPOINT.fullmatch(value)
-            if match is None or int(match[1] or 0) > _PORT_MAX:
+            if match is None or int(match[1] or 0) > _PORT_MAX:  # Group 1 is the port.
                 raise ConfigError(f"found {value!r} in {variable}, expected https://HOST[:PORT]. For AWS, unset it")
 
 
@@ -252,6 +263,7 @@ def _listing_offset(after: str) -> str:
     """Return the key after which to start a listing. If `after` may name a subfolder, this is a key just before it.
 
     SeaweedFS skips the whole folder if the key is a folder's name. Adding "/" would not help, because obstore drops it.
+    Our subfolders have numeric names. For example, "12/345" becomes "12/344~".
     """
     path = after.rstrip("/")
     if not path.rpartition("/")[2].isdigit():
@@ -263,6 +275,7 @@ def _listing_offset(after: str) -> str:
 
 
 def _body(response: "obstore.GetResult") -> bytes:
+    # S3 gives every object an ETag. A reply without one comes from something else, such as a proxy's error page.
     if response.meta["e_tag"] is None:
         raise S3ReplyError(HTTPStatus.OK, message="200 OK without an ETag")
     return bytes(response.bytes())

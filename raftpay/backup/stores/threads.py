@@ -16,7 +16,8 @@ _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 _Other = TypeVar("_Other")
 
-# Any: one such function serves all types of items and results.
+# A replacement for `parallel_map`, with the same arguments. It uses Any because it serves all types of items and
+# results.
 Mapper = Callable[[Callable[[Any], Any], Sequence[Any]], list[Any]]
 
 _mapper: ContextVar[Mapper | None] = ContextVar("mapper", default=None)
@@ -46,14 +47,15 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
         return mapper(work, items)
     results: dict[int, _Result] = {}
     errors: list[BaseException] = []
-    places = iter(range(len(items)))
+    # All threads share this iterator, so each item is taken by exactly one of them.
+    unclaimed_indexes = iter(range(len(items)))
 
     def run() -> None:
         try:
-            for place in places:
+            for index in unclaimed_indexes:
                 if errors:
                     return
-                results[place] = work(items[place])
+                results[index] = work(items[index])
         except BaseException as error:  # noqa: BLE001  the calling thread raises the error again
             errors.append(detached(error))
 
@@ -65,7 +67,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
             thread.join(_WAIT_S)
     if errors:
         raise detached(errors[0])
-    return [results[place] for place in range(len(items))]
+    return [results[index] for index in range(len(items))]
 
 
 def both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tuple[_Result, _Other]:
