@@ -4,9 +4,9 @@ The arming record is kept in the backup target, so it can be changed while all n
 
     promotion-CLUSTER/NUMBER     one version of the arming record; the highest number is in force
 
-Each change creates the next number, which only one writer can do. The standby records its decision to promote itself in
-the same way. So a command that pauses or disarms it either comes first and prevents the decision, or comes second and
-sees the decision.
+Each change creates the object with the next number. If two writers try that, only one succeeds. The standby records its
+decision to promote itself in the same way. So a command that pauses or disarms the standby either comes first and
+prevents the decision, or comes second and sees the decision.
 """
 
 import hmac
@@ -103,7 +103,8 @@ class ArmingRecord:
         """
         for _ in range(_ATTEMPTS_MAX):
             number = self._last_number()
-            # The listing may have ended early. A write would reveal that by a conflict, but this change may need none.
+            # The listing may have missed the newest versions. A write would then fail and be retried, but a change that
+            # leaves the record as it is writes nothing. So look for later versions by name.
             while self._store.has(self._name(number + 1)):
                 number += 1
             try:
@@ -133,9 +134,11 @@ class ArmingRecord:
         return max(numbers, default=0)
 
     def _get(self, number: int) -> ArmingState:
+        """Read version `number` of the record. Version 0 stands for no record, which arms no standby."""
         if not number:
             return ArmingState()
         data = get_expected(self._store, self._name(number)) or b""
+        # The object holds the JSON text, a space, and a checksum.
         text, _, _ = data.rpartition(b" ")
         if text and data == with_checksum(text):
             try:
@@ -151,8 +154,8 @@ def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
     Returns a warning if a standby has already decided to take over, or else "". Raises StorageError and ConfigError.
     """
     records = [ArmingRecord(store, config.cluster_id) for store in _stores_with_backup(config)]
-    before = [record.change(lambda old: replace(old, paused_until_ns=until_ns)) for record in records]
-    decisions = [old.decision for old in before if old.decision]
+    previous_states = [record.change(lambda old: replace(old, paused_until_ns=until_ns)) for record in records]
+    decisions = [old.decision for old in previous_states if old.decision]
     if decisions and until_ns:
         return f"Before this, {decisions[0]}. No pause undoes that."
     return ""

@@ -1,4 +1,9 @@
-"""Compares the surviving disks with a backup, so that a recovery does not drop payments that only the backup has."""
+"""Compares the surviving disks with a backup, so that a recovery does not drop payments that only the backup has.
+
+`raftpay recover` calls `check_backup` for each backup target, both when it plans and when it executes the plan
+(quorum_loss.py). For example, if the best disk's log ends at entry 900 and the backup's at 950, the result is FURTHER.
+`obstacles` then lists that target as a reason not to recover from the disks.
+"""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -32,6 +37,8 @@ class BackupReach(StrEnum):
 
 
 class BackupCheck(Struct, frozen=True):
+    """The result of comparing one backup target with the surviving disks."""
+
     # The URL of the backup.
     target: str
     reach: BackupReach
@@ -43,6 +50,8 @@ def check_backup(survey: DiskSurvey, target: str, identity: Path | None, *, to_i
     """Compare the surviving disks with the backup at the URL `target`.
 
     The decryption key `identity` is needed only if the backup has entries that the disks do not know to be committed.
+
+    `to_index` is the entry at which the recovery is told to stop, or None if it uses the disks' whole log.
     """
     try:
         backups = open_backups(target, identity)
@@ -54,7 +63,7 @@ def check_backup(survey: DiskSurvey, target: str, identity: Path | None, *, to_i
             return BackupCheck(
                 target, BackupReach.FURTHER, f"it reaches log entry {history.last_index:,}, this plan only {to_index:,}"
             )
-        return BackupCheck(target, *_reach(survey, backups, history))
+        return BackupCheck(target, *_compare_with_disks(survey, backups, history))
     except (ConfigError, StorageError, Rejected) as error:
         return BackupCheck(target, BackupReach.UNKNOWN, str(error).rstrip("."))
 
@@ -71,7 +80,10 @@ def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
     return [check for check in checks if check.reach not in harmless]
 
 
-def _reach(survey: DiskSurvey, backups: BackupRepository, history: BackupHistory) -> tuple[BackupReach, str]:
+def _compare_with_disks(
+    survey: DiskSurvey, backups: BackupRepository, history: BackupHistory
+) -> tuple[BackupReach, str]:
+    """Return how far the backup reaches beyond the disks, and a clause that says so to the operator."""
     end = history.end
     best = survey.best
     if history.successor:
@@ -80,7 +92,8 @@ def _reach(survey: DiskSurvey, backups: BackupRepository, history: BackupHistory
         return BackupReach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
     with ExitStack() as opened:
         lacks_backup_end = lacks_end_of(history, open_log(Path(best.path), opened).journal)
-    # A gap in the backup hides nothing if the disks have committed what follows it.
+    # `history.cut_off` describes a gap in the backup's log, if it has one. The gap hides nothing if the disks have
+    # committed all the blocks that follow it.
     has_all_blocks = not lacks_backup_end and all(block.last <= survey.committed_index for block in history.blocks)
     if (history.cut_off and not has_all_blocks) or history.damage:
         return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
@@ -96,9 +109,10 @@ def lacks_end_of(history: BackupHistory, journal: Journal) -> bool:
     """Return whether the backup's log is longer than the journal, or ends with another entry. It needs no key."""
     if history.last_index > journal.last_index:
         return True
+    # Each block's name has `after`, the chain hash of the log up to the block's end. It must match the journal's.
     last = max((block.last for block in history.blocks), default=0)
-    heads = [block for block in history.blocks if block.last == last]
-    return any(not links_agree(head.after, link_at(journal, last)) for head in heads)
+    last_blocks = [block for block in history.blocks if block.last == last]
+    return any(not links_agree(last_block.after, link_at(journal, last)) for last_block in last_blocks)
 
 
 def describe_takeover(successor: int) -> str:
@@ -108,6 +122,7 @@ def describe_takeover(successor: int) -> str:
 
 
 def _last_term(backups: BackupRepository, history: BackupHistory) -> int:
+    """Return the Raft term of the backup's last entry. This reads the blocks, so it needs the decryption key."""
     recipe = history.recipe(history.end)
     terms = (entry.term for entry in backups.entries(recipe))
     return max(terms, default=0 if recipe.snapshot is None else recipe.snapshot.term)

@@ -1,14 +1,16 @@
 """Fences a cluster: keeps its leader from acknowledging payments that the cluster's successor will not have.
 
-`Fence` has the rules of both modes:
+Each node of a cluster with a backup runs a `Fence`, which the server asks before it acknowledges a write. The backup
+target is the only thing that the cluster and its successor share. A cluster runs in one of two modes, with a lease or
+without, and `Fence` has the rules of both:
 
 1. After a start, a node acknowledges nothing until it has seen that the backup target names no successor
    (backup/takeover_records.py), and that the target's log matches its own (backup/log_shipper.py).
 2. A leader polls the target at least every second. Once a successor is recorded, the leader acknowledges nothing more,
    and closes its ledger with a last entry, which is backed up like any other.
 
-`LeasedFence` and `UnleasedFence` say what a leader does when it gets no answer. The words in capitals name the steps of
-tests/campaigns/model/takeover.pml.
+`LeasedFence` and `UnleasedFence` say what a leader does when it gets no answer. ACKNOWLEDGE and RENEW in the docstrings
+name steps of the formal model in tests/campaigns/model/takeover.pml.
 """
 
 import logging
@@ -67,7 +69,8 @@ class _PolledTerm:
 class Fence(ABC):
     """Polls the backup target for a successor, and decides whether this node may acknowledge writes.
 
-    It runs on the event loop. `recorded_lease_s` is the lease that the target must show, or NO_LEASE_S.
+    It runs on the event loop. `recorded_lease_s` is the lease length that this node records in the target, so that a
+    successor knows how long to wait. It is NO_LEASE_S without a lease.
     """
 
     def __init__(self, target: BackupTarget, shipping: LogShipper, *, recorded_lease_s: float) -> None:
@@ -81,7 +84,9 @@ class Fence(ABC):
         # Runs the checks that clients ask for, so that they cannot delay a poll.
         self._client_worker = StoreWorker(target.replica, target.environment.threads)
         self._succession = Succession.UNKNOWN
+        # The successor's bootstrap id, once the state is TAKEN_OVER.
         self._successor_id: int | None = None
+        # The latest Raft term in which this node has polled, or None before the first poll.
         self._term: _PolledTerm | None = None
         self._round_began = self._clocks.loop_now()
 
@@ -111,6 +116,7 @@ class Fence(ABC):
     def _has_evidence(self) -> bool:
         """Return whether what this node has seen of the target still lets it acknowledge."""
 
+    # Returns whether the latest poll still counts. If it does not, the next poll is overdue.
     @abstractmethod
     def _is_poll_recent(self) -> bool: ...
 
@@ -135,18 +141,22 @@ class Fence(ABC):
 
     @property
     def is_over(self) -> bool:
+        """Whether the target names a successor, or has a damaged record that may name one."""
         return self._succession in (Succession.UNREADABLE, Succession.TAKEN_OVER)
 
     @property
     def fork(self) -> str:
+        """A message if the log in the target differs from this node's log, or else ""."""
         return self._shipping.fork
 
     @property
     def has_looked(self) -> bool:
+        """Whether the target has answered a poll since this node started."""
         return self._succession is not Succession.UNKNOWN
 
     @property
     def has_seen_target(self) -> bool:
+        """Whether this node has made the checks that must follow a start (rule 1), or has a ledger that needs none."""
         epoch = self._machine.epoch
         needs_no_target = epoch.is_copy or not epoch.is_open
         return (self.has_looked and self._shipping.is_confirmed) or needs_no_target
@@ -158,6 +168,7 @@ class Fence(ABC):
 
     @property
     def waits_for_target(self) -> bool:
+        """Whether writes are refused only until the target answers, and not because of a takeover or a fork."""
         return not self.is_over and not self._shipping.fork and bool(self.refusal)
 
     @property
@@ -170,7 +181,7 @@ class Fence(ABC):
         if self._shipping.fork:
             return self._shipping.fork
         problem = self._worker.problem or self._shipping.problem
-        if not problem and self._is_beginning():
+        if not problem and self._is_in_grace_period():
             return ""
         return (
             f"{self._waiting_reason}, so another cluster may have taken over. Payments resume when the target is back: "
@@ -178,7 +189,8 @@ class Fence(ABC):
             "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
         )
 
-    def _is_beginning(self) -> bool:
+    def _is_in_grace_period(self) -> bool:
+        """Return whether this term's polls began so recently that a missing answer is not yet a problem."""
         return self._term is None or self._is_new_term() or self._clocks.waited_s(self._term.since) < _BEGIN_S
 
     def _is_new_term(self) -> bool:
@@ -234,6 +246,7 @@ class Fence(ABC):
         return self._is_due() and (self._is_new_term() or is_overdue)
 
     async def _round(self, close_ledger: Callable[[int], None]) -> None:
+        """Poll the target if that is due, and close the ledger if a successor is recorded."""
         self._round_began = self._clocks.loop_now()
         if not self._is_due():
             return
@@ -312,8 +325,9 @@ class LeasedFence(Fence):
         return self._left_s() > 0
 
     def _left_s(self) -> float:
-        unclaimed_s = max(self._left_after_s(self._polled_at), self._left_after_s(self._tail.listed_at))
-        return min(unclaimed_s, self._left_after_s(self._shipping.backed_up_at))
+        """Return the time left on the lease, which ends as soon as either of the class's two facts is too old."""
+        no_successor_s = max(self._left_after_s(self._polled_at), self._left_after_s(self._tail.listed_at))
+        return min(no_successor_s, self._left_after_s(self._shipping.backed_up_at))
 
     def _left_after_s(self, seen_at: LeaseTime | None) -> float:
         """Return what is left of a lease that began at `seen_at`. None means that it has not begun."""
@@ -340,6 +354,7 @@ class LeasedFence(Fence):
         # A member whose cluster file has no [backup] is not fenced, and may become leader. The others therefore record
         # `lease-0` ("no lease"), which keeps a standby from promoting itself.
         peers = self._raft.health.peers
+        # Such a member reports None for `has_seen_target`.
         has_unfenced_peer = any(health.has_seen_target is None for health in peers.values())
         if has_unfenced_peer and self._target.is_used and self._machine.epoch.is_open:
             await self._worker.run(lambda: self._target.succession().watch(NO_LEASE_S))

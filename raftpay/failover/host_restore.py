@@ -1,6 +1,8 @@
 """Lets each host of a new cluster restore its own node, so that nobody has to copy data directories between hosts.
 
-The first host chooses the log entry, and prints a *ticket*. The other hosts restore the same entry with that ticket.
+The first host runs `raftpay restore --node`, which chooses the log entry and prints a *ticket*. The other hosts pass
+the ticket to `--join`, and so restore the same entry. A *directory id*, which the code calls an incarnation, is a
+number that identifies one data directory. Peers count a node's vote only if the member list has its directory id.
 
 1. All hosts must arrive at one bootstrap id, which is a hash of the first member list. In that list only the first node
    has a directory id, and only it votes. The others draw their own ids, and the leader makes them voters as it does
@@ -27,6 +29,7 @@ from raftpay.raft.configurations import Member, Members, bootstrap_id, encode_me
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.storage.hard_state import draw_incarnation
 
+# The five fields of a `RestoreTicket`, in their order.
 _TICKET: Final = re.compile("([0-9a-f]{1,16})-([0-9]{1,20})-([0-9])-([0-9a-f]{1,16})-([0-9a-f]{1,16})")
 _NONCE_BITS: Final = 48
 _INCARNATION_BYTES: Final = 7
@@ -67,6 +70,7 @@ class RestoreTicket:
     index: int
     # The first node's place among the sorted names of the nodes.
     place: int
+    # The random number that goes into the first node's directory id.
     nonce: int
     # The bootstrap id of the new cluster.
     new_id: int
@@ -89,7 +93,8 @@ class RestoreTicket:
 class HostRestore:
     """Describes the restore of the one node `name`. `first_ticket` is from the first host, or None on that host.
 
-    `is_copy` and `point` are as for `restore_into`. The constructor raises ConfigError if this host must not restore.
+    `is_copy` makes a test copy. `point` is the command-line option that chose an earlier point in time, or "". The
+    constructor raises ConfigError if this host must not restore.
     """
 
     def __init__(
@@ -99,12 +104,14 @@ class HostRestore:
         self.first_ticket = first_ticket
         self._config = config
         is_standby = config.standby is not None and not is_copy
+        # The options on which all hosts must agree. They are hashed into the first node's directory id.
         self._options = f"{config.cluster_id} {is_copy} {is_standby} {point}"
         own_place = sorted(config.nodes).index(name)
         self._place = own_place if first_ticket is None else first_ticket.place
         self._nonce = secrets.randbits(_NONCE_BITS) if first_ticket is None else first_ticket.nonce
         if first_ticket is None and self.node.spare:
             raise ConfigError(f"{name} is a spare: restore a voter first, and then {name} with --join")
+        # Compute the ticket again from this host's settings. Any difference in them changes its bootstrap id.
         if first_ticket is not None and self.ticket(first_ticket.origin_id, first_ticket.index) != first_ticket:
             raise ConfigError(
                 "this host would not restore the same cluster as the first one. Nothing was written. Check the ticket, "
@@ -120,7 +127,7 @@ class HostRestore:
             )
 
     def members(self, origin_id: int, index: int) -> dict[str, Member]:
-        """Return the first member list for the ledger of this cluster after this log entry."""
+        """Return the new cluster's first member list, when restoring the cluster `origin_id` up to entry `index`."""
         digest = hashlib.sha256(f"{self._nonce} {origin_id} {index} {self._options}".encode()).digest()
         # An incarnation of 0 would mean that none is known.
         incarnation = int.from_bytes(digest[:_INCARNATION_BYTES]) + 1
@@ -130,5 +137,6 @@ class HostRestore:
         return with_one_voter(first_members(self._config), first_name, incarnation)
 
     def ticket(self, origin_id: int, index: int) -> RestoreTicket:
+        """Return the ticket for a restore of the cluster with the bootstrap id `origin_id`, up to entry `index`."""
         new_id = bootstrap_id(encode_members(self.members(origin_id, index)))
         return RestoreTicket(origin_id, index, self._place, self._nonce, new_id)

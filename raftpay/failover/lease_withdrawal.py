@@ -1,4 +1,9 @@
-"""Withdraws a cluster's lease from a backup target that it has left."""
+"""Withdraws a cluster's lease from a backup target that it has left.
+
+A cluster with a lease records that in its backup target: it promises to stop paying soon after it loses contact with
+the target. An armed standby relies on that promise. So a node that starts with another target than before must take the
+promise back in the earlier one (server/node.py).
+"""
 
 from functools import partial
 from typing import Final
@@ -33,6 +38,7 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str, environment: Bac
         succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
         # Without an end marker, a listing that ends early could hide the lease.
         store.mark_ends([succession.folder])
+        # `watch` records the given lease length. If no lease was ever recorded here, there is nothing to withdraw.
         if succession.leases_s():
             succession.watch(lease_s=0.0)
 

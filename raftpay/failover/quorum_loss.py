@@ -96,12 +96,17 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
 
     @property
     def disks(self) -> list[Survivor]:
+        """Return all disks that the plan has seen, on every side of a fork."""
         survivors = [disk for side in (self.found, *self.others) for disk in side.survivors]
         return list(dict.fromkeys(survivors))
 
     @property
     def unseen_side(self) -> list[str]:
-        """Return the nodes on the other side of a fork, if the plan has seen none of their disks."""
+        """Return the nodes on the other side of a fork, if the plan has seen none of their disks.
+
+        A log *forks* if nodes commit different entries at one index, as they can after disks were rolled back. The
+        nodes that share one version of the log form a *side*.
+        """
         seen = {disk.node for disk in self.disks}
         unseen = set[str]()
         for disk in self.disks:
@@ -118,11 +123,15 @@ def make_plan(
     identity: Path | None = None,
     backup_urls: Sequence[str] = (),
 ) -> RecoveryPlan:
-    """Read the surviving data directories and return a recovery plan. The options are those of `surviving_ledger`.
+    """Read the surviving data directories and return a recovery plan.
+
+    `to_index` stops the recovered ledger after that log entry. History that the best disk lacks is read from
+    `backup_urls`, with the decryption key `identity`.
 
     Raises Rejected if the disks are a majority, so that no recovery is needed, and StorageError if they cannot be read.
     """
     survey = survey_disks([path.resolve() for path in paths])
+    # A majority needs a recovery only to leave out entries at the end of its log, such as one that no node can apply.
     if survey.has_majority and (to_index is None or to_index == survey.best.last_index):
         raise _majority_error(survey, paths)
     return plan_from_disks(survey, sizes, to_index=to_index, identity=identity, backup_urls=backup_urls)
@@ -159,6 +168,7 @@ def plan_from_disks(
     identity: Path | None,
     backup_urls: Sequence[str],
 ) -> RecoveryPlan:
+    """Return the plan that recovers from the survey's best disk, whether or not the disks are a majority."""
     source = _find_history(survey, sizes, backup_urls, identity)
     with surviving_ledger(survey, sizes, to_index=to_index, identity=identity, backup_urls=[source]) as state:
         plan = RecoveryPlan(
@@ -167,11 +177,12 @@ def plan_from_disks(
             complete_until=state.complete_until,
             doubtful=transfers_after(state.ledger, state.complete_until),
             units=units_in(state.ledger.settings),
-            caution=_caution(state.epoch),
+            caution=_warning_if_not_live(state.epoch),
             to_index=to_index,
             unapplied=state.unapplied,
             history_source=source,
         )
+        # --to-index is meant for leaving out an entry that cannot be applied. Warn if the next entry can be.
         if state.index < survey.best.last_index and _try_apply_next(state):
             warning = (
                 f"Entry {state.index + 1} can be applied here, so what is left out may have been acknowledged. "
@@ -217,6 +228,7 @@ def _try_apply_next(state: RebuiltLedger) -> bool:
 
 
 def check_backups(plan: RecoveryPlan, targets: Sequence[str | None], identity: Path | None) -> list[BackupCheck]:
+    """Compare the plan's disks with each backup URL in `targets`. Empty and repeated items are skipped."""
     checks = []
     for target in dict.fromkeys(filter(None, targets)):
         check = check_backup(plan.found, target, identity, to_index=plan.to_index)
@@ -225,7 +237,8 @@ def check_backups(plan: RecoveryPlan, targets: Sequence[str | None], identity: P
     return checks
 
 
-def _caution(epoch: Epoch) -> str:
+def _warning_if_not_live(epoch: Epoch) -> str:
+    """Return a warning if the disks belong to a replaced cluster or to one that never opened, or else ""."""
     if epoch.is_open or epoch.is_copy:
         return ""
     if epoch.successor:
@@ -261,7 +274,10 @@ def execute_plan(
 
     If the plan has a `history_source`, the nodes get its URL and the key `identity`, as after a lazy restore. Raises
     Rejected if the disks have changed since the plan was made, and the errors of `restore_into`.
+
+    `is_backup_ahead` says that the operator has chosen to ignore a backup with entries that the disks lack.
     """
+    # The new nodes store `point`, the option that explains to `raftpay reconcile` what this recovery has left out.
     point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
     if plan.is_rolled_back:
         point = ROLLED_BACK
@@ -274,6 +290,7 @@ def execute_plan(
 
 @contextmanager
 def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | None) -> Iterator[RebuiltLedger]:
+    """Rebuild the plan's ledger. Raises Rejected if the disks or the ledger's digest differ from the plan's."""
     for side in (plan.found, *plan.others):
         if survey_disks([Path(survivor.path) for survivor in side.survivors]) != side:
             raise _disks_changed_error()
@@ -290,6 +307,7 @@ def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | Non
         shared_end = lineage_start(state) if plan.unseen_side else plan.shared_end
         ends = [end for end in (state.committed_end, shared_end) if end is not None]
         run_steps(state.replica.archive.finish())
+        # If history is missing, the new nodes get the backup's URL and key file, to fetch the history from there.
         source = None
         if state.replica.archive.is_partial:
             keys = MissingHistory(state.replica.disk, [], identity).keys()

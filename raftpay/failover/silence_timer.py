@@ -24,12 +24,17 @@ class SilenceTimer:
     2. The limit grows to twice the longest gap so far, up to SLOW_GAP_S. A gap of SLOW_GAP_S resets the limit too.
     3. No gap adds more than COUNTED_GAP_S_MAX to the count, because a slow target delays the primary's log too.
 
-    To err on the safe side, gaps use the lease clock, which may run ahead, and the count uses the monotonic clock.
+    For example, checks that follow each other every second add one second each. A sudden gap of 3 s restarts the count
+    at zero, but raises the limit to 6 s, so that further gaps of 3 s are counted.
+
+    The lease clock (lease_clock.py) keeps running while the machine is frozen, and may run ahead. So to err on the safe
+    side, gaps are measured by the lease clock, and the count by the monotonic clock.
     """
 
     def __init__(self, monotonic_s: Callable[[], float], lease_now_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self._lease_now_s = lease_now_s
+        # The silence counted so far, and the monotonic time up to which it was counted.
         self._counted_s = 0.0
         self._counted_until_s = 0.0
         # The time at which the latest check ended, by the lease clock. It is None while nothing is counted.
@@ -66,6 +71,7 @@ class SilenceTimer:
         self._was_too_slow = now_s - began_s >= SLOW_GAP_S
 
     def end(self) -> None:
+        """Discard the count. The next successful check starts it again from zero."""
         self._checked_s = None
 
     @contextmanager

@@ -3,6 +3,10 @@
 No disk says for sure which of its last log entries are committed, because a node learns that from its leader. But
 snapshots contain only committed entries, and each node records how far it knew the log to be committed
 (`Journal.committed_index`). Later entries may or may not have been acknowledged.
+
+`raftpay recover` (quorum_loss.py) and `raftpay reconcile` use this module. If disks were rolled back to older copies
+and then ran, they may have committed different entries at one index. The log has then *forked*, and each group of disks
+that agree with each other is a *side*.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,7 +37,8 @@ from raftpay.storage.marker_files import check_not_diverged
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore
 
-# The new nodes report these options as their restore point, so that `raftpay reconcile` knows what the old disks lack.
+# Options of `raftpay recover`. The new nodes store the one that was used, so that `raftpay reconcile` knows that the
+# old disks may lack payments.
 ROLLED_BACK: Final = "--rolled-back"
 BACKUP_IGNORED: Final = "--ignore-backup"
 _UNREADABLE_ADVICE: Final = (
@@ -59,6 +64,8 @@ class Survivor(Struct, frozen=True, kw_only=True):
 
 
 class DiskSurvey(Struct, frozen=True, kw_only=True):
+    """Describes a group of surviving disks of one cluster, whose logs have not forked from each other."""
+
     cluster_id: str
     # The cluster's bootstrap id.
     founding_id: int
@@ -96,7 +103,10 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
 
 
 def survey_sides(paths: Sequence[Path]) -> list[DiskSurvey]:
-    """Do as `survey_disks`, but return a survey for each side of a fork, beginning with the longest committed log."""
+    """Read the directories, and return a survey for each side of a fork, beginning with the longest committed log.
+
+    Without a fork there is one side. Raises the same errors as `survey_disks`, except that a fork is no error.
+    """
     with ExitStack() as opened:
         logs = {path: open_log(path, opened) for path in paths}
         clusters = {(_cluster_id_of(path), log.bootstrap_id) for path, log in logs.items()}
@@ -137,6 +147,7 @@ def _have_forked(log: RaftLog, other: RaftLog) -> bool:
 
 
 def _has_recorded_fork(log: RaftLog, *, peer: RaftLog) -> bool:
+    """Return whether the node of `log` has saved a note that the log on the disk `peer` has forked from its own."""
     watermarks = saved_watermarks(log.hard_state).values()
     return any(mark.fork_index and mark.incarnation == peer.hard_state.incarnation for mark in watermarks)
 
@@ -243,6 +254,7 @@ def surviving_ledger(
     best = survey.best
     with closing(StoredReplica.open(OverlayDisk(Path(best.path)), replica_options(survey, sizes))) as replica:
         missing = MissingHistory(replica.disk, backup_urls, identity)
+        # Let the ledger read the history that this disk lacks from a backup.
         if missing.urls:
             replica.archive.read_missing = missing.read
         snapshot_index = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
@@ -260,6 +272,7 @@ def surviving_ledger(
         committed_end = replica.ledger.changes.end or replica.ledger.changes.start
         for entry in entries_between(replica.journal, max(snapshot_index, survey.committed_index) + 1, last_index):
             apply_entry(entry, replica.machine)
+        # Sealed history cannot be taken back, so the disk must not have more segments than the rebuilt ledger.
         if last_index < best.last_index and replica.archive.segments > replica.ledger.boundaries[-1].number:
             raise Rejected(f"{best.path} has applied and sealed entries after {last_index}: choose a later --to-index")
         yield RebuiltLedger(

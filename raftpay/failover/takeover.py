@@ -3,6 +3,11 @@
 The old cluster must have backed up nothing for half a minute. That alone is not enough, because a test restore with
 production's cluster file could close production during a short outage. So the old cluster's hosts must also confirm
 that its nodes are down, or the operator must name its bootstrap id.
+
+`raftpay open` drives this on the restored cluster's leader. To take over, the cluster *claims* the ledger: it records
+itself in the backup target as the successor of its *predecessor*. That is usually the cluster whose backup was
+restored, but may be a later one. If A was replaced by B, and C is then restored from A's backup, C must close B. The
+*chain* lists their bootstrap ids in order: A, B, C.
 """
 
 import asyncio
@@ -47,7 +52,8 @@ class Takeover:
         self._last_backup_seen_s = 0.0
         # The time since which this node has known that its own cluster is the successor, or None.
         self._claimed_s: float | None = None
-        # The bootstrap id of the replaced cluster if that is not the one whose ledger was restored, or else 0.
+        # The predecessor's bootstrap id if this ledger was restored from an earlier cluster, and so lacks the
+        # predecessor's payments. Otherwise it is 0.
         self.bypassed_id = 0
         self._worker = StoreWorker(target.replica, target.environment.threads)
 
@@ -89,6 +95,7 @@ class Takeover:
                 f"the other cluster was told to close its ledger. If it is cut off, it may take payments for another "
                 f"{left_s:.0f} s (lease_s): run `raftpay open` again then"
             )
+        # Only a restore of the predecessor's own, synchronous backup can be known to be complete.
         if not is_direct_successor or not has_synchronous_origin(self._target.replica.disk):
             return False
         try:
@@ -113,6 +120,7 @@ class Takeover:
         return not has_later_block and not has_later_state
 
     async def _survey(self) -> tuple[list[int], Predecessor]:
+        """Read the chain and the predecessor from the target, and note when its latest backup was first seen."""
         try:
             chain, predecessor = await self._worker.run(self._read)
         except StorageError as error:
@@ -135,6 +143,7 @@ class Takeover:
         chain = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
         predecessor_id = chain[chain.index(own_id) - 1] if own_id in chain else chain[-1]
         states = backups.newest_states(cluster_id, predecessor_id)
+        # The addresses that the restore has saved are those of the chain's first cluster, so they fit no other.
         saved_nodes = read_origin_nodes(self._target.replica.disk) if predecessor_id == chain[0] else {}
         peer_lists = [state.peers for state in states if state.peers]
         known_index = max([self._machine.epoch.index, *(state.index for state in states)])
@@ -148,6 +157,7 @@ class Takeover:
         )
 
     async def _check_is_gone(self, predecessor: Predecessor, replaces: int | None) -> None:
+        """Raise Rejected or NotCommitted unless the predecessor may be closed, by the rules at the top of this file."""
         other = f"the cluster with the bootstrap id {predecessor.founding_id:x}"
         if replaces is None:
             if predecessor.founding_id != self._machine.epoch.origin_id:
@@ -175,7 +185,7 @@ class Takeover:
         """
 
         def answer_of(address: str) -> bool | None:
-            """Return True if the node accepts the connection, False if its host refuses, and None if that is silent."""
+            """Return True if the node accepts the connection, False if its host refuses, and None without an answer."""
             return False if address in own_addresses else self._target.environment.knock(address)
 
         answers = parallel_map(answer_of, list(predecessor.nodes.values()))
@@ -211,6 +221,7 @@ class Takeover:
 
 
 def replaced_message(bootstrap_id: int) -> str:
+    """Return the refusal that tells the operator to give up this cluster, because another one has the ledger."""
     return (
         f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
         "too, there would be two ledgers. Stop these nodes, and use that cluster or its backup"
@@ -218,6 +229,7 @@ def replaced_message(bootstrap_id: int) -> str:
 
 
 def _taken_over_message(bootstrap_id: int) -> str:
+    """Return the refusal for a cluster that has not claimed the ledger, and so could still replace the other one."""
     return (
         f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
         "too, there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid "

@@ -1,8 +1,9 @@
 """Probes the backup target from every node while the leader's payments wait for it.
 
-A probe does on a small scale what a leader must do: it looks for a successor, and stores an object. It fails while
-one of this node's real calls hangs, and for a while after its real uploads have failed although its probes passed.
-It has two uses:
+With a lease or a synchronous backup, a leader that cannot use the target takes no payments. All nodes then probe. A
+probe does on a small scale what a leader must do: it looks for a successor, and stores an object. A probe also counts
+as failed while one of this node's real calls to the target hangs, and for a while if earlier probes passed although the
+node could not store its log. Probes have two uses:
 
 1. The nodes report their results to each other. All run the same probe, so the leader can tell whether another node
    would do better (raft/leadership/leader_view.py).
@@ -45,7 +46,8 @@ def recent_probes(store: ObjectStore, bootstrap_id: int, now_ns: int) -> list[st
 class TargetProbe:
     """Finds out whether this node could take payments as far as the target is concerned. It runs on the event loop."""
 
-    _is_awaited_here: Callable[[], bool]
+    # Returns whether this node leads, and its payments wait for the target. `start` sets it.
+    _are_own_payments_waiting: Callable[[], bool]
 
     def __init__(self, target: BackupTarget, shipping: LogShipper, tail: TailShipper, fence: Fence) -> None:
         self._target = target
@@ -59,13 +61,14 @@ class TargetProbe:
         self._began_s = 0.0
         # How many probes in a row have passed.
         self._passed_count = 0
+        # True from the start of a probe until one has passed, so that a probe that hangs counts as failed.
         self._is_probing_or_failed = False
         # Until this time, probes count as failed while the log cannot be stored. It is 0 if they have never misled.
         self._distrusted_until_s = 0.0
 
     def start(self, is_awaited: Callable[[], bool]) -> None:
-        """`is_awaited` returns whether this node leads, and its payments wait for the target."""
-        self._is_awaited_here = is_awaited
+        """Start probing. `is_awaited` returns whether this node leads, and its payments wait for the target."""
+        self._are_own_payments_waiting = is_awaited
         self._worker.begin(self._worker.repeat("cannot use the backup target", self._round, self._rest))
 
     async def stop(self) -> None:
@@ -73,7 +76,7 @@ class TargetProbe:
 
     @property
     def access(self) -> TargetAccess:
-        return TargetAccess(self._is_awaited_here(), self._is_probing_or_failed, self._passed_count)
+        return TargetAccess(self._are_own_payments_waiting(), self._is_probing_or_failed, self._passed_count)
 
     def _is_due(self) -> bool:
         """Return whether to probe. A node goes on after a failure, to show when it is fit to lead again."""
@@ -81,8 +84,8 @@ class TargetProbe:
             return False
         peers = self._raft.health.peers
         leader = peers.get(self._raft.leader or "")
-        is_awaited_there = leader is not None and leader.target is not None and leader.target.are_payments_waiting
-        return self._is_probing_or_failed or is_awaited_there or self._is_awaited_here()
+        is_leader_waiting = leader is not None and leader.target is not None and leader.target.are_payments_waiting
+        return self._is_probing_or_failed or is_leader_waiting or self._are_own_payments_waiting()
 
     async def _rest(self) -> None:
         was_due = self._is_due()
@@ -106,12 +109,17 @@ class TargetProbe:
         self._is_probing_or_failed = not has_passed
 
     async def _probe(self) -> bool:
+        """Run one probe, and return whether it has passed. Raises StorageError."""
         if self._shipping.fork or self._shipping.is_broken or self._fence.is_broken:
             return False
         if not self._target.config.lease_s and not self._machine.synchronous_term:
             # Without a lease or a synchronous backup, a leader only needs to have seen the target once.
             return self._fence.has_seen_target
-        if self._tail.has_failed_to_store and self._passed_count >= _MISLEADING_PROBES_MAX and self._is_awaited_here():
+        if (
+            self._tail.has_failed_to_store
+            and self._passed_count >= _MISLEADING_PROBES_MAX
+            and self._are_own_payments_waiting()
+        ):
             self._distrusted_until_s = self._now_s() + _DISTRUST_S
         is_distrusted = self._tail.has_failed_to_store and self._now_s() < self._distrusted_until_s
         if is_distrusted or self._target.payment_calls.has_hung_call:
@@ -119,11 +127,13 @@ class TargetProbe:
         return await self._worker.run(self._look_and_store)
 
     def _look_and_store(self) -> bool:
+        """Store a probe object unless the target names a successor, and return whether it was stored. This blocks."""
         target = self._target
         record = target.succession()
-        if mode_term := self._machine.synchronous_term:
-            is_live = record.may_release(record.promises(), mode_term, target.config.target)
+        if synchronous_term := self._machine.synchronous_term:
+            is_live = record.may_release(record.promises(), synchronous_term, target.config.target)
         else:
+            # `watch` returns the successor's bootstrap id, or 0 if there is none.
             is_live = not record.watch(target.config.lease_s or NO_LEASE_S)
         if is_live:
             name = part_name(target.environment.clock_ns(), f"{self._raft.bootstrap_id:x}")
