@@ -1,4 +1,9 @@
-"""Writes the `raftpay` commands that the decisions file offers for lost transfers."""
+"""Writes the `raftpay` commands that the decisions file offers for lost transfers.
+
+The decisions file is the CSV file in which `raftpay reconcile` lists what a person must decide (report.py). Where it is
+safe, a line has a command that sends the lost transfer again under its original id, such as `raftpay transfer alice bob
+500 --minor --id rent-7`.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -14,6 +19,7 @@ from raftpay.reconcile.comparison import (
 )
 from raftpay.reconcile.requests import as_sent
 
+# A transfer with one of these flags acts on an earlier transfer, its target. The option takes the target's id.
 _TARGET_OPTIONS: Final = {
     TransferFlag.POST_PENDING: "--post",
     TransferFlag.ADJUST: "--adjust",
@@ -27,6 +33,7 @@ _SWITCHES: Final = (
     TransferFlag.FORCED,
     TransferFlag.KEEP_REST,
 )
+# All the flags for which `raftpay transfer` has an option.
 _EXPRESSIBLE: Final = TransferFlag(sum(_TARGET_OPTIONS) + sum(_SWITCHES))
 
 
@@ -42,6 +49,7 @@ def transfer_command(record: TransferRecord) -> list[str]:
     sent = as_sent(record)
     flags = TransferFlag(sent.flags)
     metadata = metadata_options(record.metadata)
+    # A transfer from AUDIT_ACCOUNT is the ledger's own record of an admin action, which no client can send.
     if metadata is None or record.debit_account == AUDIT_ACCOUNT or flags & ~_EXPRESSIBLE:
         return []
     target_option = next((option for flag, option in _TARGET_OPTIONS.items() if flags & flag), None)

@@ -1,4 +1,8 @@
-"""Reads the events of a ledger in memory, and groups those that one request has made."""
+"""Reads the events of a ledger in memory, and groups those that one request has made.
+
+Events are the items of the ledger's change feed. planner.py reads those of the old ledger to find what to replay, and
+rollback_plan.py compares those of two ledgers.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -21,15 +25,17 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
     feed = ledger.changes
     position = run_slices(feed.before(time))
     while not feed.is_end(position):
-        # Only the positions in the cursors matter here, so the lineage has a dummy name.
+        # A cursor consists of a lineage and a position. Only the position matters here, so the lineage is a dummy.
         page = run_slices(feed.page(position, limit=_PAGE_EVENTS, lineages=Lineages("0"), since=time))
+        # If the cursor holds no position, continue at the end of the feed.
         next_position = try_position(page.cursor) or feed.extent
-        # The parts of a position add up to the number of events before it.
+        # A position counts the rows and the accounts before it, and each of those is one event.
         passed_count = sum(next_position) - sum(position)
         assert time or len(page.items) == passed_count, "an event that is skipped here would be permanently lost"
         yield from page.items
         position = next_position
-        # The cursor names the time until the feed has reached it. From then on, a time of 0 skips no event.
+        # While the feed is still skipping events from before `time`, its cursor ends in "@time". After that, `time` is
+        # set to 0, which turns the filter off.
         has_reached_time = "@" not in page.cursor
         if has_reached_time:
             time = 0
@@ -53,5 +59,6 @@ def replay_units(events: Iterable[Change]) -> Iterator[list[Change]]:
 
 
 def _belong_together(previous: Change, event: Change) -> bool:
+    """Return whether `event` continues the chain or transaction of `previous`, or is the audit event for it."""
     is_its_audit_event = bool(event.act) and previous.kind in ACCOUNT_ACTIONS and event.time == previous.time
     return previous.is_linked or is_its_audit_event

@@ -7,6 +7,9 @@ back. After that, everything else is brought back, except transfers that may hav
 2. a payment out of an account that a withheld transfer had funded, and so on downstream;
 3. a payment into an account that a mistake had drained, because it may be a refund;
 4. a balancing transfer on any of these accounts, because its amount came from their balances.
+
+For example, the mistake paid bob, and bob then paid carol. The mistake stays undone. Bob's payment is *withheld*: it is
+left to the operator, and the report offers no command for it.
 """
 
 from collections.abc import Collection, Sequence
@@ -34,10 +37,12 @@ class MistakeFilter:
     def __init__(
         self, mistakes: Collection[str], unaffected: Collection[str] = (), *, known: Collection[str] = ()
     ) -> None:
+        # True if the operator has named the mistakes.
         self.is_named = bool(mistakes)
         self._ids = {*mistakes, *known}
         self._unaffected = set(unaffected)
         self._prefixes = [name.removesuffix("*") for name in mistakes if name.endswith("*")]
+        # The names in `mistakes` that have matched nothing so far. The dict serves as an ordered set.
         self._unseen = dict.fromkeys(mistakes)
         # These map each withheld transfer, and each account that it funded or drained, to the mistake that caused it.
         self._withheld: dict[str, str] = {}
@@ -80,12 +85,14 @@ class MistakeFilter:
         return ""
 
     def _try_match_transfer(self, then: TransferRecord) -> bool:
+        """Return whether the transfer, its transaction or one of its accounts is named as a mistake."""
         names = (then.id, then.transaction_id, then.debit_account, then.credit_account)
         # `try_match` must see every name, to record which ones have matched.
         matches = [self.try_match(name) for name in names if name]
         return any(matches)
 
     def revise(self, finding: TransferFinding) -> TransferFinding:
+        """Return the finding, changed if its transfer is a mistake or may have depended on one."""
         then = finding.then
         if then is None:
             return finding
@@ -97,6 +104,7 @@ class MistakeFilter:
         if not cause:
             return finding
         self._withheld[then.id] = cause
+        # A transfer that moved no money in the end affects no account, unless it is a mistake itself.
         if finding.fate is not TransferFate.NOTHING or is_mistake:
             self._record_affected_accounts(then, cause)
         if not is_mistake:
@@ -118,8 +126,10 @@ class MistakeFilter:
         return next(filter(None, causes), "")
 
     def _record_affected_accounts(self, then: TransferRecord, cause: str) -> None:
+        """Record the account that a withheld transfer had funded and, for a mistake, the account that it drained."""
         funded = then.credit_account
         drained = then.debit_account
+        # A void gives the reserved money back to the debit account.
         if then.flags & VOID:
             funded, drained = drained, funded
         # Withholding a refund of a mistake leaves the account no poorer, so its later payments need not be withheld.
@@ -131,6 +141,7 @@ class MistakeFilter:
 
 
 def _withhold(finding: TransferFinding, suspicion: str, advice: str) -> TransferFinding:
+    """Leave a lost transfer to the operator, without a command. A finding for which nothing is owed is unchanged."""
     if not finding.may_be_owed:
         return finding
     return replace(

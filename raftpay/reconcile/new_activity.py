@@ -1,4 +1,9 @@
-"""Remembers the transfers of the new (recovered) ledger, because one may have replaced a payment of the old ledger."""
+"""Remembers the transfers of the new (recovered) ledger, because one may have replaced a payment of the old ledger.
+
+After a loss, a sender may have paid again under a new id, or captured a hold by another request. Bringing the lost
+transfer back would then pay twice. So comparison.py records here every transfer that the new ledger has made since the
+recovery, and then asks for each lost transfer whether one of those resembles it.
+"""
 
 from collections.abc import Callable, Hashable, Iterator
 from mmap import mmap
@@ -54,6 +59,7 @@ class NewActivity:
 
     def record_hold_step(self, step: TransferRecord, *, is_new_capture: bool) -> None:
         """Record a capture or void of one of the old ledger's holds, or the transfer that reserves the hold's rest."""
+        # A partial capture or an adjustment is followed by a row for the hold's rest, so the hold has not ended.
         if step.is_successor:
             self.ended_holds.discard(step.hold_id)
         else:
@@ -66,6 +72,7 @@ class NewActivity:
         return not lost.flags & ADJUST and lost in self._payments
 
     def has_used_accounts_of(self, hold: TransferRecord) -> bool:
+        """Return whether there is a new payment or hold between the two accounts of this hold, in either direction."""
         return hold in self._pairs
 
     def has_changed_hold_of(self, lost: TransferRecord) -> bool:

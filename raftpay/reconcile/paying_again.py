@@ -22,16 +22,17 @@ _RETRIES_MAX: Final = 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PaymentEvidence:
-    """What speaks against paying again."""
+    """Holds the reasons to believe that a payment has been made already, and so must not be made again."""
 
-    # The transfer that `raftpay pay --retry-refused` has made in its place.
+    # The transfer that `raftpay pay --retry-refused` has made in place of the payment, or None.
     retry: TransferRecord | None = None
     # Whether a recovery may have lost payments that are not back yet. None if that could not be found out.
     is_loss_open: bool | None
-    # A sentence that says why it may have been paid in another way.
+    # A sentence that says why the payment may have been made in another way, or None.
     doubt: str | None = None
 
 
+# The evidence if nothing speaks against paying again, and if nobody has looked for any.
 NO_OBJECTION: Final = PaymentEvidence(is_loss_open=False)
 NOT_CHECKED: Final = PaymentEvidence(is_loss_open=None)
 

@@ -1,4 +1,9 @@
-"""Defines the items and options of a plan for `raftpay reconcile --apply`."""
+"""Defines the items and options of a plan for `raftpay reconcile --apply`.
+
+A plan is a sequence of `PlanItem`s, one for each thing that the old ledger has and the new ledger lacks. An item's
+verdict says whether it is replayed, left for a person to decide, or omitted. planner.py makes the items, and replay.py
+sends those that are to be replayed.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -25,6 +30,7 @@ from raftpay.reconcile.mistakes import MistakeFilter
 class LiveLedger(LedgerReader, Protocol):
     """Lists the methods of the new cluster's `Client` that are needed to make and send a plan."""
 
+    # Returns the result number with which each id was refused, or 0 if it was not.
     def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
 
     def audit_subjects(self, ids: Sequence[str], /) -> list[AuditSubject | None]: ...
@@ -32,7 +38,10 @@ class LiveLedger(LedgerReader, Protocol):
     def changes(self, after: str, /, *, follow: bool) -> Iterator[Change]: ...
 
     def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]:
-        """Return the `planned_at` for the next call, and one result number for each event. 0 means success."""
+        """Apply the steps, unless another replay has taken effect since the ledger time `planned_at`.
+
+        Returns the `planned_at` for the next call, and one result number for each event. 0 means success.
+        """
 
 
 class PlanVerdict(Enum):
@@ -55,13 +64,16 @@ class PlanItem(Struct, frozen=True, array_like=True):
     verdict: PlanVerdict = PlanVerdict.BRING
     # Why the item is not replayed, or "".
     why: str = ""
+    # The transfers that the item is about, if any.
     records: Sequence[TransferRecord] = ()
     # A description of the account change or audit event, if the item is one.
     what: str = ""
-    # The thing that such an item changes, if a newer change of that thing would keep the item out.
+    # The account property or setting that this item changes. A newer change to it keeps the item from being replayed.
+    # It is None if no newer change could do that.
     affected: Affected | None = None
 
     def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
+        """Return a copy that will not be replayed, for the reason `why`."""
         return replace(self, step=None, verdict=verdict, why=why)
 
 
@@ -76,7 +88,8 @@ class PlanOptions:
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()
-    # The names that earlier reconciles skipped with --remember. `include` overrides one only by that name or a full id.
+    # The names that earlier reconciles skipped with --remember. To override such a name, `include` must have that same
+    # name, or an item's full id. Another prefix that matches is not enough.
     skipped_before: Collection[str] = ()
     # True if senders never resend a payment under a new id. An equal payment made since the loss is then no duplicate.
     trusts_ids: bool = False
@@ -85,6 +98,7 @@ class PlanOptions:
 
     @cached_property
     def _prefix_lengths(self) -> set[int]:
+        """Return the lengths of the prefixes among the names, such as 4 for "pay-*"."""
         return {len(name) - 1 for name in (*self.include, *self.skip, *self.skipped_before) if name.endswith("*")}
 
     @cached_property
@@ -92,6 +106,7 @@ class PlanOptions:
         return {*self.skipped_before} - {*self.include}
 
     def was_skipped(self, ids: Sequence[str]) -> bool:
+        """Return whether an earlier reconcile has skipped the item with these ids, and `include` does not undo that."""
         return self.try_match(self._still_skipped, ids) and not any(id_ in self.include for id_ in ids)
 
     def try_include(self, ids: Sequence[str]) -> bool:
@@ -104,6 +119,8 @@ class PlanOptions:
         """Return whether one of the names stands for one of the ids, and add such names to `matched`."""
         if not names:
             return False
+        # There may be many names. So instead of testing each prefix, build the patterns that could match, and look them
+        # up.
         patterns = (f"{id_[:length]}*" for id_ in ids for length in self._prefix_lengths)
         matching = {name for name in (*ids, *patterns) if name in names}
         self.matched.update(matching)

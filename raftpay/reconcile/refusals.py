@@ -1,4 +1,9 @@
-"""Finds the ids that only the old ledger has refused. Until they are spent again, a late retry could be paid."""
+"""Finds the ids that only the old ledger has refused. Until they are spent again, a late retry could be paid.
+
+A ledger spends the id of a payment that it refuses, so that its sender can safely pay in another way. A recovery may
+lose that refusal. `raftpay reconcile` therefore reports such ids, and with `--apply` spends them again in the new
+ledger.
+"""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -20,7 +25,11 @@ _LOOKUP_IDS_MAX: Final = 400
 
 
 def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger) -> Iterator[PlanItem]:
-    """Yield a plan item for each id that the old ledger had refused, and that is unused in the new ledger."""
+    """Yield a plan item for each id that the old ledger had refused, and that is unused in the new ledger.
+
+    `archive` has the old ledger's sealed history, if any.
+    """
+    # Only refusals from the last transfer that both ledgers share onwards can have been lost.
     first_row = run_slices(old.changes.before(last_shared_time(old, new))).row
     # Refusals from before command version 4 are skipped. They have no result code, so they cannot be looked up.
     refusals = ((id_, refusal) for id_, refusal in _refused_since(old, archive, first_row) if refusal.result)
@@ -31,6 +40,7 @@ def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger
 
 
 def _unused_among(ids: list[str], new: LiveLedger | Ledger) -> Iterator[str]:
+    """Yield the ids that the new ledger has neither refused, nor used for a transfer or a transaction."""
     if isinstance(new, Ledger):
         results = run_slices(new.queries.lookup_refusals(ids, None))
     else:
@@ -58,6 +68,7 @@ def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[t
 
 
 def _sealed_refusals(archive: Archive, manifest: Manifest) -> Iterator[tuple[str, Refusal]]:
+    """Yield the refused ids of one sealed segment, after fetching the segment if it is not on disk."""
     archive.fetch_now([manifest.number])
     failed = ChainReader(archive.disk, archive.store).segment(manifest).failed
     if "caller" not in failed.texts:

@@ -1,5 +1,9 @@
 """Summarizes a plan from planner.py, and sends it to the new ledger.
 
+`raftpay reconcile --apply` first shows the operator the result of `summarize_plan`, and then calls `replay_plan`. That
+sends the items in batches. Each item has a `Step`, which is a lost request with its original caller. If the new ledger
+changes in a way that outdates the plan, `replay_plan` makes a new plan and continues with that one.
+
 ledger/rules/replays.py has the rules by which the nodes apply the replayed requests.
 """
 
@@ -33,6 +37,7 @@ _EVENTS_MAX: Final = 1000
 _BYTES_MAX: Final = 1 << 19
 # `replay_plan` makes at most this many plans. It needs a new one after a lost reply or a concurrent change.
 _PLANS_MAX: Final = 10
+# The enum that names the result numbers of each kind of request. For any other kind it is CreateTransferResult.
 _RESULTS: Final[dict[type, type[Result]]] = {
     CreateAccounts: CreateAccountResult,
     Operate: OperatorResult,
@@ -42,15 +47,19 @@ _RESULTS: Final[dict[type, type[Result]]] = {
 }
 _OTHER_RESULTS: Final = {AHEAD: "it is dated after the nodes' clocks", MALFORMED: "it is malformed"}
 
+# Returns whether a batch may still be sent (newer_decisions.py).
 _Approval = Callable[[Sequence[PlanItem]], bool]
 
 
 @dataclass(slots=True)
 class PlanSummary:
+    """Counts what a plan would bring back, and lists what it would not."""
+
     # The totals of the lost items that can be replayed, keyed by kind.
     kinds: dict[str, FindingTotals] = field(default_factory=lambda: defaultdict(FindingTotals))
     # The ids of all items that can come back, if `summarize_plan` was called with `with_ids`.
     ids: list[str] = field(default_factory=list)
+    # The items that a person must decide about, and those that are left out on purpose.
     left: list[PlanItem] = field(default_factory=list)
     omitted: list[PlanItem] = field(default_factory=list)
 
@@ -81,7 +90,7 @@ def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> Plan
             is_payment_left |= bool(item.records)
         elif item.verdict is PlanVerdict.OMITTED:
             plan.omitted.append(item)
-        elif is_payment_left and _concludes(item):
+        elif is_payment_left and _marks_file_complete(item):
             continue  # No payment file is marked as complete while a payment is left to the operator.
         else:
             tally = plan.kinds[item.kind]
@@ -96,9 +105,9 @@ def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> Plan
 
 
 def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem]) -> PlanSummary:
-    """Summarize the items that dropped out of the replay between the first `plan` and the later plan `rest`.
+    """Summarize the items that the first `plan` would have replayed, but that the later plan `rest` leaves out.
 
-    That happens only if the new ledger changed in between. Only then is `items`, the first plan's items, read.
+    That happens only if the new ledger changed in between. `items` are the first plan's items, and are read only then.
     """
     dropped = _staying_out(rest) - _staying_out(plan)
     if not dropped:
@@ -107,10 +116,11 @@ def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem
 
 
 def _staying_out(plan: PlanSummary) -> set[tuple[str, ...]]:
+    """Return the ids of each item that this plan does not replay."""
     return {tuple(item.ids) for item in (*plan.left, *plan.omitted)}
 
 
-def _concludes(item: PlanItem) -> bool:
+def _marks_file_complete(item: PlanItem) -> bool:
     """Return whether the item marks a payment file as complete. It must wait until all the file's payments are back."""
     return any(map(is_conclusion, item.records))
 
@@ -144,6 +154,7 @@ def replay_plan(
 
 
 def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
+    """Group the items that can be replayed into batches that each fit into one request."""
     batch = list[PlanItem]()
     event_count = 0
     size_bytes = 0
@@ -151,7 +162,7 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
     for item in items:
         if item.verdict is PlanVerdict.LEFT and item.records:
             is_payment_left = True
-        if item.step is None or (is_payment_left and _concludes(item)):
+        if item.step is None or (is_payment_left and _marks_file_complete(item)):
             continue
         step_bytes = len(msgspec.msgpack.encode(item.step))
         weight = item.step.weight
@@ -199,21 +210,21 @@ class _Sender:
             if not any(results):
                 items_max *= 2
                 continue
-            place, result_number = _first_refusal(steps, results)
-            if _outdates_plan(steps[place], result_number):
+            refused_place, result_number = _first_refusal(steps, results)
+            if _outdates_plan(steps[refused_place], result_number):
                 self.is_stale = True
                 return False
-            reason = _reason(steps[place], result_number)
+            reason = _reason(steps[refused_place], result_number)
             # "exists" is no failure: the same request has reached the new ledger since the plan was made.
             if reason != "exists":
                 why = f"The ledger would refuse it now: {reason}"
-                self.refused.append(batch[place].with_verdict(PlanVerdict.LEFT, why))
+                self.refused.append(batch[refused_place].with_verdict(PlanVerdict.LEFT, why))
                 if not self._keeps_going:
                     return False
             # The ledger applies nothing after a refused item, so queue the rest again. Shrink the batch too, so that
             # frequent refusals do not cause much resending.
-            waiting.extendleft(reversed(batch[place + 1 :]))
-            items_max = 2 * (place + 1)
+            waiting.extendleft(reversed(batch[refused_place + 1 :]))
+            items_max = 2 * (refused_place + 1)
         return True
 
     def _take(self, waiting: deque[PlanItem], items_max: int) -> list[PlanItem]:
@@ -222,7 +233,7 @@ class _Sender:
         if not self.refused:
             return batch
         # With a payment missing, no file is complete, and no period has its old totals.
-        return [item for item in batch if not _concludes(item) and item.kind != CLOSINGS]
+        return [item for item in batch if not _marks_file_complete(item) and item.kind != CLOSINGS]
 
     def _try_replay(self, batch: Sequence[PlanItem], steps: Sequence[Step]) -> bytes | None:
         """Send the batch if it is approved, and return a result for each event. Return None if the plan is outdated."""
@@ -236,7 +247,8 @@ class _Sender:
     def _was_any_paid(self, refused_ids: Sequence[PlanItem], results: bytes) -> bool:
         """Return whether one of the ids that were just spent again had been paid since the plan was made.
 
-        The ledger passes over such an id in silence, but the plan may have a retry that would pay the same line again.
+        The ledger reports no error for such an id, and does not spend it. But the plan may also have a retry of that
+        payment under another id, which would now pay it twice.
         """
         applied_count = next((place for place, result in enumerate(results) if result), len(results))
         return not all(self._new.lookup_refusals([item.ids[0] for item in refused_ids[:applied_count]]))
@@ -261,6 +273,7 @@ def _outdates_plan(step: Step, result_number: int) -> bool:
 
 
 def _reason(step: Step, result_number: int) -> str:
+    """Return the name of a step's result number, such as "exists", or a clause for a result that has no name."""
     if result_number in _OTHER_RESULTS:
         return _OTHER_RESULTS[result_number]
     request = step.request.change if isinstance(step.request, AuditEvent) else step.request

@@ -4,6 +4,9 @@ There are four files: accounts for `raftpay account load`; payments for `raftpay
 metadata for `raftpay transaction load`; and the cases that a person must decide, each with its command. Together they
 contain everything that is missing, except transfers that moved no money in the end, and mistakes that the restore was
 meant to undo.
+
+This is what `raftpay reconcile` does without `--apply`. In the findings, `then` is a record of the old ledger, from
+before the loss, and `now` is the record with the same id in the new, live ledger.
 """
 
 import os
@@ -180,6 +183,7 @@ def _unit_of(finding: TransferFinding) -> tuple[str, object]:
     """Return a grouping key that is equal for the legs of one old transaction, and unique for any other finding."""
     if finding.then is not None and finding.then.transaction_id:
         return finding.then.transaction_id, None
+    # The last part tells a finding about a new transfer from one about an old transfer with the same id.
     return "", (finding.record.id, finding.then is None)
 
 
@@ -197,9 +201,10 @@ class ReportFiles:
         self.payments = _OutputFile(path, PAYMENT_COLUMNS, self.units)
         self.accounts = _OutputFile(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
         self.decisions = _OutputFile(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
+        # The JSON lines file, for everything that the CSV files cannot express.
         self.rest = _OutputFile(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), columns=())
         # The accounts that appear in the JSON lines file. Their later payments go there too, so as to stay in order.
-        self._in_rest: set[str] = set()
+        self._accounts_in_json: set[str] = set()
         # The number of lines about accounts at the top of the decisions file. Payments may depend on them.
         self.of_accounts = 0
         # The lost freezes and lowered limits, as (reason, command, account id), kept for `add_restrictions`.
@@ -213,6 +218,7 @@ class ReportFiles:
             table.close(is_complete=error is None)
 
     def add_account(self, finding: AccountFinding) -> None:
+        """Write what brings back a missing account, or restores the settings of an account that differs."""
         then = finding.then
         now = finding.now
         if now is None:
@@ -241,6 +247,8 @@ class ReportFiles:
         command = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
         if spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0:
             command.append("--force")
+        # Lost payments may need a higher limit, so that comes before them. A lower limit could block them, so it is
+        # last.
         if then.overdraft_limit > now.overdraft_limit:
             self._add_decision(why, command, then.id)
         else:
@@ -258,7 +266,10 @@ class ReportFiles:
         self._restrictions.append(("It was frozen", ["account", "freeze", account_id], account_id))
 
     def add_suspect_account(self, finding: AccountFinding, *, may_open: bool) -> None:
-        """Report an account that differs after a point-in-time restore. The difference may have been intended."""
+        """Report an account that differs after a point-in-time restore. The difference may have been intended.
+
+        With `may_open`, a missing account is opened again. Every other difference is left to the operator.
+        """
         then = finding.then
         if finding.now is None and may_open:
             self._add_missing_account(then)
@@ -272,23 +283,24 @@ class ReportFiles:
         self.of_accounts = self.decisions.count
 
     def _add_missing_account(self, account: AccountRecord) -> None:
+        """Write an account to the accounts file or, if it has metadata, to the JSON lines file."""
         if not account.metadata:
             self.accounts.add(account_line(account, self.units), account.currency)
             return
         flags = account.flags & ~(LINKED | OPENED_IMPORTED)
         fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
         # The 0 is the timestamp. With keywords here, `Account` would warn about an overdraft limit of 0.
-        self._add_to_rest(Account(*fields, 0, account.metadata), [account.id])
+        self._add_to_json(Account(*fields, 0, account.metadata), [account.id])
 
-    def _add_to_rest(self, event: Event, accounts: Sequence[str]) -> None:
+    def _add_to_json(self, event: Event, accounts: Sequence[str]) -> None:
         self.rest.add([line_of(event)], currency="")
-        self._in_rest.update(accounts)
+        self._accounts_in_json.update(accounts)
 
     def add_transaction(self, event: Transaction, legs: Sequence[TransferFinding]) -> None:
         """Write a lost transaction to the JSON or the decisions file. `legs` come from `revise_transaction`."""
         if legs[0].fate is TransferFate.LOST:
             account_ids = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
-            self._add_to_rest(event, [*account_ids, *(condition.account_id for condition in event.conditions)])
+            self._add_to_json(event, [*account_ids, *(condition.account_id for condition in event.conditions)])
             return
         # The command for the whole transaction is written only on the line of its first leg.
         words = ["transaction", "load", "--line", line_of(event)]
@@ -305,11 +317,12 @@ class ReportFiles:
                 self.add_transfer(leg)
 
     def add_transfer(self, finding: TransferFinding) -> None:
+        """Write a finding to the file that fits its fate. Nothing is written if it calls for no action."""
         record = finding.record
         accounts = record.debit_account, record.credit_account
-        needs_json = record.metadata or record.value_date or self._in_rest.intersection(accounts)
+        needs_json = record.metadata or record.value_date or self._accounts_in_json.intersection(accounts)
         if finding.fate is TransferFate.LOST and needs_json:
-            self._add_to_rest(as_sent(record), accounts)
+            self._add_to_json(as_sent(record), accounts)
         elif finding.fate is TransferFate.LOST:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
         elif finding.fate is TransferFate.DECIDE:
@@ -350,9 +363,11 @@ class _OutputFile:
         self._partial = path.with_name(f"{path.name}.partial")
         self._file: TextIO | None = None
         self.count = 0
+        # The currencies that occur in the file. The dict serves as an ordered set.
         self._currencies: dict[str, None] = {}
 
     def add(self, line: Sequence[str], currency: str) -> None:
+        """Write one line, given as its cells. In a file without columns, the only cell is the whole line."""
         with self._as_storage_error():
             if self._file is None:
                 self._file = self._partial.open("w", encoding="utf-8", newline="")

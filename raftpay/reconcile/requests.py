@@ -1,4 +1,9 @@
-"""Rebuilds the requests that made the old ledger's records, so that they can be sent again."""
+"""Rebuilds the requests that made the old ledger's records, so that they can be sent again.
+
+A record differs from its request: for example, the ledger fills in the accounts of a reversal, and stores an adjustment
+as a void. The `as_sent` functions serve the report's files and commands (report.py). `as_opened` and `as_replayed`
+serve `raftpay reconcile --apply` (planner.py). `then` is a record of the old ledger.
+"""
 
 from msgspec.structs import replace
 
@@ -36,10 +41,11 @@ def as_sent(record: TransferRecord) -> Transfer:
 def transaction_as_sent(record: TransactionRecord) -> Transaction:
     """Return the request that would create this transaction record."""
     legs = []
+    # A request that reverses a transaction has no legs. It only names that transaction.
     if not record.reverses:
         for leg in map(as_sent, record.legs):
             unlinked = replace(leg, flags=leg.flags & ~LINKED)
-            legs.append(_without_reversals_accounts(unlinked))
+            legs.append(_clear_accounts_of_reversal(unlinked))
     # Send no metadata if a reversal's legs inherited theirs from the reversed transfers, or it would be overwritten.
     is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
     metadata = None if is_inherited else record.metadata or None
@@ -47,6 +53,7 @@ def transaction_as_sent(record: TransactionRecord) -> Transaction:
 
 
 def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
+    """Return the request that opens this account again. If `is_last`, it ends its chain, and so loses LINKED."""
     flags = then.flags & ~LINKED if is_last else then.flags
     metadata = then.metadata or None
     return Account(
@@ -55,7 +62,10 @@ def as_opened(then: AccountRecord, *, is_last: bool) -> Account:
 
 
 def as_replayed(then: TransferRecord, *, is_linked: bool) -> Transfer:
-    """Return the request with which `reconcile --apply` makes this transfer again."""
+    """Return the request with which `reconcile --apply` makes this transfer again.
+
+    `is_linked` links the request to the next one in its chain.
+    """
     event = as_sent(then)
     # `as_sent` clears the flags of the bookkeeping records of `raftpay pay`, but a replay keeps them.
     flags = (event.flags or then.flags) & ~LINKED
@@ -63,8 +73,9 @@ def as_replayed(then: TransferRecord, *, is_linked: bool) -> Transfer:
         flags |= LINKED
     # A void is sent without an amount, so it releases whatever is left, even if an earlier capture does not come back.
     amount = None if flags & VOID else event.amount
+    # Only an imported transfer brings its own timestamp. With 0, the ledger assigns one.
     timestamp = then.timestamp if flags & IMPORTED else 0
-    return _without_reversals_accounts(replace(event, amount=amount, flags=flags, timestamp=timestamp))
+    return _clear_accounts_of_reversal(replace(event, amount=amount, flags=flags, timestamp=timestamp))
 
 
 def without_hold(capture: Transfer) -> Transfer:
@@ -75,7 +86,7 @@ def without_hold(capture: Transfer) -> Transfer:
     return replace(capture, flags=capture.flags & ~(POST | KEEP_REST), target_id="")
 
 
-def _without_reversals_accounts(transfer: Transfer) -> Transfer:
+def _clear_accounts_of_reversal(transfer: Transfer) -> Transfer:
     """Remove the accounts from a reversal: its record has them, but its request takes them from its target."""
     if transfer.flags & REVERSAL:
         return replace(transfer, debit_account="", credit_account="")

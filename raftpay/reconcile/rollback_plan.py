@@ -1,10 +1,12 @@
 """Plans `raftpay recover plan --rolled-back`, for disks that may be older copies, such as snapshots of volumes.
 
-A majority of such disks proves nothing, and if their nodes have run, their logs may have forked into several sides.
+Even a majority of such disks may lack acknowledged payments. If their nodes have run since, they may also have
+committed different entries at one index. The log has then *forked*, and each group of disks that agree is a *side*.
 
 1. The new ledger starts from the backup if that has an entry which no side has. Otherwise it starts from the longest
    side that has all of the backup. `raftpay reconcile` then brings back what only the other sides have.
-2. The sides have given the same cursors to different events, so readers must rewind to the last event that all share.
+2. The sides have given the same cursors to different events. So readers of the change feed must rewind to the last
+   event that all sides share.
 3. Later payments may be on no disk and in no backup, so the loss stays open until an admin waives it.
 """
 
@@ -36,7 +38,7 @@ def make_rollback_plan(
     read = partial(surviving_ledger, sizes=sizes, identity=identity, backup_urls=backup_urls)
     chosen, url = _choose_source(sides, identity, backup_urls)
     if url:
-        # If the backup cannot be restored, the plan names it as an obstacle, as that of any recovery does.
+        # If the backup cannot be restored, fall back to the disks. The plan then lists the backup as an obstacle.
         with suppress(StorageError, Rejected), backup_ledger(chosen, url, sizes, identity) as state:
             digest = state.ledger.state_digest()
             plan = RecoveryPlan(
@@ -51,7 +53,11 @@ def make_rollback_plan(
 def _choose_source(
     sides: Sequence[DiskSurvey], identity: Path | None, backup_urls: Sequence[str]
 ) -> tuple[DiskSurvey, str | None]:
-    """Return the first side that lacks nothing of the backups. If there is none, also return the backup to use."""
+    """Return the side to recover from, and the URL of a backup to start from instead, or None.
+
+    The first side that has everything in the backups needs no URL. If there is no such side, the result is the first
+    side, with the first backup that is known to reach further, if any.
+    """
     further_urls: list[str] = []
     for side in sides:
         checks = obstacles([check_backup(side, url, identity) for url in backup_urls])
@@ -67,12 +73,18 @@ def _with_others(
     others: list[DiskSurvey],
     read: Callable[[DiskSurvey], AbstractContextManager[RebuiltLedger]],
 ) -> RecoveryPlan:
+    """Complete the plan with the sides that it does not start from, and the point up to which all sides agree.
+
+    `state` is the ledger that the plan starts from, and `read` rebuilds the ledger of a side.
+    """
     shared_ends = []
     times = [plan.complete_until]
     for side in others:
         with read(side) as other:
             if (end := try_shared_end(state.ledger, other.ledger)) is not None:
                 shared_ends.append(max(end, lineage_start(state)))
+            # If the plan starts from the backup, a side counts here only if one of its events differs from the
+            # backup's.
             if not plan.backup_source or end is not None:
                 # The rollback may have come at any time after the last payment that the sides share.
                 times.append(last_shared_time(state.ledger, other.ledger))

@@ -1,4 +1,9 @@
-"""Tracks on which days the lost payments will count in the new ledger. Days are numbers, as in ledger/days.py."""
+"""Tracks on which days the lost payments will count in the new ledger. Days are numbers, as in ledger/days.py.
+
+A transfer counts in the totals of its value date, or else of the day on which it was booked. planner.py needs those
+days for two decisions. A lost transfer moves to today if its day has been closed since. And a lost closing of a period
+is repeated by itself only if the period ends before `first_different_day`, so that it has the same totals as before.
+"""
 
 from collections.abc import Iterable
 
@@ -13,14 +18,16 @@ class ValueDays:
     def __init__(self, calendar: Calendar, now_ns: int) -> None:
         self.calendar = calendar
         self.today = calendar.day_of(now_ns)
+        # The earliest day whose totals will differ between the ledgers. It is DAY_MAX while no such day is known.
         self.first_different_day = DAY_MAX
-        # The new day of each old transfer that has another one in the new ledger, or will have, by id.
+        # The day in the new ledger of each old transfer whose day has changed or will change, by transfer id.
         self._new_days: dict[str, int] = {}
 
     def day_of(self, record: TransferRecord) -> int:
         """Return the day on which a transfer counts, or DAY_MAX if it has moved no money."""
         if record.flags & (PENDING | VOID) or not record.amount:
             return DAY_MAX
+        # A day of 0 means that the sender gave no value date.
         given_day = day_number(record.value_date) if record.value_date else 0
         return self.calendar.value_day(given_day, record.timestamp)
 
