@@ -42,17 +42,22 @@ def bootstrap_cluster(
 
     `settled_s` is how long every initial member must have been running. Pass 0 only if the data directories were
     created just now. Raises Rejected if the cluster must not be bootstrapped, and NotCommitted or OutcomeUnknown at the
-    deadline. A node that answers at an address in `through` is reached there, and `certificate` replaces the file's.
+    deadline.
+
+    `through` has extra addresses to try. A node that answers at one of them is contacted there, instead of at its
+    address in the cluster file. If `certificate` is given, it is used instead of the cluster file's client certificate.
     """
     deadline = time.monotonic() + deadline_s
-    may_be_ours = False
+    # True once a request has gone unanswered. If the cluster then turns out to be bootstrapped, that request may have
+    # done it.
+    has_lost_reply = False
     while True:
         answer = try_bootstrap(config, settled_s=settled_s, through=through, certificate=certificate)
         if isinstance(answer, Founded):
-            return Founded(is_new=answer.is_new or may_be_ours, members=answer.members)
-        may_be_ours = may_be_ours or isinstance(answer, Unanswered)
+            return Founded(is_new=answer.is_new or has_lost_reply, members=answer.members)
+        has_lost_reply = has_lost_reply or isinstance(answer, Unanswered)
         if time.monotonic() > deadline:
-            if may_be_ours:
+            if has_lost_reply:
                 raise OutcomeUnknown(
                     "the cluster may have been bootstrapped, but the answer was lost. Run it again: that is safe"
                 )
@@ -82,6 +87,7 @@ def _own_statuses(
     seen = ask_all(addresses, lambda address: probe(address, certificate=certificate))
     answers = {name: status for name, status in seen.items() if status is not None}
     foreign = {name: status for name, status in answers.items() if status.cluster_id != config.cluster_id}
+    # Replace the status of each foreign node with None.
     own = seen | dict.fromkeys(foreign)
     if foreign and not any(own.values()):
         name = min(foreign)
@@ -105,8 +111,10 @@ def try_bootstrap(
     seen = _own_statuses(config, addresses, certificate)
     statuses = [status for status in seen.values() if status is not None]
     for status in statuses:
+        # A node that knows a member list belongs to a cluster that is bootstrapped already.
         if status.members_index > 0:
             return Founded(is_new=False, members=sorted({status.name, *(peer.name for peer in status.peers)}))
+    # A node with `joins` in the cluster file is added to the running cluster later.
     initial_members = sorted(node.name for node in config.nodes.values() if not node.joins)
     down = [name for name in initial_members if seen[name] is None]
     if down:
@@ -120,6 +128,7 @@ def try_bootstrap(
 def _request_bootstrap(
     address: str, initial_members: list[str], certificate: Path | None
 ) -> Founded | Unanswered | str:
+    """Send the bootstrap request to one node. A string result says why the node refuses for now."""
     answer = call(
         address,
         Operations.found,

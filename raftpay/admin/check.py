@@ -26,8 +26,11 @@ _PAUSE_MAX_S: Final = 0.5
 
 @dataclass(slots=True)
 class NodeCheck:
+    """Holds what one node has reported during a check."""
+
     name: str
     address: str
+    # The sums of debits and credits in each currency, or None if the node has not answered yet.
     totals: TrialBalance | None = None
     # The state digests that the node reported in all rounds, keyed by applied index.
     digests: dict[int, str] = field(default_factory=dict)
@@ -49,6 +52,8 @@ class NodeCheck:
 
 @dataclass(frozen=True, slots=True)
 class ClusterCheck:
+    """The result of `raftpay check`."""
+
     nodes: list[NodeCheck]
     # The applied log index at which the nodes were compared.
     index: int
@@ -86,9 +91,9 @@ def check_ledgers(
     nodes = {name: NodeCheck(name, address) for name, address in addresses.items()}
     for name in nodes.keys() & foreign:
         nodes[name].problem = "another cluster answers at its address"
-    own = {name: node for name, node in nodes.items() if name not in foreign}
+    own_nodes = {name: node for name, node in nodes.items() if name not in foreign}
     while True:
-        _look(own, min(ANSWER_TIMEOUT_S, deadline_s), certificate)
+        _query_nodes(own_nodes, min(ANSWER_TIMEOUT_S, deadline_s), certificate)
         reached = [node for node in nodes.values() if node.problem is None]
         if not reached:
             problems = "; ".join(f"{node.name} ({node.address}): {node.problem}" for node in nodes.values())
@@ -110,13 +115,18 @@ def _comparable_index(reached: Sequence[NodeCheck]) -> int | None:
 
 
 def _refilling(reached: Sequence[NodeCheck]) -> list[NodeCheck]:
-    """Return the nodes to wait for, because operators take a passed check to mean that every node is complete."""
+    """Return the nodes that are still fetching history from their peers.
+
+    The check waits for them, because operators take a passed check to mean that every node is complete.
+    """
     lacking = [node for node in reached if node.lacks_history]
-    # After a lazy restore all nodes lack history, and can be compared all the same.
+    # A lazy restore leaves the history in the backup at first. All nodes then lack it, and are compared without
+    # waiting.
     return [] if len(lacking) == len(reached) else lacking
 
 
 def _why_not_compared(reached: Sequence[NodeCheck], deadline_s: float) -> str:
+    """Return the error message for a check that has reached its deadline."""
     if not any(node.has_data for node in reached):
         names = ", ".join(node.name for node in reached)
         return f"nothing was compared: there is no ledger on {names}. See `raftpay status`"
@@ -130,7 +140,7 @@ def _why_not_compared(reached: Sequence[NodeCheck], deadline_s: float) -> str:
     return f"the nodes were not seen at one applied index within {deadline_s:g} s (last: {seen}): {why}"
 
 
-def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
+def _query_nodes(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
     """Query every node once for its digest and trial balance, and mark nodes that do not answer as unreachable."""
 
     def look(address: str) -> tuple[StateDigest, TrialBalance, NodeStatus] | str:

@@ -6,6 +6,9 @@ site.py adds gateways, relays and tokens.
 `raftpay member replace` uses `NewHost` for a machine that replaces another. The new host's cluster file lists the
 members as they will be after the replacement. The files of the other hosts stay unchanged, because a node reads the
 addresses that its file lacks from the log.
+
+The backup has two key files. KEY_NAME lets a node encrypt what it uploads. IDENTITY_NAME, the *identity*, also decrypts
+the backup, so only the operator and a standby's nodes get it.
 """
 
 import contextlib
@@ -39,11 +42,11 @@ IDENTITY_NAME: Final = "backup.identity"
 BACKUP_ENV_NAME: Final = "backup.env"
 # In a node's folder, this file tells install.sh which folder the node must be able to write its backup to.
 _BACKUP_FOLDER_NAME: Final = "backup-folder"
-# The node's systemd unit hides these, by ProtectHome and PrivateTmp.
+# The node's systemd unit hides these folders from it, by ProtectHome and PrivateTmp.
 _HIDDEN_FOLDERS: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 - nothing is put there
 # This folder has the systemd units and the script that installs them. deploy/ has links to the units.
 _HOST_FILES: Final = Path(__file__).with_name("host_files")
-# A standby copies all other sections of its primary's cluster file.
+# A standby has its own version of these sections. It copies all other sections of its primary's cluster file.
 _OWN_SECTIONS: Final = ("cluster", "nodes", "tls")
 
 
@@ -74,7 +77,7 @@ def read_primary_settings(primary: ClusterConfig, identity: Path | None) -> Prim
             f"{primary.path} has no section [backup], and a standby follows the backup. Set that up first: see "
             "docs/operate/backups.md"
         )
-    keys = _backup_keys(primary, identity)
+    keys = _keys_for_standby(primary, identity)
     document = tomllib.loads(primary.path.read_text(encoding="utf-8-sig"))
     document["standby"] = {"source": primary.backup.target}
     if keys:
@@ -82,6 +85,7 @@ def read_primary_settings(primary: ClusterConfig, identity: Path | None) -> Prim
         document["standby"]["key"] = IDENTITY_NAME
     sections = "".join(section(name, table) for name, table in document.items() if name not in _OWN_SECTIONS)
     tls = [] if primary.tls is None else ["", "[tls]", f'client = "{primary.tls.client}"']
+    # Keys of [cluster] must come before the [tls] header. They are written only if the primary's file sets them.
     head = tls if primary.step_aside else ["step_aside = false", *tls]
     if "replace_after_s" in document["cluster"]:
         head = [f"replace_after_s = {primary.replace_after_s}", *head]
@@ -89,7 +93,8 @@ def read_primary_settings(primary: ClusterConfig, identity: Path | None) -> Prim
     return PrimarySettings(head, sections, addresses, keys, _certificates(primary))
 
 
-def _backup_keys(primary: ClusterConfig, identity: Path | None) -> dict[str, Path]:
+def _keys_for_standby(primary: ClusterConfig, identity: Path | None) -> dict[str, Path]:
+    """Check `identity` against the primary's key, and return both files by their names in the standby's folder."""
     assert primary.backup is not None
     if primary.backup.key is None:
         if identity is not None:
@@ -102,8 +107,8 @@ def _backup_keys(primary: ClusterConfig, identity: Path | None) -> dict[str, Pat
             f"the backup of {primary.cluster_id} is encrypted, and a standby's nodes must read it. Add --identity "
             f"{IDENTITY_NAME}: each of their folders gets a copy"
         )
-    reads = BackupKeys.load(identity)
-    if reads.identity is None or reads.signed_by != BackupKeys.load(primary.backup.key).signed_by:
+    identity_keys = BackupKeys.load(identity)
+    if identity_keys.identity is None or identity_keys.signed_by != BackupKeys.load(primary.backup.key).signed_by:
         raise ConfigError(
             f"{identity} does not read what {primary.backup.key} writes: expected the {IDENTITY_NAME} made with "
             "that key"
@@ -153,6 +158,7 @@ def make_cluster(
     backup, whose keys are created too, and `lease_s` and `is_synchronous` are its settings. `zones` maps each node to
     its zone. Raises ConfigError if the arguments do not describe a valid cluster, or if the folder exists.
     """
+    # A cluster that is no standby inherits nothing, and only gets an empty [tls] section.
     inherited = standby_of or PrimarySettings(
         head=["", "[tls]"], sections="", addresses=set(), keys={}, certificates={}
     )
@@ -199,6 +205,7 @@ def removed_on_failure(folder: Path) -> Iterator[None]:
 
 
 def _fill(config: ClusterConfig, text: str, inherited: PrimarySettings) -> dict[str, Path]:
+    """Write the cluster file `text`, the keys and the certificates, and return the folder of each node's host."""
     config.path.with_name(".gitignore").write_text("# This folder holds private keys and tokens.\n*\n")
     config.path.write_text(text, encoding="utf-8")
     _copy(inherited.keys, config.path.parent)
@@ -226,6 +233,7 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
         # The systemd unit lets a node write only to listed folders, so it must list the backup's folder.
         usual = "ReadWritePaths=-/mnt/backup"
         folder = backup_folder(config)
+        # For systemd, a leading - ignores a missing folder, and %% stands for %.
         listed = json.dumps(f"-{folder}".replace("%", "%%"), ensure_ascii=False)
         add_unit(host, "raftpay@.service", {usual: f"{usual} {listed}"} if folder else {})
         if folder:
@@ -285,6 +293,10 @@ def _render(
     spares: Container[str],
     zones: Mapping[str, str],
 ) -> str:
+    """Return the start of a new cluster file: [cluster], the lines in `head`, and a section for each node.
+
+    `ports` holds the peer, client and metrics ports of the first node on each host.
+    """
     lines = [
         "# Made by `raftpay init`, the same on every host. docs/reference/cluster-file.md explains all other keys.",
         "[cluster]",
@@ -292,11 +304,12 @@ def _render(
         *head,
     ]
     text = "\n".join(lines) + "\n"
-    on_host: dict[str, int] = {}
+    # The port offset of the latest node on each host: 0 for its first node, 1 for its second, and so on.
+    last_offsets: dict[str, int] = {}
     for name, given in hosts.items():
         _check_new_node(name, given)
         host = bare_host(name, given)
-        offset = on_host[host] = on_host.get(host, -1) + 1
+        offset = last_offsets[host] = last_offsets.get(host, -1) + 1
         table = node_table(name, host, [port + offset if port else 0 for port in ports])
         if name in zones:
             table["zone"] = zones[name]
@@ -327,18 +340,19 @@ def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
     """
     host = bare_host(name, host)
     (peer, client, metrics) = ports
-    shown = f"[{host}]" if _is_ipv6(host) else host
-    table: dict[str, object] = {"peer": f"{shown}:{peer}", "client": f"{shown}:{client}"}
+    address_host = f"[{host}]" if _is_ipv6(host) else host
+    table: dict[str, object] = {"peer": f"{address_host}:{peer}", "client": f"{address_host}:{client}"}
     # Nodes listen on all interfaces, because a host may resolve its own name to a loopback address.
-    every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  access requires a certificate
+    any_interface = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  access requires a certificate
     if not is_loopback(host):
-        table |= {"peer_listen": f"{every}:{peer}", "client_listen": f"{every}:{client}"}
+        table |= {"peer_listen": f"{any_interface}:{peer}", "client_listen": f"{any_interface}:{client}"}
     if metrics:
-        table["metrics"] = f"{shown if is_loopback(host) else every}:{metrics}"
+        table["metrics"] = f"{address_host if is_loopback(host) else any_interface}:{metrics}"
     return table | {"data": f"data-{name}"}
 
 
 def section(name: str, table: Mapping[str, object]) -> str:
+    """Return the TOML section [name]. The values are written as JSON, which is valid TOML for those used here."""
     return f"\n[{name}]\n" + "".join(
         f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items()
     )
@@ -362,6 +376,7 @@ def _is_ipv6(host: str) -> bool:
         return False
 
 
+# One section of a cluster file, as tomllib reads it.
 Table = dict[str, Any]
 
 
@@ -371,6 +386,7 @@ class ReplacementNode(NamedTuple):
     name: str
     host: str
     zone: str | None = None
+    # The peer, client and metrics ports.
     ports: tuple[int | None, ...] = (None, None, None)
 
 
@@ -391,7 +407,8 @@ class NewHost:
         self._document["nodes"] = _tables_after_replacement(self._document["nodes"], by_name, old, new)
         name = old if new is None else new.name
         self._config = parse(_render_document(self._document), config.path)
-        self._keys = _secrets(config)
+        self._keys = _backup_key_files(config)
+        # A node with a new name takes over the backup's environment variables from the folder of the node it replaces.
         if name != old and (variables := config.path.parent / old / BACKUP_ENV_NAME).is_file():
             self._keys = {**self._keys, BACKUP_ENV_NAME: variables}
         self.node: NodeConfig = self._config.node(name)
@@ -403,6 +420,7 @@ class NewHost:
     def write_folder(self) -> None:
         """Write the new host's folder. Only its owner may access the folder, because it contains private keys."""
         document = copy.deepcopy(self._document)
+        # On the new host, the certificates and keys are at their default places beside the cluster file.
         document.get("tls", {}).pop("folder", None)
         for name, key in (("backup", KEY_NAME), ("standby", IDENTITY_NAME)):
             if key in self._keys:
@@ -443,12 +461,14 @@ def _tables_after_replacement(
     # This maps the name of each new node to the name of the member that it replaces.
     replaces = {name: member.replaces for name, member in members.items() if member.replaces}
     if new is not None:
+        # If this replacement was begun before, keep what the earlier run wrote for the new node.
         earlier_table = in_file.get(new.name) if new.name in replaces else None
         tables[new.name] = _successor_table(new, earlier_table or tables[old])
         replaces[new.name] = old
         _check_name(new.name, tables[new.name], members.get(new.name), old)
     elif old in replaces.values():
         raise ConfigError(f"{old} is being replaced already: see `raftpay member list`")
+    # A new node is a spare if it replaces a spare, unless it has become a voter meanwhile.
     for successor, replaced in replaces.items():
         is_voter = successor in members and members[successor].is_voter
         tables[successor]["spare"] = members[replaced].is_spare and not is_voter
@@ -458,6 +478,7 @@ def _tables_after_replacement(
 
 
 def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
+    """Return a member's section from the operator's file. If the file lacks it, build one from its addresses."""
     host, peer_port = split_address(member.peer)
     guessed = node_table(member.name, host, (peer_port, split_address(member.client)[1], 0))
     table = in_file.get(member.name) or guessed | {"client": member.client, "joins": True}
@@ -465,6 +486,7 @@ def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
 
 
 def _successor_table(new: ReplacementNode, like: Table) -> Table:
+    """Return the section for a replacement node. What `new` leaves open is taken from the section `like`."""
     if complaint := name_complaint(new.name):
         raise ConfigError(f"--with: {complaint}")
     _check_host(new.name, new.host)
@@ -497,14 +519,14 @@ def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> 
             f"{folder} is for {use}, so it cannot be the new host's folder. Give the new node another name, with "
             "--with NAME=HOST. Nothing was changed"
         )
-    if not is_repeated and (found := next(folder.glob(f"*/{DIRECTORY_IDENTITY}"), None)):
+    if not is_repeated and (marker := next(folder.glob(f"*/{DIRECTORY_IDENTITY}"), None)):
         raise ConfigError(
-            f"{found.parent} is a data directory, and a node must never start from an old copy of one. Move it out of "
+            f"{marker.parent} is a data directory, and a node must never start from an old copy of one. Move it out of "
             f"{folder.name}, then run this again. Nothing was changed"
         )
 
 
-def _secrets(config: ClusterConfig) -> dict[str, Path]:
+def _backup_key_files(config: ClusterConfig) -> dict[str, Path]:
     """Return the backup's key files, keyed by their names on the new host. Raises ConfigError if a key is missing."""
     places = {KEY_NAME: config.backup, IDENTITY_NAME: config.standby}
     keys = {}
@@ -524,6 +546,7 @@ def _secrets(config: ClusterConfig) -> dict[str, Path]:
 
 
 def _render_document(document: Table) -> str:
+    """Return the text of a whole cluster file. Empty, zero and false values in the nodes' sections are left out."""
     parts = [section(name, table) for name, table in document.items() if name != "nodes"]
     for name, table in document["nodes"].items():
         parts.append(section(f"nodes.{name}", {key: value for key, value in table.items() if value}))

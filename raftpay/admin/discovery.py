@@ -26,7 +26,7 @@ from raftpay.protocol import MemberList, NodeStatus, Operations, Request
 _QUICK_TIMEOUT_S: Final = 0.5
 _NO_ANSWER: Final = "no answer"
 # A node that knows no members yet returns this empty list.
-_NOBODY: Final = MemberList(0, None, [])
+_NO_MEMBERS: Final = MemberList(0, None, [])
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class _Answer:
     """The reply from one address during a survey. The fields have the same meaning as in `SurveyedNode`."""
 
     status: NodeStatus | None
-    members: MemberList = _NOBODY
+    members: MemberList = _NO_MEMBERS
     problem: str = ""
     is_foreign: bool = False
 
@@ -108,14 +108,18 @@ def survey_cluster(
     """Query the given nodes and every member that they name, and return the status of all of them.
 
     `addresses` maps node names to client addresses. A node is treated as not answering if its cluster is not
-    `cluster_id`. So is a node with another ledger at an address that was not given, if `is_strict` or behind forwarded
-    ports. Otherwise that node is shown, because a member with the wrong data is a finding.
+    `cluster_id`.
+
+    An address that was learned from a member list may lead to a node with another ledger. Normally that node is shown,
+    because a member with the wrong data is a finding. But it is treated as not answering if `is_strict`, or if the
+    given addresses are forwarded ports, since the listed addresses may then mean something else on this machine.
     """
     names = {address: name for name, address in addresses.items()}
     answers: dict[str, _Answer] = {}
     ask_one = partial(_ask, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
     while unasked := [address for address in names if address not in answers]:
         new_answers = ask_all({address: address for address in unasked}, ask_one)
+        # `answers` is empty in the first round, which asks the given addresses. Those are always trusted.
         if answers and (is_strict or _is_forwarded(answers)):
             given = [answers[address] for address in addresses.values()]
             new_answers = {address: _unless_foreign(answer, given) for address, answer in new_answers.items()}
@@ -153,13 +157,14 @@ def reachable_addresses(
     )
     _check_one_ledger(view)
     led_ids = _led_bootstrap_ids(view)
-    # A client trusts the addresses that it is given, so it must learn by itself those that nobody could check.
+    # Leave out the learned addresses that did not answer. A client trusts every address that it is given, and nobody
+    # has checked which ledger is behind these. The client can still learn them from the cluster later.
     unchecked = {node.address for node in view.nodes if node.status is None}.difference(addresses.values())
     usable = []
     for node in sorted(view.nodes, key=_progress, reverse=True):
         if not node.is_member or node.is_foreign or node.address in unchecked:
             continue
-        # A node whose bootstrap id differs from the leader's has some other, old ledger.
+        # A node whose bootstrap id differs from the leader's has some other, old ledger. An empty node has the id 0.
         if node.status is not None and led_ids and node.status.founding_id not in {0, *led_ids}:
             continue
         usable.append(node.address)
@@ -189,6 +194,7 @@ def _check_one_ledger(view: ClusterSurvey) -> None:
 
 
 def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Path | None) -> _Answer:
+    """Ask one address for its status and its member list."""
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
@@ -197,18 +203,25 @@ def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Pa
             problem = f"the node there belongs to the cluster {status.cluster_id}, not to {cluster_id}"
             return _Answer(None, problem=problem, is_foreign=True)
         members = ask(address, Operations.members, Request(), timeout_s=timeout_s, certificate=certificate)
-        return _Answer(status, members or _NOBODY)
+        return _Answer(status, members or _NO_MEMBERS)
     except ProtocolError as error:
         return _Answer(None, problem=str(error))
 
 
 def _is_forwarded(answers: Mapping[str, _Answer]) -> bool:
-    """Return whether no node has answered at an address that is on its own member list."""
+    """Return whether the nodes seem to be reached through forwarded ports or tunnels.
+
+    That is assumed if no node has answered at an address that is on its own member list.
+    """
     return not any(member.client == address for address, answer in answers.items() for member in answer.members.members)
 
 
 def _unless_foreign(answer: _Answer, given: Sequence[_Answer]) -> _Answer:
-    """Return the answer from an address that a node has named, unless its ledger is at none of the given addresses."""
+    """Return the answer from a learned address, or a "foreign" answer if its node has another ledger.
+
+    The ledger is the right one if the node is empty, or if one of the `given` answers comes from its cluster or from an
+    ancestor of that cluster. The cluster ids must match too.
+    """
     if answer.status is None:
         return answer
     node = welcome_of(answer.status)
@@ -221,20 +234,21 @@ def _unless_foreign(answer: _Answer, given: Sequence[_Answer]) -> _Answer:
 
 
 def _progress(node: SurveyedNode) -> int:
+    """Return a sort key: the node's applied index, or -1 if it did not answer."""
     return -1 if node.status is None else node.status.applied_index
 
 
 def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SurveyedNode]:
     """List the members, then the other nodes that answered. Without a member list, all nodes count as members."""
     by_name: dict[str, SurveyedNode] = {}
-    in_force = {member.name: member.client for member in members.members}
+    member_addresses = {member.name: member.client for member in members.members}
     for address, answer in answers.items():
         name = names[address] if answer.status is None else answer.status.name
-        is_member = name in in_force or not in_force
+        is_member = name in member_addresses or not member_addresses
         # A node may be listed under both an old and a new address. Keep the address at which it answers.
         if name not in by_name or by_name[name].status is None:
             by_name[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
-    for name, address in in_force.items():
+    for name, address in member_addresses.items():
         by_name.setdefault(
             name, SurveyedNode(name, address, is_member=True, status=None, problem="its client address is not known")
         )
@@ -257,6 +271,7 @@ def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -
 
 
 def _may_become_standby(status: NodeStatus | None) -> bool:
+    """Return whether the node is down, or belongs to a cluster that has been replaced."""
     return status is None or status.epoch.is_ended
 
 
@@ -280,6 +295,7 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
     for address, node in nodes.items():
         known.record_handshake(address, node)
     clusters: dict[int, list[str]] = {}
+    # The addresses are sorted with the likeliest live ledger first. So `main`, the first status, is the primary's.
     main = None
     for address in sorted(nodes, key=lambda address: (known.rank(nodes[address]), not statuses[address].leads)):
         status = statuses[address]

@@ -1,4 +1,8 @@
-"""Collects the measurements that `raftpay doctor` diagnoses, using blocking calls, and builds the bug report."""
+"""Collects the measurements that `raftpay doctor` diagnoses, using blocking calls, and builds the bug report.
+
+Each node keeps recent *samples* of its health indicators (indicators.py). `observe` fetches them, and
+health/diagnosis.py turns them into findings.
+"""
 
 import platform
 import time
@@ -41,16 +45,18 @@ def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[Obser
 
 
 def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | None) -> ObservedNode:
+    """Return `known` updated with the status from the survey, and with the samples that it does not have yet."""
     node = replace(known, address=seen.address).with_status(
         seen.status, "" if seen.is_down else seen.problem, time.time(), dns_problem(seen.address)
     )
     if seen.status is not None:
-        asked = SamplesAfter(known.after_s(seen.status))
+        # A time of 0 asks for all samples.
+        request = SamplesAfter(known.after_s(seen.status))
         with suppress(ProtocolError):
-            new = ask(seen.address, Operations.indicators, asked, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
+            new = ask(seen.address, Operations.indicators, request, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
             # `new` is None if the node did not answer, or runs an older release that has no health samples.
             if new is not None:
-                return node.with_samples(new, time.time(), is_all=not asked.after_s)
+                return node.with_samples(new, time.time(), is_all=not request.after_s)
     return node
 
 
@@ -91,11 +97,12 @@ def _node_json(node: ObservedNode) -> dict[str, object]:
         "zone": node.zone,
         "machine": node.machine,
         "status": _without_text(msgspec.to_builtins(node.status)),
-        "samples": [_named(sample, node) for sample in node.samples],
+        "samples": [_sample_json(sample, node) for sample in node.samples],
     }
 
 
 def _without_text(value: object, key: str = "") -> object:
+    """Return a JSON value with its strings blanked, except under a few harmless keys. `key` is the value's own key."""
     match value:
         case dict():
             return {name: _without_text(item, name) for name, item in value.items()}
@@ -106,6 +113,6 @@ def _without_text(value: object, key: str = "") -> object:
     return value
 
 
-def _named(sample: Sample, node: ObservedNode) -> dict[str, object]:
+def _sample_json(sample: Sample, node: ObservedNode) -> dict[str, object]:
     peers = {name: msgspec.structs.asdict(peer) for name, peer in sample.peers.items()}
     return msgspec.structs.asdict(sample) | {"time_s": node.time_of(sample), "peers": peers}

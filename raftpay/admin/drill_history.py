@@ -1,5 +1,7 @@
 """Reads the reports that past drills left on disk, for `raftpay drill` and `raftpay status`.
 
+A drill rehearses a failure and measures the outage. Each one leaves a `report.json` in a subfolder of `drills`.
+
 This module lives apart from the drills and imports little, so that `raftpay status` starts quickly.
 """
 
@@ -35,12 +37,12 @@ class PastDrill(Struct, frozen=True):
 
 def read_drill_history(folder: Path) -> dict[Path, PastDrill]:
     """Return the drill reports in this folder by path, oldest first. Raises ConfigError if a report is unreadable."""
-    found = {}
+    reports = {}
     for path in folder.glob(f"*/{JSON_NAME}"):
         try:
-            found[path] = msgspec.json.decode(path.read_bytes(), type=PastDrill)
+            reports[path] = msgspec.json.decode(path.read_bytes(), type=PastDrill)
         except OSError as error:
             raise ConfigError(f"{path} cannot be read: {error.strerror}. Check its owner with `ls -l`") from error
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise ConfigError(f"{path} is not the report of a drill: {error}. Move it away") from error
-    return dict(sorted(found.items(), key=lambda one: one[1].began_at))
+    return dict(sorted(reports.items(), key=lambda path_and_report: path_and_report[1].began_at))

@@ -1,6 +1,8 @@
 """Reads a file of environment variables, and writes it so that systemd, Compose and a shell get the same values.
 
-They read one file differently: systemd drops a line that begins with `export`, and Compose replaces `$word`.
+`raftpay init --backup-env` names such a file, with the credentials for the backup's bucket. The three programs would
+read it differently: systemd drops a line that begins with `export`, and Compose replaces `$word`. So each node gets a
+normalized copy. For example, `export KEY='a b'` becomes `KEY="a b"`.
 """
 
 import re
@@ -12,6 +14,8 @@ from typing import Final
 from raftpay.errors import ConfigError
 
 _BLANK_OR_COMMENT: Final = re.compile(r"\s+|[#;].*")
+# One assignment: an optional `export`, the name, = or :, a value in single quotes, double quotes or none, and an
+# optional comment. A colon before // is no separator, so that a line with only a URL is refused.
 _ASSIGNMENT: Final = re.compile(
     r"""
     (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*) [ \t]*(?:=|:(?!//))[ \t]*+
@@ -27,7 +31,7 @@ _ASSIGNMENT: Final = re.compile(
 _REFERENCE: Final = re.compile(
     r"""[A-Za-z_]\w*(?:(?:=|: *)"?(?:\$[A-Za-z_]\w*"?|[^'\\\n]*\$\{.*))?[ \t]*$""", re.MULTILINE
 )
-_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+_CREDENTIAL_NAMES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _NEEDS_NO_QUOTES: Final = re.compile(r"[A-Za-z0-9_@%+=:,./-]*")
 
 
@@ -35,8 +39,9 @@ _NEEDS_NO_QUOTES: Final = re.compile(r"[A-Za-z0-9_@%+=:,./-]*")
 class EnvFile:
     """The variables of a file. No warning quotes a value, because the values are secrets."""
 
-    # Those that Compose takes from its own environment are only in `text`.
+    # The value of each variable. Variables that Compose takes from its own environment are only in `text`.
     values: dict[str, str] = field(default_factory=dict)
+    # The normalized file.
     text: str = ""
     warnings: list[str] = field(default_factory=list)
 
@@ -61,27 +66,29 @@ def read_env_file(path: Path, *, is_for_compose: bool = False) -> EnvFile:
             file.text += f"{reference[0]}\n"
             position = reference.end()
             continue
-        found = _ASSIGNMENT.match(text, position)
-        if found is None or set(_value(found)) & {"\0", "\N{REPLACEMENT CHARACTER}"}:
+        assignment = _ASSIGNMENT.match(text, position)
+        # Bytes that are not UTF-8 were read as the replacement character.
+        if assignment is None or set(_value(assignment)) & {"\0", "\N{REPLACEMENT CHARACTER}"}:
             line = text.count("\n", 0, position) + 1
             raise ConfigError(
                 f"{path}, line {line}: expected NAME=VALUE in UTF-8, such as AWS_ACCESS_KEY_ID=… and "
                 "AWS_SECRET_ACCESS_KEY=…, each on its own line. Rewrite a CSV file or an AWS profile in that form"
             )
-        name = found["name"]
-        file.values[name] = _value(found)
+        name = assignment["name"]
+        file.values[name] = _value(assignment)
         file.text += f"{name}={_quoted(file.values[name], is_for_compose)}\n"
-        file.warnings += [f"{path}: the value of {name} {warning}" for warning in _warnings(found, is_for_compose)]
-        position = found.end()
+        file.warnings += [f"{path}: the value of {name} {warning}" for warning in _warnings(assignment, is_for_compose)]
+        position = assignment.end()
     if not file.text:
         file.warnings.append(
             f"{path} has no variables, so the nodes get no AWS_ACCESS_KEY_ID or other setting from it."
         )
-    file.warnings += [f"{path}: {name} is empty." for name in _KEYS if file.values.get(name) == ""]
+    file.warnings += [f"{path}: {name} is empty." for name in _CREDENTIAL_NAMES if file.values.get(name) == ""]
     return file
 
 
 def _value(assignment: re.Match[str]) -> str:
+    """Return the value of an assignment as a shell reads it, without its quotes and escaping backslashes."""
     if assignment["single"] is not None:
         return assignment["single"]
     if assignment["double"] is not None:
@@ -90,6 +97,7 @@ def _value(assignment: re.Match[str]) -> str:
 
 
 def _warnings(assignment: re.Match[str], is_for_compose: bool) -> Iterator[str]:
+    """Yield a clause for each way in which the value may not be read as its author expects."""
     unescaped = re.sub(r"\\.", " ", assignment["double"] or assignment["bare"] or "")
     if re.search(r"\$[$A-Za-z_{]", unescaped):
         reference = " To have Compose fill in a variable, write ${NAME}." if is_for_compose else ""
@@ -104,6 +112,7 @@ def _fits_single_quotes(value: str) -> bool:
 
 
 def _quoted(value: str, is_for_compose: bool) -> str:
+    """Return the value with the quotes and escapes that it needs in the normalized file."""
     if _NEEDS_NO_QUOTES.fullmatch(value):
         return value
     # In double quotes a shell needs a backslash before a backtick, and Compose would keep that.

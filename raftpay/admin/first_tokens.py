@@ -1,4 +1,4 @@
-"""Grants the tokens that `raftpay init` has prepared (site.py). It works without the server extra.
+"""Grants the tokens that `raftpay init` has prepared (site.py). It needs only the client's dependencies.
 
 A token can be granted only once the cluster runs. So `raftpay init` creates the token files and lists them in
 `first-tokens.toml`, and `raftpay found` grants them.
@@ -43,6 +43,7 @@ def read_first_tokens(config: ClusterConfig) -> dict[str, tuple[Grant, str]]:
         tokens = {name: (tls_folder(config) / f"{name}.token").read_text().strip() for name in grants}
     except (OSError, ValueError) as error:
         raise ConfigError(f"the tokens in {path} cannot be read: {error}. Nothing was done") from error
+    # A token begins with its name and a dot.
     if wrong := [name for name, token in tokens.items() if not token.startswith(f"{name}.")]:
         raise ConfigError(f"tls/{wrong[0]}.token is not the token that `raftpay init` made. Nothing was done")
     return {name: (grant, tokens[name]) for name, grant in grants.items()}

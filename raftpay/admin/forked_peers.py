@@ -1,4 +1,8 @@
-"""Reads from a data directory whether its node has seen a fork of the log."""
+"""Reads from a data directory whether its node has seen a fork of the log.
+
+Two logs have *forked* if they have committed different entries at one index, as can happen after disks were rolled
+back. Each side may then have the only copy of some payments, so node_rebuild.py and local_history.py check for a fork.
+"""
 
 from pathlib import Path
 
@@ -9,9 +13,11 @@ from raftpay.storage.overlay import OverlayDisk
 
 
 def forked_peers(path: Path, cluster_id: str) -> list[str]:
-    """Return the peers whose logs this node has found to differ from its own. A damaged record names none."""
+    """Return the peers whose logs this node has found to differ from its own, or [] if its record is unreadable."""
+    # The node saves a watermark for each peer. Its `fork_index` is 0 unless the two logs have forked. The overlay keeps
+    # any write away from the real disk.
     try:
         watermarks = saved_watermarks(HardStateFile.open(OverlayDisk(path), cluster_id))
     except StorageError:
         return []
-    return [peer for peer, known in sorted(watermarks.items()) if known.fork_index]
+    return [peer for peer, watermark in sorted(watermarks.items()) if watermark.fork_index]

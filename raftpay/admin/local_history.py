@@ -1,4 +1,8 @@
-"""Finds the data directories of the nodes on this machine and reads their history, even while the nodes run."""
+"""Finds the data directories of the nodes on this machine and reads their history, even while the nodes run.
+
+`raftpay sql` and the export read the files directly, instead of querying a node. The older history is in sealed
+segments, each of which has a *manifest* that lists its files. The rest is rebuilt from the snapshot and the journal.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -75,6 +79,7 @@ def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str |
 
 
 def is_directory_of(path: Path, name: str) -> bool:
+    """Return whether `path` is the data directory of the node `name`, according to its identity file."""
     try:
         return read_identity(path)[1] == name
     except DataDirectoryError:
@@ -95,7 +100,8 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     # The names are sorted, and `segments_in` gives no number for a file that belongs to no segment.
     numbers_newest_first = (number for name in reversed(names) for number in segments_in([name]))
     newest = next(numbers_newest_first, 0)
-    manifests = list(_cataloged(disk, genesis(cluster_id), set(names)))
+    # `genesis` is the digest with which the chain of manifests begins.
+    manifests = list(_manifests_from_catalogs(disk, genesis(cluster_id), set(names)))
     previous = manifests[-1].digest if manifests else genesis(cluster_id)
     manifests += ChainReader(disk, ParquetStore()).manifests_after(len(manifests), previous)
     if newest > len(manifests):
@@ -106,10 +112,11 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     return manifests
 
 
-def _cataloged(disk: RealDisk, previous: bytes, present: set[str]) -> Iterator[Manifest]:
+def _manifests_from_catalogs(disk: RealDisk, previous: bytes, present: set[str]) -> Iterator[Manifest]:
     """Yield the manifests of the oldest segments from the catalogs, which saves opening a file for each segment.
 
-    The first one follows the digest `previous`. They end before a segment with a file that is not `present`.
+    A catalog is one file with the manifests of many segments. Each manifest names the digest of the one before it, and
+    the first must name `previous`. The manifests end before the first segment with a file that is not in `present`.
     """
     for name in filter(is_catalog, disk.list(DERIVED_FOLDER)):
         catalog = read_catalog(disk, f"{DERIVED_FOLDER}/{name}")
@@ -144,7 +151,7 @@ def known_history(
     reads_all = committed_index is None and bool(forked_peers(path, cluster_id))
     # A running node may change its files during a replay, so a replay that reports problems is tried again.
     for _ in range(_TRIES_MAX):
-        made = replay(
+        replayed = replay(
             path,
             cluster_id,
             ParquetStore(),
@@ -153,20 +160,20 @@ def known_history(
             released_index=None if reads_all else released_index,
             is_thorough=False,
         )
-        if not made.problems:
+        if not replayed.problems:
             break
-    if made.ledger is None:
-        raise CorruptionError(f"{path}: {made.problems[-1]}. {DAMAGE_ADVICE}")
+    if replayed.ledger is None:
+        raise CorruptionError(f"{path}: {replayed.problems[-1]}. {DAMAGE_ADVICE}")
     # The sealed history is read after the replay, so that segments sealed in the meantime are not counted twice.
     sealed = sealed_history(path)
-    recent = list(made.unsealed(len(sealed.manifests)))
-    time = max(sealed.time, made.ledger.time)
+    recent = list(replayed.unsealed(len(sealed.manifests)))
+    time = max(sealed.time, replayed.ledger.time)
     return KnownHistory(
         sealed.manifests,
         recent,
         time,
-        last_index=made.last_index,
-        last_term=made.last_term,
-        is_held_back=made.is_held_back,
-        problems=tuple(made.problems),
+        last_index=replayed.last_index,
+        last_term=replayed.last_term,
+        is_held_back=replayed.is_held_back,
+        problems=tuple(replayed.problems),
     )

@@ -29,17 +29,20 @@ def back_up(
     `open_target` is called as late as possible, because the first writer sets a target's encryption key. `node` names
     the node whose data directory is read; with None, a follower is preferred. Raises ConfigError if no running node has
     its directory on this machine, and NotCommitted if the node has not caught up with a leader.
+
+    `in_file` maps node names to their data directories according to the cluster file.
     """
-    seen, path = _source(view, in_file, node)
+    source, path = _choose_source(view, in_file, node)
     peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
-    if problem := wait_for(_lag, seen.address, deadline_s=deadline_s, certificate=certificate):
-        raise NotCommitted(f"{seen.name} ({seen.address}): {problem}. No backup was made")
-    if (status := probe(seen.address, certificate=certificate)) is not None:
+    if problem := wait_for(_catch_up_problem, source.address, deadline_s=deadline_s, certificate=certificate):
+        raise NotCommitted(f"{source.name} ({source.address}): {problem}. No backup was made")
+    if (status := probe(source.address, certificate=certificate)) is not None:
         _check_is_no_copy(status)
-    return take_backup(path, open_target(), partial(_applied, seen, peers, deadline_s, certificate))
+    return take_backup(path, open_target(), partial(_read_applied_state, source, peers, deadline_s, certificate))
 
 
-def _lag(address: str, *, timeout_s: float, certificate: Path | None) -> str:
+def _catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None) -> str:
+    """Return why the node has not applied all committed entries yet, or "". It need not have all sealed history."""
     return catch_up_problem(address, timeout_s=timeout_s, certificate=certificate, needs_history=False)
 
 
@@ -48,7 +51,7 @@ def _check_is_no_copy(status: NodeStatus) -> None:
         raise Rejected("this is a test copy, and its backup could be mistaken for the real one. Nothing was written")
 
 
-def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SurveyedNode, Path]:
+def _choose_source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SurveyedNode, Path]:
     """Choose the local node to back up: the most up-to-date follower, or else the leader.
 
     Followers are preferred, because a backup reads a lot and the leader is the busiest node. A node that lacks history
@@ -71,15 +74,19 @@ def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None
 
 
 def _fitness(node: SurveyedNode) -> tuple[bool, bool, int, str]:
+    """Return a sort key that prefers a node with all history, then a follower, then the most applied entries."""
     status = node.status
     assert status is not None, "only running nodes are compared"
     return status.history is None, status.role != "leader", status.applied_index, node.name
 
 
-def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedState:
+def _read_applied_state(
+    node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None
+) -> AppliedState:
+    """Wait until the node has caught up, and return its applied index and digest. Raises NotCommitted or Rejected."""
     started_s = time.monotonic()
     # Once the node has caught up, it has applied everything that was acknowledged before this call.
-    problem = wait_for(_lag, node.address, deadline_s=deadline_s, certificate=certificate)
+    problem = wait_for(_catch_up_problem, node.address, deadline_s=deadline_s, certificate=certificate)
     if not problem:
         left_s = max(ANSWER_TIMEOUT_S, deadline_s - (time.monotonic() - started_s))
         digest = ask(node.address, Operations.state_digest, DigestAt(), timeout_s=left_s, certificate=certificate)

@@ -25,8 +25,9 @@ from raftpay.storage.marker_files import forget_history_key
 
 _PAUSE_S: Final = 0.1
 # These errors mean that the directory cannot be renamed: it is a mount point, or its parent is not writable.
-_STAYS: Final = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
-_MOVING: Final = "rebuild-unfinished"
+_CANNOT_RENAME_ERRNOS: Final = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
+# The subfolder that collects a directory's contents while they are being moved. It is renamed at the end.
+_UNFINISHED_FOLDER: Final = "rebuild-unfinished"
 
 
 def put_aside(
@@ -44,7 +45,7 @@ def put_aside(
             raise DataDirectoryError(f"{name} is running: stop it first. Nothing was put aside")
     if leader_within_s is not None:
         _check_not_forked(path, config.cluster_id, name)
-        _wait_served(config, name, leader_within_s, through)
+        _wait_for_other_copy(config, name, leader_within_s, through)
     if not path.is_dir() or not contents(path):
         return None
     lock = take_lock(path)
@@ -72,43 +73,43 @@ def _try_rename(path: Path, stamp: str) -> Path | None:
 
     The new directory gets the old one's owner and mode. It is created here because the node may lack the permission.
     """
-    aside = _unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}"))
-    before = path.stat()
+    aside = _require_unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}"))
+    old_stat = path.stat()
     try:
         path.rename(aside)
     except OSError as error:
-        if error.errno not in _STAYS:
+        if error.errno not in _CANNOT_RENAME_ERRNOS:
             raise
         return None
     path.mkdir(mode=0o700, exist_ok=True)
-    made = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         with suppress(PermissionError):
-            os.chown(made, before.st_uid, before.st_gid)
-        os.chmod(made, stat.S_IMODE(before.st_mode))
+            os.chown(descriptor, old_stat.st_uid, old_stat.st_gid)
+        os.chmod(descriptor, stat.S_IMODE(old_stat.st_mode))
     finally:
-        os.close(made)
+        os.close(descriptor)
     RealDisk(path.parent).fsync_folder()
     return aside
 
 
 def _move_contents(path: Path, stamp: str) -> Path:
     """Move a data directory's contents into a subfolder. If the move is interrupted, a second call completes it."""
-    aside = _unused(path / f"{ASIDE_PREFIX}{stamp}")
+    aside = _require_unused(path / f"{ASIDE_PREFIX}{stamp}")
     disk = RealDisk(path)
-    disk.make_folder(_MOVING)
+    disk.make_folder(_UNFINISHED_FOLDER)
     # The identity file is moved first, so that a node cannot start with only half of its files.
     for name in sorted(contents(path), key=lambda name: name != IDENTITY_NAME):
-        if name != _MOVING:
-            disk.rename(name, f"{_MOVING}/{name}")
-            disk.fsync_folder(_MOVING)
+        if name != _UNFINISHED_FOLDER:
+            disk.rename(name, f"{_UNFINISHED_FOLDER}/{name}")
+            disk.fsync_folder(_UNFINISHED_FOLDER)
             disk.fsync_folder()
-    disk.rename(_MOVING, aside.name)
+    disk.rename(_UNFINISHED_FOLDER, aside.name)
     disk.fsync_folder()
     return aside
 
 
-def _unused(aside: Path) -> Path:
+def _require_unused(aside: Path) -> Path:
     if aside.exists():
         raise DataDirectoryError(f"{aside} exists; run this again in a second")
     return aside
@@ -132,7 +133,7 @@ def _has_other_history(view: ClusterSurvey, name: str) -> bool:
     return False
 
 
-def _wait_served(config: ClusterConfig, name: str, within_s: float, through: Sequence[str]) -> None:
+def _wait_for_other_copy(config: ClusterConfig, name: str, within_s: float, through: Sequence[str]) -> None:
     """Wait until another node leads, and one has all history. Otherwise this node's data may be the last copy."""
     addresses = {address: address for address in through} | {node.name: node.client for node in config.nodes.values()}
     deadline = time.monotonic() + within_s

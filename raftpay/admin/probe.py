@@ -3,6 +3,9 @@
 This is for supervisors, status tables and checks, which query every node separately and treat silence as a result.
 Programs that want an answer from the cluster use `raftpay.client`. In all functions, `certificate` is the caller's
 client certificate, as in `raftpay.Client`, or None without TLS.
+
+`call` returns a node's raw response, `ask` its decoded result, and `probe` its status. The functions named `…_problem`
+implement the liveness and readiness checks. They return a sentence for the operator, or "" if the check passes.
 """
 
 import socket
@@ -28,6 +31,7 @@ TIMEOUT_S: Final = 1.0
 LONG_TIMEOUT_S: Final = 10.0
 ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
 _RECEIVE_BYTES: Final = 64 * 1024
+# A connection has only one request in flight, so all requests can have the same id.
 _MESSAGE_ID: Final = 1
 # A node returns this error code when the caller lacks permission, so a retry would not help.
 _FORBIDDEN: Final = "forbidden"
@@ -60,7 +64,7 @@ def is_listening(address: str) -> bool:
     return True
 
 
-def _silence(address: str) -> str:
+def _describe_silence(address: str) -> str:
     problem = dns_problem(address)
     return f"it does not answer, and {problem}. Check the name servers" if problem else _SILENT
 
@@ -86,7 +90,10 @@ def _identify(address: str, timeout_s: float, certificate: Path | None) -> NodeS
 
 @dataclass(slots=True)
 class NamedNode:
-    """The node that a check was asked about. It may be at any of `addresses`, and no other node can stand in for it."""
+    """Checks the liveness or readiness of one named node, which may be at any of `addresses`.
+
+    An answer from another node does not count.
+    """
 
     name: str
     # None if the cluster file cannot be read.
@@ -105,16 +112,17 @@ class NamedNode:
         if self._try_find(answers) is not None:
             return ""
         self.doubt = next((answer for answer in answers.values() if isinstance(answer, str)), "")
-        return "" if self.doubt else self._absence(answers)
+        return "" if self.doubt else self._describe_absence(answers)
 
     def readiness_problem(self, *, timeout_s: float, certificate: Path | None) -> str:
         """Return why the node is not ready, or "". Raises ConfigError if our certificate is unusable."""
         if certificate is not None:
+            # Load the certificate only to raise its error, which `_identify` would suppress.
             client_tls(certificate)
         answers = self._ask(timeout_s, certificate)
         address = self._try_find(answers)
         if address is None:
-            return self._absence(answers)
+            return self._describe_absence(answers)
         return readiness_problem(address, timeout_s=timeout_s, certificate=certificate)
 
     def _ask(self, timeout_s: float, certificate: Path | None) -> dict[str, NodeStatus | str | None]:
@@ -134,7 +142,8 @@ class NamedNode:
                     return address
         return None
 
-    def _absence(self, answers: Mapping[str, NodeStatus | str | None]) -> str:
+    def _describe_absence(self, answers: Mapping[str, NodeStatus | str | None]) -> str:
+        """Return a message that says what answered instead of the node, if anything did."""
         reasons = []
         for address, answer in answers.items():
             if isinstance(answer, NodeStatus):
@@ -142,7 +151,7 @@ class NamedNode:
             elif answer is not None:
                 reasons.append(answer)
         silent = [address for address, answer in answers.items() if answer is None]
-        return "; ".join([*reasons, *map(_silence, silent[:1])])
+        return "; ".join([*reasons, *map(_describe_silence, silent[:1])])
 
 
 def catch_up_problem(
@@ -155,13 +164,14 @@ def catch_up_problem(
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
-            return _silence(address)
+            return _describe_silence(address)
         # `is_serving` proves that the node is current: it sends a linearizable read, which a lagging node delays.
         is_member = status.is_voter or status.is_spare
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
     why = why_not_ready(status if needs_history else replace(status, history=None), is_current=is_current)
+    # If the node is fetching a snapshot or history, say how far it has got.
     if why and status.catch_up is not None:
         why = f"it {status.catch_up.progress}"
     elif why and status.history is not None:
@@ -176,12 +186,12 @@ def readiness_problem(address: str, *, timeout_s: float, certificate: Path | Non
 
     A node is ready if it has caught up and, if its ledger is open, the leader takes payments.
     """
-    if doubt := catch_up_problem(address, timeout_s=timeout_s, certificate=certificate):
-        return doubt
+    if problem := catch_up_problem(address, timeout_s=timeout_s, certificate=certificate):
+        return problem
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
-            return _silence(address)
+            return _describe_silence(address)
         if not status.epoch.is_open:
             return ""
         leader: NodeStatus | None = status
@@ -198,7 +208,10 @@ def readiness_problem(address: str, *, timeout_s: float, certificate: Path | Non
 
 
 def wait_for(problem_of: Callable[..., str], *subject: str, deadline_s: float, certificate: Path | None = None) -> str:
-    """Call `problem_of(*subject)` until it reports no problem or the deadline passes. Returns the last problem."""
+    """Call `problem_of(*subject)` until it reports no problem or the deadline passes. Returns the last problem.
+
+    `subject` is the address, for a check that takes one. The result is "" if the check has passed.
+    """
     deadline = time.monotonic() + deadline_s
     while problem := problem_of(*subject, timeout_s=min(TIMEOUT_S, deadline_s), certificate=certificate):
         if time.monotonic() + _PAUSE_S > deadline:
@@ -245,7 +258,7 @@ def call(
     tls = None if certificate is None else client_tls(certificate)
     try:
         with connect(address, timeout_s=timeout_s, tls=tls) as connection:
-            # The time begins only now, because resolving the name may have taken longer than all of it.
+            # The timeout starts only now, because resolving the host name alone may have taken longer than `timeout_s`.
             deadline = time.monotonic() + timeout_s
             if tls is not None and tls.token:
                 answer = _response(connection, Operations.log_in, Token(str(tls.token)), deadline)

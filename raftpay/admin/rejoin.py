@@ -26,6 +26,7 @@ from raftpay.wire.rpc import decode_value
 _PAUSE_S: Final = 0.2
 _SILENT: Final = "it does not answer. Start it, with its old data or with none: a replaced cluster takes no payments"
 
+# The state of each node, by name.
 States = Mapping[str, RejoinState]
 
 
@@ -53,12 +54,13 @@ class SiteRejoin:
     def rejoin(self, states: States, identity: bytes, say: Callable[[str], None], *, is_lazy: bool = False) -> States:
         """Have every node restore the live ledger and then switch to it. `identity` is the backup's decryption key.
 
-        Raises the same errors as `look`, and OutcomeUnknown, after which the command should be run again.
+        `states` is the result of `look`. With `is_lazy`, the nodes fetch old history only after the switch. Raises the
+        same errors as `look`, and OutcomeUnknown, after which the command should be run again.
         """
         # All nodes must restore up to the same entry, but the live cluster's backup may grow while they look. The
         # lowest index is one that every node has seen. A node that sees another live cluster refuses the next step.
         live_id, index = min((state.live, state.index) for state in states.values())
-        if not (new_id := self._begun(states)):
+        if not (new_id := self._resumable_id(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
             members = encode_members(first_members(self._config))
             prepare = Rejoin("prepare_lazily" if is_lazy else "prepare", identity, live_id, index, members)
@@ -78,7 +80,7 @@ class SiteRejoin:
                 return
             time.sleep(_PAUSE_S)
 
-    def _begun(self, states: States) -> int:
+    def _resumable_id(self, states: States) -> int:
         """Return the bootstrap id of the standby that an interrupted rejoin was creating, or 0 if none can be resumed.
 
         It can be resumed if a node already runs as part of that standby, and a majority of the voters have its data.
@@ -90,28 +92,28 @@ class SiteRejoin:
         voter_counts = Counter(new_id for state in voters for new_id in {state.founding_id, state.ready} & running_ids)
         return next((new_id for new_id, count in voter_counts.items() if 2 * count > len(voters)), 0)
 
-    def _ask_all(self, asked: Rejoin) -> States:
-        return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))
+    def _ask_all(self, request: Rejoin) -> States:
+        return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, request))
 
-    def _ask(self, name: str, asked: Rejoin) -> RejoinState:
+    def _ask(self, name: str, request: Rejoin) -> RejoinState:
         """Repeat a request to a node until that step is done. "commit" is done once the node runs as a standby."""
         address = self._config.node(name).client
-        heard_s = time.monotonic()
+        last_progress_s = time.monotonic()
         while True:
-            answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)
+            answer = call(address, Operations.rejoin, request, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)
             why = _SILENT
             if answer is not None and answer.error is None:
                 # A reply of None means that the node is still at work, as during a restore. The deadline starts anew.
                 if (state := decode_value(Operations.rejoin.reply_decoder, answer.result)) is None:
-                    heard_s = time.monotonic()
-                elif asked.step != "commit" or state.follows:
+                    last_progress_s = time.monotonic()
+                elif request.step != "commit" or state.follows:
                     return state
                 why = "it is still fetching the ledger from the other nodes"
             elif answer is not None and answer.error is not None:
                 why = "upgrade it first" if answer.error.code == METHOD_NOT_FOUND else answer.error.message
                 if answer.error.code not in (UNAVAILABLE, UNKNOWN):
                     raise Rejected(f"{name} ({address}) cannot rejoin: {why}")
-            if time.monotonic() > heard_s + self._deadline_s:
+            if time.monotonic() > last_progress_s + self._deadline_s:
                 raise NotCommitted(f"{name} ({address}) cannot rejoin yet: {why}")
             time.sleep(_PAUSE_S)
 
@@ -119,9 +121,11 @@ class SiteRejoin:
 def _leads_and_follows_backup(status: NodeStatus | None) -> bool:
     if status is None or not status.leads:
         return False
+    # `following.time` is 0 until the leader has read a block of the backup.
     return status.following is not None and status.following.time != 0
 
 
 def has_rejoined(states: States) -> bool:
+    """Return whether all nodes already form one standby that follows the live ledger."""
     bootstrap_ids = {state.founding_id for state in states.values()}
     return len(bootstrap_ids) == 1 and all(state.follows for state in states.values())

@@ -1,5 +1,7 @@
 """Adds the rest of a deployment to the files of a new cluster: gateways, relays and the first tokens.
 
+`raftpay init` calls `make_site`. A *site* is a deployment here, not a zone.
+
 cluster_files.py creates a folder for each node. A gateway or relay gets the subfolder `gateway` or `relay` there, or in
 a folder of its own if its host runs no node. The script install.sh in each folder installs whatever the folder holds.
 """
@@ -40,7 +42,9 @@ class SiteOptions:
     relays: Mapping[str, str] = field(default_factory=dict)
     # The URL to which the relays send events.
     webhook: str = ""
+    # True if that URL may use plain HTTP.
     allows_http: bool = False
+    # The role of each token to create, by its name.
     tokens: Mapping[str, Role] = field(default_factory=dict)
     # A file with the environment variables for the backup's bucket, of which each node gets a copy.
     backup_env: EnvFile | None = None
@@ -49,7 +53,7 @@ class SiteOptions:
     relay_metrics_port: int = RELAY_METRICS_PORT
     # For a standby, the cluster that it follows. The gateways and relays then serve both.
     primary: ClusterConfig | None = None
-    # The names at which callers reach any of the gateways. Each one's certificate has them besides its own host.
+    # Host names that lead to any of the gateways, as a load balancer's does. Every gateway's certificate lists them.
     shared_gateway_hosts: Sequence[str] = ()
 
 
@@ -84,14 +88,15 @@ def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SitePro
         for node in config.nodes.values()
         for address in filter(None, (node.peer, node.client, node.metrics))
     }
-    gateways = [_place(name, host, options.gateway_port, taken) for name, host in options.gateways.items()]
-    relays = [_place(name, host, options.relay_metrics_port, taken) for name, host in options.relays.items()]
+    gateways = [_assign_port(name, host, options.gateway_port, taken) for name, host in options.gateways.items()]
+    relays = [_assign_port(name, host, options.relay_metrics_port, taken) for name, host in options.relays.items()]
     grants = {name: Grant(role) for name, role in options.tokens.items()}
     addresses = config.client_addresses
     if options.primary is not None:
         addresses = [*options.primary.client_addresses, *addresses]
         _copy_shared_secrets(options.primary, config, options)
     elif relays:
+        # The relays share one token, which may read and has the extra right "relay", and one secret to sign webhooks.
         grants[_RELAY] = Grant(Role.READER, ("relay",))
         write_secret(
             config.path.with_name(SECRET_NAME), f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}\n"
@@ -108,7 +113,7 @@ def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SitePro
 
 
 def address_options(addresses: Sequence[str]) -> str:
-    """Return the words that give these nodes to a gateway or relay, as its file `options` has them."""
+    """Return the `--address` options for these nodes, as in the file `options` of a gateway or relay."""
     return " ".join(f"--address {address}" for address in addresses)
 
 
@@ -144,16 +149,19 @@ def _check_names(config: ClusterConfig, options: SiteOptions) -> None:
             raise ConfigError(f"--token: the name {name} is taken by the deployment's own {name}. Choose another")
 
 
-def _place(name: str, given_host: str, port: int, taken: set[tuple[str, int]]) -> SiteProcess:
-    """Give a gateway or relay the first port, counting up from `port`, that is not in `taken`, and add it there."""
+def _assign_port(name: str, given_host: str, port: int, taken: set[tuple[str, int]]) -> SiteProcess:
+    """Give a gateway or relay the first port, counting up from `port`, that is not in `taken`, and add it there.
+
+    A `port` of 0 means that the process does not listen.
+    """
     host = bare_host(name, given_host)
     while (host, port) in taken:
         port += 1
     if not port:
         return SiteProcess(name, host, "")
     taken.add((host, port))
-    every = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - other hosts must reach it
-    return SiteProcess(name, host, _with_port(host if is_loopback(host) else every, port))
+    any_interface = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - other hosts must reach it
+    return SiteProcess(name, host, _with_port(host if is_loopback(host) else any_interface, port))
 
 
 def _with_port(host: str, port: int) -> str:
@@ -195,11 +203,12 @@ def _add_relay(config: ClusterConfig, relay: SiteProcess, addresses: Sequence[st
     write_secret(
         folder / "relay.toml", "# docs/reference/relay.md explains all keys." + section("webhook.main", endpoint)
     )
-    metrics = relay.listen and f" --metrics {relay.listen}"
+    metrics = f" --metrics {relay.listen}" if relay.listen else ""
     add_unit(folder.parent, "raftpay-relay.service", {f" --metrics 0.0.0.0:{RELAY_METRICS_PORT}": metrics})
 
 
 def _write_grants(config: ClusterConfig, grants: Mapping[str, Grant]) -> None:
+    """Create a token file for each grant, and list the grants for `raftpay found` (first_tokens.py)."""
     for name in grants:
         write_secret(tls_folder(config) / f"{name}.token", f"{new_token(name)}\n")
     if grants:

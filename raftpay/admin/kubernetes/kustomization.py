@@ -23,14 +23,18 @@ from raftpay.errors import ConfigError
 
 SCRIPT_NAME: Final = "raftpay.sh"
 _KUSTOMIZATION: Final = "kustomization.yaml"
+# A container image: [REGISTRY[:PORT]/]NAME[:TAG][@DIGEST].
 _IMAGE: Final = re.compile(
     r"(?P<repository>(?:[\w.-]+(?::\d+)?/)?[a-z0-9][a-z0-9._/-]*)(?::(?P<tag>\w[\w.-]*))?(?:@(?P<digest>\w+:[0-9a-f]+))?",
     re.ASCII,
 )
 # A Secret that keeps its name is updated in running pods, which then reload their certificates.
 _KEEPS_NAME: Final = {"options": {"disableNameSuffixHash": True}}
+# The key `secretGenerator` of a kustomization, with all the lines that belong to it.
 _SECRETS_BLOCK: Final = re.compile(r"^secretGenerator:.*(?:\n(?:[ #-].*)?$)*", re.MULTILINE)
+# The template of a patch that turns the operator's PodTemplate into a ReplicaSet. The template says why.
 _TRANSFORMER: Final = "operator-as-replica-set"
+# The files without secrets, which may be committed if the deployment has separate secrets.
 _FOR_GIT: Final = (".gitignore", _KUSTOMIZATION, "cluster.toml", SCRIPT_NAME, f"{FOLDER_NAME}/", f"{FOLDER_NAME}/*")
 
 
@@ -88,6 +92,7 @@ def _without_secrets(path: Path, text: str, secrets: Iterable[Mapping[str, objec
 
 
 def _show_to_git(ignore_file: Path) -> None:
+    """Add exceptions for the files without secrets to the deployment's .gitignore, which ignores everything else."""
     lines = ignore_file.read_bytes().splitlines() if ignore_file.exists() else [b"*"]
     exceptions = [f"!/{name}".encode() for name in _FOR_GIT]
     lines += [line for line in exceptions if line not in lines]
@@ -95,7 +100,10 @@ def _show_to_git(ignore_file: Path) -> None:
 
 
 def write_manifests(config: ClusterConfig, site: KubernetesSite, *, new_nodes: Iterable[str]) -> None:
-    """Write the manifests and the script that fits them, and convert the folders of `new_nodes`. Raises OSError."""
+    """Write the manifests and the script that fits them. Raises OSError.
+
+    The folder of each node in `new_nodes` loses its files for systemd, and gets a kustomization for its TLS Secret.
+    """
     folder = config.path.parent
     for name in new_nodes:
         remove_host_installer(folder / name)
@@ -114,6 +122,7 @@ def write_manifests(config: ClusterConfig, site: KubernetesSite, *, new_nodes: I
 
 
 def _secrets(config: ClusterConfig, site: KubernetesSite) -> Iterator[Mapping[str, object]]:
+    """Yield the `secretGenerator` entries for the backup, the gateways and the relays."""
     folder = config.path.parent
     if config.backup is not None:
         yield {"name": S3_SECRET, "envs": [BACKUP_ENV_NAME], **_KEEPS_NAME}
@@ -127,11 +136,12 @@ def _secrets(config: ClusterConfig, site: KubernetesSite) -> Iterator[Mapping[st
 
 
 def _files(folder: Path, below: str) -> list[str]:
+    """Return the paths, relative to `folder`, of the files in its subfolder `below` whose names contain a dot."""
     return sorted(f"{below}/{path.name}" for path in (folder / below).glob("*.*"))
 
 
 def _env_file(variables: Mapping[str, str], site: KubernetesSite) -> str:
-    """Return the variables as kustomize reads them, which knows no quotes."""
+    """Return the variables as an env file for kustomize, which does not understand quotes."""
     if site.backup_role and "AWS_ACCESS_KEY_ID" in variables:
         raise ConfigError(
             "--backup-env has AWS_ACCESS_KEY_ID, which would be used in place of --backup-role: remove one"

@@ -2,6 +2,9 @@
 
 Each node is a StatefulSet of one pod, because only then can a node have its own zone and key, and be stopped alone. The
 StatefulSets omit `replicas`, so that `kubectl apply` does not start a node that the operator has stopped.
+
+The objects' YAML is in templates/. This module computes the values for the placeholders. A value of None drops its line
+from the template, and a tuple repeats the line for each item (templating.py).
 """
 
 from typing import Final
@@ -17,6 +20,7 @@ _NAME_LABEL: Final = "raftpay/name"
 _IDENTITY_FOLDER: Final = "/var/run/secrets/raftpay"
 _KEY_MOUNT: Final = {"name": "backup", "mountPath": f"/var/lib/raftpay/{KEY_NAME}", "subPath": KEY_NAME}
 
+# The values for a template's placeholders, by name.
 Values = dict[str, object]
 
 
@@ -36,6 +40,7 @@ def site_manifests(config: ClusterConfig, site: KubernetesSite) -> dict[str, str
         "key_mount": None if config.backup is None else _KEY_MOUNT,
         "addresses": tuple(f"--address={address}" for address in config.client_addresses),
     }
+    # The objects that all nodes share use the first node's ports.
     ports = _ports(next(iter(config.nodes.values())))
     # The PodDisruptionBudget uses `minAvailable`. `maxUnavailable` would not count a StatefulSet that has no pod just
     # now, and so would let a drain stop a second node.
@@ -47,6 +52,7 @@ def site_manifests(config: ClusterConfig, site: KubernetesSite) -> dict[str, str
         ("gateway", site.gateways, site.gateway_port),
         ("relay", site.relays, relay_metrics_port),
     ):
+        # `zones` maps the name of each gateway or relay to its preferred zone. It is empty if there are none.
         if zones:
             deployments = [_deployment(kind, name, zone, site) | {"port": port} for name, zone in zones.items()]
             files[f"{kind}s"] = [render(f"{kind}s", {}), *(render(kind, common | values) for values in deployments)]
@@ -63,6 +69,7 @@ def _ports(node: NodeConfig) -> dict[str, int]:
 
 
 def _node(node: NodeConfig, site: KubernetesSite) -> Values:
+    """Return the values for one node's StatefulSet."""
     return {
         **_ports(node),
         "name": f"raftpay-{node.name}",
@@ -77,12 +84,11 @@ def _deployment(kind: str, name: str, zone: str, site: KubernetesSite) -> Values
     """Return the values for a gateway or relay. Its pod has no volume, so it may move if its preferred zone is lost."""
     key, value = site.machine_label(zone)
     preferred = {"weight": 100, "preference": {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}}
+    affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [preferred]}}
     return {
         "name": f"raftpay-{kind}-{name}",
         "labels": {"app": f"raftpay-{kind}", _NAME_LABEL: name},
-        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [preferred]}}
-        if zone
-        else None,
+        "affinity": affinity if zone else None,
         "secret": secret_name(kind, name),
         "ca_secret": secret_name(kind, name),
     }

@@ -17,19 +17,25 @@ STORAGE: Final = "20Gi"
 _FILE_NAME: Final = "site.json"
 _DNS_LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _DNS_NAME: Final = rf"{_DNS_LABEL}(?:\.{_DNS_LABEL})*"
+# The name or the value of a Kubernetes label.
 _LABEL: Final = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
 
 
 class KubernetesSite(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the options of `raftpay init` that concern Kubernetes."""
+
     namespace: str
+    # The size of each node's volume, and its storage class. None means the default class.
     storage: str = STORAGE
     storage_class: str | None = None
-    # The label of each zone's machines, as VALUE or KEY=VALUE. A zone that is missing has its name as the value.
+    # For each zone, the label of its machines, as VALUE or KEY=VALUE. The default key is ZONE_LABEL, and the default
+    # value is the zone's name.
     zone_labels: dict[str, str] = {}
-    # The IAM role that the service account assumes for a bucket, and the claim of the volume with a backup folder.
+    # For a backup in a bucket, the IAM role that the pods' service account assumes, if any.
     backup_role: str | None = None
+    # For a backup in a folder, the PersistentVolumeClaim of the volume that holds it.
     backup_claim: str | None = None
-    # The zone that each gateway and relay prefers, or "".
+    # The gateways and the relays by name, each with the zone that it prefers, or "" for none.
     gateways: dict[str, str] = {}
     relays: dict[str, str] = {}
     gateway_port: int
@@ -42,7 +48,10 @@ class KubernetesSite(msgspec.Struct, frozen=True, kw_only=True):
         return key or ZONE_LABEL, value
 
     def with_host(self, option: str, name: str) -> str:
-        """Return NAME=HOST for the name of a node. Raises ConfigError if it cannot name a pod."""
+        """Return NAME=HOST for a node, with its pod's DNS name as HOST. Raises ConfigError for an invalid name.
+
+        `option` is the command-line option that gave the name, for the error message.
+        """
         if "=" in name:
             raise ConfigError(f"{option} {name}: on Kubernetes a node's host is its pod, so give only the name")
         _check_name(option, name)
@@ -108,5 +117,6 @@ def _check_name(option: str, name: str) -> None:
 
 
 def _check(option: str, value: str | None, form: str, expected: str) -> None:
+    """Raise ConfigError unless `value` is None or matches the regular expression `form`."""
     if value is not None and not re.fullmatch(form, value):
         raise ConfigError(f"{option}: found {value!r}, expected {expected}")

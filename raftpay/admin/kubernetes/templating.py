@@ -2,6 +2,9 @@
 
 The placeholder `${name}` is replaced by the value of that name, in YAML's flow style. If the value is None, the line is
 left out. If the value is a tuple, the line is repeated for each item. A line has at most one placeholder.
+
+For example, with the values {"port": 7300, "zone": None}, the line `port: ${port}` becomes `port: 7300`, and the line
+`zone: ${zone}` disappears.
 """
 
 import json
@@ -12,11 +15,13 @@ from typing import Final
 
 TEMPLATES: Final = Path(__file__).with_name("templates")
 _PLACEHOLDER: Final = re.compile(r"\$\{(?P<name>\w+)\}")
+# A text needs no quotes if it matches this pattern, unless YAML would read it as one of the keywords below.
 _PLAIN: Final = re.compile(r"(?:--|/)?[A-Za-z][\w./=:-]*\w", re.ASCII)
 _KEYWORDS: Final = ("true", "false", "yes", "no", "on", "off", "null")
 
 
 def render(template: str, values: Mapping[str, object]) -> str:
+    """Return the text of templates/TEMPLATE.yaml with its placeholders filled in."""
     lines = []
     for line in (TEMPLATES / f"{template}.yaml").read_text().splitlines(keepends=True):
         placeholder = _PLACEHOLDER.search(line)
